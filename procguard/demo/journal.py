@@ -1,6 +1,7 @@
-"""Parses the JSON lines that ``examples/train_digits.py`` writes to its journal.
+"""Parses the journals of ``procguard demo``: the JSON Lines event logs that its training processes write.
 
-Times are seconds on the monotonic clock, which all processes on a machine share.
+In every entry, ``name`` identifies the process that wrote it. ``at`` is a ``time.monotonic()`` timestamp,
+which is comparable across processes on one machine.
 """
 
 from __future__ import annotations
@@ -10,32 +11,27 @@ from typing import NamedTuple
 
 
 class Stepped(NamedTuple):
-    """A process finished a step attempt."""
+    """A process finished a training step, whether or not the step was committed."""
 
     name: str
     at: float
     step: int
     """The number of steps committed so far."""
     committed: bool
-    """False if the step must be repeated."""
     quorum: int
-    """The ID of the quorum in which ``step`` was committed, packed into one integer."""
+    """The quorum ID of the last committed step, packed into one integer."""
 
 
 class Notified(NamedTuple):
-    """A process was notified that a replica failed or left."""
+    """A process was notified that the replica ``replica_id`` failed or left."""
 
     name: str
     at: float
     about: str
-    """The ID of the replica that failed or left."""
     left: bool
-    """Whether the replica left gracefully."""
 
 
 class Ended(NamedTuple):
-    """A process finished training."""
-
     name: str
     at: float
     step: int

@@ -1,8 +1,8 @@
-"""Starts and cleans up a demo run's lighthouse and replicas, and reads their logs and journals.
+"""Manages the child processes of ``procguard demo``: a lighthouse (the quorum server) and the replicas.
 
-Each process is a ``HelperProcess``, so it exits even if the demo is killed. A replica's listener process
-exits a few seconds after the replica. To avoid that delay, ``close`` finds the listeners by a marker
-environment variable and kills them.
+The children exit even if the demo is killed with SIGKILL. Each training process also spawns a monitor
+process, which outlives it by a few seconds. To avoid that wait, ``close`` finds all descendants by an
+inherited environment variable and kills them.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from procguard.system.helper_process import HelperProcess, describe_exit
 STEP_TIME_MS = 20
 COLLECTIVE_TIMEOUT_S = 5
 STEPS_MAX = 1_000_000
-"""The replicas' step limit. The demo stops them long before they reach it."""
+"""Effectively unlimited: the demo stops the replicas with a signal."""
 MARK = "PROCGUARD_DEMO_RUN"
-"""The marker environment variable. Its value is the run's unique directory."""
+"""The environment variable that tags the processes of a demo run. Its value is the run's directory."""
 KILL_TIMEOUT_S = 5.0
 LOG_LINES_SHOWN = 5
 CLEARED_PREFIXES = (
@@ -46,7 +46,7 @@ CLEARED_PREFIXES = (
 
 
 class ReplicaProcess:
-    """One process of a replica, with its log and its journal (a file of training events as JSON lines)."""
+    """One rank of a replica, with its output log and its journal (training events as JSON lines)."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class ReplicaProcess:
         self.process = process
         self.log = log
         self.is_exit_expected = False
-        """Whether the demo killed a rank of this replica. If so, the process may exit with any code."""
+        """True if the demo killed any rank of this replica, in which case every exit code is acceptable."""
         self._journal = journal.open("rb")
         self._unread = b""
 
@@ -81,7 +81,9 @@ class Processes:
     """A context manager that runs the demo's processes in ``directory``.
 
     Args:
-        proactive: Whether the replicas abort a step on a failure notification, instead of timing out.
+        ranks: The number of processes per replica.
+        proactive: Whether replicas abort a step as soon as they are notified of a peer's failure. Otherwise
+            they wait for the collective to fail or time out.
         port: The lighthouse's port. 0 picks a free one, but then the lighthouse cannot be restarted.
     """
 
@@ -103,14 +105,13 @@ class Processes:
         return self.directory / "lighthouse.log"
 
     def start_lighthouse(self) -> None:
-        """Start or restart the lighthouse."""
         command = ["procguard.lighthouse.cli", f"--port={self._port}", "--log-format=json"]
         state = [f"--state-dir={self.directory / 'lighthouse'}"] if self._port else []
         self._lighthouse = self._start([*command, *state], self._lighthouse_log, {})
         self._starts += 1
 
     def kill_lighthouse(self) -> float:
-        """Kill the lighthouse with SIGKILL, and return the time just before the signal."""
+        """Kill the lighthouse with SIGKILL. Return the monotonic time just before the signal was sent."""
         assert self._lighthouse is not None
         at = time.monotonic()
         self._lighthouse.kill()
@@ -119,14 +120,13 @@ class Processes:
         return at
 
     def lighthouse_address(self) -> str | None:
-        """Return the lighthouse's address, or None if the current lighthouse process is not listening yet."""
+        """Return the lighthouse's address, or None if it is not listening yet after its latest start."""
         *lines, _ = self._lighthouse_log.read_text().split("\n")
         records = [json.loads(line) for line in lines if line.startswith("{")]
         addresses = [str(each["address"]) for each in records if "address" in each]
         return addresses[-1] if len(addresses) == self._starts else None
 
     def start_replica(self, replica_id: str, address: str) -> None:
-        """Start or restart all ranks of a replica."""
         run = sum(
             rank_process.replica_id == replica_id and rank_process.rank == 0
             for rank_process in self.replica_processes
@@ -161,13 +161,13 @@ class Processes:
         self.replica_processes.append(ReplicaProcess(replica_id, rank, name, process, log, journal))
 
     def group(self, replica_id: str) -> list[ReplicaProcess]:
-        """Return a replica's current processes, by rank."""
+        """Return the processes from the replica's latest start, in rank order."""
         return [
             rank_process for rank_process in self.replica_processes if rank_process.replica_id == replica_id
         ][-self._ranks :]
 
     def inject_fault(self, replica_id: str, rank: int, number: signal.Signals) -> float:
-        """Signal one process, and return the time just before the signal."""
+        """Send a signal to one rank. Return the monotonic time just before it was sent."""
         group = self.group(replica_id)
         for rank_process in group:
             rank_process.is_exit_expected = number is signal.SIGKILL
@@ -176,23 +176,21 @@ class Processes:
         return at
 
     def request_finish(self, replica_id: str) -> None:
-        """Ask one replica to finish. Each rank forwards the request to its peers in the other replicas."""
+        """Send SIGUSR1 to one replica, which makes all replicas finish training after the same step."""
         for rank_process in self.group(replica_id):
             os.kill(rank_process.process.pid, signal.SIGUSR1)
 
     def has_ended(self, replica_id: str) -> bool:
-        """Whether all processes of this replica have exited."""
         return all(rank_process.process.poll() is not None for rank_process in self.group(replica_id))
 
     def entries(self) -> list[Entry]:
-        """Return all replicas' new journal entries, sorted by time."""
         return sorted(
             (entry for rank_process in self.replica_processes for entry in rank_process.entries()),
             key=lambda entry: entry.at,
         )
 
     def unexpected_exit(self) -> str:
-        """Describe an unexpected exit, or return an empty string. A replica's exit with 0 is expected."""
+        """Return an error message if the lighthouse exited or a replica crashed unexpectedly, else ``""``."""
         if self._lighthouse is not None and (code := self._lighthouse.poll()) is not None:
             return _exit_report("the lighthouse", code, self._lighthouse_log)
         for rank_process in self.replica_processes:
@@ -204,22 +202,20 @@ class Processes:
         return ""
 
     def all_exited(self) -> bool:
-        """Whether all replica processes have exited."""
         return all(rank_process.process.poll() is not None for rank_process in self.replica_processes)
 
     def crashed_count(self) -> int:
-        """Count the processes that failed without being killed by the demo, and would need a restart."""
+        """Count the replica processes that crashed for a reason other than an injected fault."""
         return sum(
             not rank_process.is_exit_expected and bool(rank_process.process.poll())
             for rank_process in self.replica_processes
         )
 
     def close(self) -> None:
-        """Kill all remaining processes."""
         deadline = time.monotonic() + KILL_TIMEOUT_S
         while (remaining := marked_processes(str(self.directory))) and time.monotonic() < deadline:
             for process in remaining:
-                with suppress(psutil.Error):  # already exited
+                with suppress(psutil.Error):  # the process may have already exited
                     process.kill()
             time.sleep(0.02)
         for helper in self._helpers:
@@ -243,7 +239,7 @@ class Processes:
 
 
 def marked_processes(mark: str) -> list[psutil.Process]:
-    """Return the running processes whose environment has this marker."""
+    """Return the running processes whose ``RUN_TAG_ENV_VAR`` environment variable equals ``tag``."""
     return [
         each for each in psutil.process_iter(["environ"]) if (each.info["environ"] or {}).get(MARK) == mark
     ]
@@ -260,7 +256,6 @@ def free_port() -> int:
 
 
 def _environment(directory: Path) -> dict[str, str]:
-    """Return the child environment, with the demo's module search path and one compute thread."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(CLEARED_PREFIXES)}
     search = os.pathsep.join(map(os.path.abspath, sys.path))
     return {**inherited, MARK: str(directory), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}

@@ -1,4 +1,9 @@
-"""Evaluates a demo run's checks, and formats its result as JSON, a table, and a summary."""
+"""Checks the result of a ``procguard demo`` run, and formats it as JSON or text.
+
+The demo injects faults into a training job. An *incident* is one fault and the recovery from it. The *victim*
+is the process that was killed or suspended, and the *survivors* are the processes of the other replicas. The
+demo can also kill the lighthouse (the quorum server), which is called an *outage*.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +18,10 @@ ACCURACY_MIN = 0.9
 STEP_WITHOUT_LIGHTHOUSE_S_MAX = 2.0
 """The time limit for a step during a lighthouse outage. A step takes about 25 ms on an idle machine."""
 SURVIVORS_LISTED_MAX = 4
-"""The maximum number of survivors that the report lists on separate lines."""
+"""With more survivors than this, their notification delays are comma-separated instead of one per line."""
 
 
 class Result(NamedTuple):
-    """The result of a finished run."""
-
     seed: int
     proactive: bool
     history: RunHistory
@@ -27,21 +30,17 @@ class Result(NamedTuple):
     abort_reason: str
     """Why the scenario was aborted, or empty if it completed."""
     final_snapshot: FinalSnapshot | None = None
-    """The lighthouse's final view, or None if it could not be queried."""
+    """The job's status as reported by the lighthouse after the run, or None if it is unavailable."""
 
     @property
     def weights(self) -> set[str]:
-        """The distinct fingerprints of the replicas' final weights.
-
-        A replica's fingerprint joins the weight digests of its finished ranks, in rank order.
-        """
+        """The distinct hashes of the replicas' final weights. There is only one if all agree."""
         ends = self.history.ends
         groups = [self.history.names_of(replica_id) for replica_id in self.history.replica_ids]
         return {" ".join([ends[name].digest for name in group if name in ends]) for group in groups}
 
     @property
     def weights_equal(self) -> bool:
-        """Whether all replicas finished with identical weights, compared rank by rank."""
         return len(self.weights) == 1 and len(self.history.ends) == len(self.history.names)
 
     @property
@@ -51,7 +50,7 @@ class Result(NamedTuple):
 
 
 def failed_checks(result: Result) -> list[str]:
-    """Return one sentence for each check that the run failed."""
+    """Return an error message for each failed check. An empty list means that the run passed."""
     history = result.history
     failed = [result.abort_reason] if result.abort_reason else []
     for incident in history.incidents:
@@ -80,7 +79,6 @@ def failed_checks(result: Result) -> list[str]:
 
 
 def as_json(result: Result) -> dict[str, Any]:
-    """Return the result as JSON values."""
     return {
         "events": [_incident_as_json(incident) for incident in result.history.incidents],
         "lighthouse_outage": _outage_as_json(result.history.outage),
@@ -131,7 +129,6 @@ def _rounded(milliseconds: float | None) -> float | None:
 # --- text
 
 
-# Sentence fragments for the table and the timeline, by kind of fault.
 _FAULT_NAMES = {Kind.KILL: "kill -9", Kind.STOP: "SIGSTOP"}
 _PARTICIPLES = {Kind.KILL: "killed", Kind.STOP: "stopped"}
 _RETURNS = {Kind.KILL: "is restarted", Kind.STOP: "is resumed (SIGCONT)"}
@@ -139,13 +136,12 @@ _HEALED_SINCE = {Kind.KILL: "the kill, in a new process", Kind.STOP: "SIGCONT"}
 
 
 def headings(result: Result) -> tuple[str, ...]:
-    """Return the table's column headings."""
     notified = "Survivors notified after" if result.proactive else "Failure detected after"
     return ("Replica", "Fault", notified, "Next step after", "Healed", "Steps lost")
 
 
 def rows(result: Result) -> list[tuple[str, ...]]:
-    """Return one table row per incident."""
+    """Return the rows of the result table, one per incident."""
     return [
         (
             _victim(incident),
@@ -162,7 +158,6 @@ def rows(result: Result) -> list[tuple[str, ...]]:
 
 
 def _victim(incident: Incident) -> str:
-    """Return the name of the process that the fault was injected into."""
     return incident.victims[incident.fault.rank]
 
 
@@ -180,7 +175,7 @@ def _duration(milliseconds: float | None) -> str:
 
 
 def outcome(result: Result) -> str:
-    """Summarize the run's final figures in one line."""
+    """Summarize the final step count, accuracy and lost steps in one line."""
     history = result.history
     weights = "equal" if result.weights_equal else "NOT equal"
     lost = "1 step" if history.steps_lost == 1 else f"{history.steps_lost} steps"
@@ -193,7 +188,6 @@ def outcome(result: Result) -> str:
 
 
 def _without_lighthouse(outage: Outage | None) -> str:
-    """Describe the effect of the lighthouse outage, if there was one."""
     if outage is None:
         return ""
     return (
@@ -204,7 +198,6 @@ def _without_lighthouse(outage: Outage | None) -> str:
 
 
 def closing_sentence(result: Result) -> str:
-    """Summarize a run that passed all checks."""
     history = result.history
     notified = [
         f"replica {_victim(i)} was {_PARTICIPLES[i.fault.kind]} and its peers detected it after "
@@ -219,7 +212,7 @@ def closing_sentence(result: Result) -> str:
 
 
 def comparison(proactive: Result, other: Result) -> str:
-    """Compare the recovery times of a run with proactive recovery and a run without it (``other``)."""
+    """Compare the recovery times of two runs, with and without proactive failure notifications."""
     pairs = zip(proactive.history.incidents, other.history.incidents, strict=True)
     costs = [
         f"{_duration(without.next_step_ms)} instead of {_duration(with_it.next_step_ms)} after the "
@@ -230,7 +223,7 @@ def comparison(proactive: Result, other: Result) -> str:
 
 
 def timeline(milestones: Sequence[Milestone], from_s: float) -> list[str]:
-    """Return one line per milestone, with times relative to ``from_s``."""
+    """Format one line per milestone, with its time in seconds since ``started_at``."""
     return [f"{milestone.at - from_s:7.3f} s  {_describe_milestone(milestone)}" for milestone in milestones]
 
 

@@ -1,4 +1,7 @@
-"""Runs the demo scenario on real processes, and reads their event logs (journals) to time each action."""
+"""Runs the fault-injection scenario of ``procguard demo`` on real processes.
+
+It starts a lighthouse (the quorum server) and the replicas, and follows their event logs (journals).
+"""
 
 from __future__ import annotations
 
@@ -33,17 +36,15 @@ WAIT_TIMEOUT_S = 60.0
 
 
 class DemoOptions(NamedTuple):
-    """The demo's options."""
-
     replicas: int
     kills: int
     seed: int
     proactive: bool
-    """Whether failure notifications are enabled."""
+    """Whether replicas abort a step as soon as the lighthouse notifies them of a peer's failure."""
     ranks: int = 1
     """The number of processes per replica."""
     outage_s: float = 0.0
-    """The duration of the lighthouse outage, or 0 for none."""
+    """How long the lighthouse stays down after the demo kills it. 0 means that it is not killed."""
 
 
 class _Aborted(Exception):
@@ -51,7 +52,7 @@ class _Aborted(Exception):
 
 
 def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
-    """Run the scenario for ``options.seed``. No process outlives this call, even if it raises."""
+    """Run the demo with faults drawn from ``options.seed``. No child process outlives this call."""
     replica_ids = [str(number) for number in range(options.replicas)]
     faults = draw(Random(options.seed), replica_ids, options.kills, options.ranks)
     history = RunHistory(replica_ids, proactive=options.proactive, ranks=options.ranks)
@@ -83,8 +84,6 @@ def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
 
 
 class _Run:
-    """One run in progress."""
-
     def __init__(self, processes: Processes, history: RunHistory, view: View, outage_s: float) -> None:
         self._processes = processes
         self._outage_s = outage_s
@@ -93,7 +92,6 @@ class _Run:
         self._address = ""
 
     def start(self, replica_ids: list[str]) -> None:
-        """Wait for the lighthouse to listen, then start the replicas."""
         self.wait(
             Until("the lighthouse is listening", lambda: self._processes.lighthouse_address() is not None)
         )
@@ -103,7 +101,6 @@ class _Run:
             self._processes.start_replica(replica_id, self._address)
 
     def perform(self, action: Action) -> None:
-        """Perform one action of the scenario."""
         if isinstance(action, Until):
             self.wait(action)
         elif isinstance(action, InjectFault):
@@ -116,7 +113,7 @@ class _Run:
             self._processes.request_finish(self._history.replica_ids[0])
 
     def wait(self, until: Until) -> None:
-        """Follow the journals until the condition holds."""
+        """Poll the journals until the condition is met. Raises ``_Aborted`` on a crash or timeout."""
         deadline = time.monotonic() + WAIT_TIMEOUT_S + self._outage_s
         while True:
             self._read()
@@ -130,7 +127,7 @@ class _Run:
             time.sleep(TICK_S)
 
     def fetch_final_snapshot(self) -> FinalSnapshot:
-        """Fetch the lighthouse's final view of the job."""
+        """Query the lighthouse for the job's status after training has finished."""
         requested_at = time.monotonic()
         try:
             snapshot = ask(Target(parse_address(self._address), "of this demo"), "", WAIT_TIMEOUT_S)

@@ -1,8 +1,9 @@
-"""The demo scenario: the sequence of faults, and the conditions to wait for between them.
+"""The script of ``procguard demo``: a sequence of faults, and the conditions to wait for between them.
 
-``scenario`` yields actions and performs no I/O. The runner performs each action, and waits at each
-``Until``. Conditions depend only on the events that the replicas have logged, so a slow machine changes the
-duration but not the sequence.
+``scenario`` yields actions without performing I/O, and ``procguard.demo.run`` executes them. The conditions
+depend only on training progress, so a slow machine takes longer but goes through the same sequence.
+
+The *victim* is the replica that is killed or suspended, and the *survivors* are the other replicas.
 """
 
 from __future__ import annotations
@@ -14,30 +15,27 @@ from procguard.demo.faults import Fault, Kind
 from procguard.demo.timeline import Incident, RunHistory
 
 STEPS_WITHOUT_VICTIM = {Kind.KILL: 3, Kind.STOP: 40}
-"""How many steps the survivors train before the failed replica returns."""
+"""How many steps the survivors train before the victim is restarted or resumed."""
 STEPS_BEFORE_OUTAGE = 20
-"""How many steps to train before the lighthouse outage.
+"""How many steps to train before killing the lighthouse (the quorum server).
 
-The outage cannot start right after a heal, because the next step needs a new quorum from the lighthouse.
+Replicas can train without the lighthouse only while their quorum is stable. Right after the victim rejoins,
+they still need the lighthouse to form a new quorum.
 """
 LAST_STEPS = 60
-"""How many steps all replicas train together at the end."""
+"""The minimum number of steps to train after the last fault."""
 END_EVERY_STEPS = 50
-"""The replicas stop only at multiples of this step count, as in examples/train_digits.py."""
+"""After SIGUSR1, replicas stop at the next multiple of this. Must match ``examples/train_digits.py``."""
 STEPS_MIN = 300
 """The minimum length of a run, so that the model has time to learn."""
 
 
 class Until(NamedTuple):
-    """Wait until ``holds`` returns True."""
-
     what: str
     holds: Callable[[], bool]
 
 
 class InjectFault(NamedTuple):
-    """Inject the fault at its scheduled moment within a step."""
-
     fault: Fault
 
 
@@ -54,14 +52,13 @@ class LighthouseOutage(NamedTuple):
 
 
 class Finish(NamedTuple):
-    """Ask one replica to finish, which stops all of them."""
+    """Tell the replicas to finish training."""
 
 
 Action = Until | InjectFault | RestoreReplica | LighthouseOutage | Finish
 
 
 def scenario(faults: Sequence[Fault], history: RunHistory, outage_s: float = 0.0) -> Iterator[Action]:
-    """Yield the actions of a whole run."""
     yield Until("all replicas train together", lambda: history.training)
     for fault in faults:
         yield _steps(history, fault.steps_before)
@@ -80,9 +77,10 @@ def scenario(faults: Sequence[Fault], history: RunHistory, outage_s: float = 0.0
 
 
 def _can_request_finish(history: RunHistory) -> bool:
-    """Whether a finish request sent now would stop all ranks at the same step.
+    """Whether all ranks would stop at the same step if SIGUSR1 were sent now.
 
-    Ranks receive the request at different times, and each stops at the next multiple of ``END_EVERY_STEPS``.
+    Each rank stops at the next multiple of ``END_EVERY_STEPS``. A signal sent close to step 100, for example,
+    could stop one rank at step 100 and another at step 150.
     """
     return history.ranks == 1 or history.step % END_EVERY_STEPS < END_EVERY_STEPS // 4
 

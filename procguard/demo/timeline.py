@@ -1,9 +1,12 @@
-"""Builds a run's timeline from the injected faults and the replicas' journals, without I/O.
+"""Builds the timeline of a ``procguard demo`` run from the injected faults and the replicas' event logs.
 
-A journal is the file in which a training process logs its steps and other events. Entries from different
-replicas may be read out of order, so the timeline relies on their timestamps.
+- Incident: one injected fault and the recovery from it. At most one is in progress at a time.
+- Victim: the replica that is killed or suspended. The processes of the other replicas are *survivors*.
+- Heal: the victim loads a survivor's state and rejoins training.
+- Outage: a period during which the lighthouse (the quorum server) is down.
+- Journal: the event log of one training process.
 
-An incident is one fault and its effects. Faults do not overlap, so at most one incident is in progress.
+Journals may be read out of order, so only the monotonic timestamps tell which event came first.
 """
 
 from __future__ import annotations
@@ -18,19 +21,18 @@ from procguard.demo.faults import Fault, Kind, name_of
 from procguard.demo.journal import Ended, Entry, Notified, Stepped
 
 RETURN_S = 2.0
-"""The time within which all replicas reconnect to a restarted lighthouse."""
+"""The time that replicas are given to reconnect to a restarted lighthouse."""
 
 
 @dataclass
 class Incident:
-    """One fault and its effects. Times are monotonic seconds, and dicts are keyed by survivor."""
+    """One injected fault and the recovery from it. Dicts and counters are keyed by survivor name."""
 
     fault: Fault
     at: float
     survivors: tuple[str, ...]
-    """Processes of the other replicas."""
     victims: tuple[str, ...]
-    """The processes of the targeted replica."""
+    """The names of the victim replica's processes, in rank order."""
     step: int
     """The step in which the fault was injected."""
     quorum: int
@@ -38,22 +40,21 @@ class Incident:
     notified: dict[str, float] = field(default_factory=dict)
     """When each survivor detected the fault."""
     resumed: dict[str, float] = field(default_factory=dict)
-    """When the first step without the victim was committed."""
+    """When each survivor first committed a step without the victim."""
     steps_without_victim: Counter[str] = field(default_factory=Counter)
-    """Steps committed without the victim."""
     lost: Counter[str] = field(default_factory=Counter)
     """Steps that did not commit because of the fault."""
     returned_at: float | None = None
-    """When the targeted replica was restarted, or received SIGCONT."""
+    """When the victim was restarted, or received SIGCONT."""
     return_step: int = 0
-    """The highest step that a survivor had committed at ``returned_at``."""
+    """The survivors' step at ``returned_at``. The victim has healed once it commits a later step."""
     healed: set[str] = field(default_factory=set)
-    """The victims that have rejoined training."""
+    """The victim's processes that have healed."""
     healed_at: float | None = None
 
     @property
     def notified_ms(self) -> list[float]:
-        """The notification delays, in the order of ``survivors``, omitting those not notified."""
+        """Each survivor's delay in detecting the fault, omitting survivors that have not detected it."""
         return [(self.notified[s] - self.at) * 1000 for s in self.survivors if s in self.notified]
 
     @property
@@ -65,7 +66,7 @@ class Incident:
 
     @property
     def healed_ms(self) -> float | None:
-        """The time until the victim rejoined, measured from the kill or from SIGCONT."""
+        """The time until the victim healed, measured from SIGKILL, or from SIGCONT if it was suspended."""
         since = self.at if self.fault.kind is Kind.KILL else self.returned_at
         return None if self.healed_at is None or since is None else (self.healed_at - since) * 1000
 
@@ -77,19 +78,17 @@ class Incident:
 
 @dataclass
 class Outage:
-    """A lighthouse outage and the training progress during it. Times are monotonic seconds."""
+    """Training progress while the lighthouse is down, and for ``RECONNECT_S`` after it restarts."""
 
     at: float
     back_at: float | None = None
     committed: Counter[str] = field(default_factory=Counter)
-    """Committed steps by process, from the kill until ``RETURN_S`` after the lighthouse returned."""
+    """The number of committed steps per process."""
     lost: Counter[str] = field(default_factory=Counter)
     longest_s: float = 0.0
-    """The longest time between two steps of one process."""
     _last: dict[str, float] = field(default_factory=dict)
 
     def stepped(self, entry: Stepped) -> None:
-        """Record a step if it falls within the outage."""
         if entry.at < self.at or (self.back_at is not None and entry.at > self.back_at + RETURN_S):
             return
         (self.committed if entry.committed else self.lost)[entry.name] += 1
@@ -98,12 +97,11 @@ class Outage:
 
     @property
     def down_s(self) -> float:
-        """The time from the kill until the lighthouse was listening again."""
         return 0.0 if self.back_at is None else self.back_at - self.at
 
     @property
     def is_over(self) -> bool:
-        """Whether every process has run a step more than ``RETURN_S / 2`` after the lighthouse returned."""
+        """Whether every process has kept training for ``RECONNECT_S / 2`` since the lighthouse restarted."""
         return (
             self.back_at is not None and min(self._last.values(), default=0.0) > self.back_at + RETURN_S / 2
         )
@@ -126,20 +124,18 @@ class Stage(Enum):
 
 
 class Milestone(NamedTuple):
-    """An event that gets a line in the timeline."""
-
     at: float
     stage: Stage
     incident: Incident | None = None
 
 
 class RunHistory:
-    """The record of one run.
+    """The faults, training progress and milestones of one demo run.
 
     Args:
         ranks: The number of processes per replica.
-        proactive: Whether failure notifications are enabled. Without them, a survivor detects a failure from
-            its collective's error, or at the latest from its first step without the victim.
+        proactive: Whether the lighthouse notifies survivors of failures. If not, a survivor is considered to
+            have detected a fault once a step fails or is committed without the victim.
     """
 
     def __init__(self, replica_ids: Sequence[str], *, proactive: bool, ranks: int = 1) -> None:
@@ -156,17 +152,16 @@ class RunHistory:
         self.proactive = proactive
         self._quorums: dict[str, int] = dict.fromkeys(self.names, 0)
         self._unexplained_lost_steps: defaultdict[int, Counter[str]] = defaultdict(Counter)
-        """Uncommitted attempts that belong to no incident, by step number and then by process."""
+        """Failed steps that no injected fault explains, counted by step number and process name."""
 
     # --- queries ---
 
     def names_of(self, replica_id: str) -> tuple[str, ...]:
-        """Return the names of a replica's processes, by rank."""
         return tuple([name_of(replica_id, rank, self.ranks) for rank in range(self.ranks)])
 
     @property
     def step(self) -> int:
-        """The lowest step of any process, excluding the victims of the incident in progress."""
+        """The lowest committed step of any process, ignoring a victim that has not healed yet."""
         away = self._open.victims if self._open else ()
         return min(step for name, step in self.steps.items() if name not in away)
 
@@ -183,14 +178,12 @@ class RunHistory:
 
     @property
     def _open(self) -> Incident | None:
-        """The incident in progress, if any."""
         last = self.incidents[-1] if self.incidents else None
         return last if last is not None and last.healed_at is None else None
 
     # --- injected faults ---
 
     def inject_fault(self, fault: Fault, at: float) -> None:
-        """Record a fault. ``at`` is the time just before it was injected."""
         assert self._open is None
         victims = self.names_of(fault.replica_id)
         survivors = tuple([name for name in self.names if name not in victims])
@@ -200,19 +193,16 @@ class RunHistory:
         self._note(at, Stage.FAULT_INJECTED, incident)
 
     def restore_replica(self, at: float) -> None:
-        """Record that the victim was restarted, or received SIGCONT."""
         incident = self.incidents[-1]
         incident.returned_at = at
         incident.return_step = max(self.steps[s] for s in incident.survivors)
         self._note(at, Stage.RETURNED, incident)
 
     def lighthouse_killed(self, at: float) -> None:
-        """Record that the lighthouse was killed. ``at`` is the time just before the signal."""
         self.outage = Outage(at)
         self._note(at, Stage.LIGHTHOUSE_KILLED)
 
     def lighthouse_back(self, at: float) -> None:
-        """Record that the lighthouse is listening again."""
         assert self.outage is not None
         self.outage.back_at = at
         self._note(at, Stage.LIGHTHOUSE_BACK)
@@ -220,7 +210,6 @@ class RunHistory:
     # --- journal entries ---
 
     def add_entry(self, entry: Entry) -> None:
-        """Record a journal entry."""
         if isinstance(entry, Stepped):
             self._stepped(entry)
         elif isinstance(entry, Notified):
@@ -254,13 +243,12 @@ class RunHistory:
         if not entry.committed:
             if self.milestones:
                 self._unexplained_lost_steps[entry.step][entry.name] += 1
-        elif incident is not None:  # committed before the fault, but read after it
+        elif incident is not None:  # a step from before the fault, whose journal entry was read late
             incident.quorum = max(incident.quorum, entry.quorum)
             if entry.name == incident.victims[incident.fault.rank]:
                 incident.step = entry.step + 1
 
     def _survived(self, incident: Incident, entry: Stepped) -> None:
-        """Record a step that a survivor finished after the fault, whether or not the step committed."""
         name = entry.name
         if entry.committed and entry.quorum == incident.quorum:
             return
@@ -279,7 +267,6 @@ class RunHistory:
 
     @staticmethod
     def _has_healed(incident: Incident, entry: Stepped) -> bool:
-        """Whether the victim has returned and committed a step later than ``incident.return_step``."""
         back = incident.returned_at is not None and entry.at > incident.returned_at
         return back and entry.committed and entry.step > incident.return_step
 

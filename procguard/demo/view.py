@@ -1,4 +1,4 @@
-"""Displays a demo run: live on a terminal, or as plain lines in a file or pipe. ``--json`` disables both."""
+"""Displays a ``procguard demo`` run: as a live dashboard on a terminal, and as plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -26,9 +26,8 @@ PLAIN_WIDTH = 120
 """The table width when there is no terminal."""
 REDRAW_S = 0.15
 LINES_AROUND_TIMELINE = 9
-"""The lines that the display needs in addition to the member rows and the timeline."""
+"""The terminal lines taken up by borders, headings and status lines."""
 LINES_MIN = 5
-"""The minimum number of timeline lines to show."""
 MEMBER_COLUMNS = {
     "Replica": 7,
     "State": 7,
@@ -43,9 +42,9 @@ OPTIONAL_COLUMNS = ("Incarnation", "Pid", "Phase", "Cause")
 """The columns to drop, in order, if the terminal is too narrow."""
 CAUSE_WIDTH_MIN = 17
 BORDER_WIDTH = 3
-"""The border width per column. The table adds one more character on the left."""
+"""The characters that padding and a separator add to each column's width."""
 ROWS_WIDTH_MIN = 70
-"""The minimum terminal width for one table row per fault. Narrower terminals get one value per line."""
+"""Narrower terminals show the result table with one value per line."""
 HEADING_WIDTH_MAX = 14
 STYLES = {
     MemberState.ALIVE: "green",
@@ -62,7 +61,7 @@ class View:
         """Called when the lighthouse is listening at ``address``."""
 
     def show(self, history: RunHistory, waiting_for: str) -> None:
-        """Display the progress so far. Called on every tick, so it must be fast."""
+        """Display the progress so far. Called from the demo's polling loop, so it must be fast."""
 
     def __enter__(self) -> View:
         return self
@@ -72,8 +71,6 @@ class View:
 
 
 class LineView(View):
-    """Prints each milestone as it happens."""
-
     def __init__(self, console: Console) -> None:
         self._console = console
         self._began_at = time.monotonic()
@@ -87,7 +84,7 @@ class LineView(View):
 
 
 class LiveView(LineView):
-    """Shows the job's members, quorum and timeline. Only the timeline stays on screen after the run."""
+    """A live dashboard of the replicas, quorum and timeline. Only the timeline remains after the run."""
 
     def __init__(self, console: Console) -> None:
         super().__init__(console)
@@ -107,7 +104,7 @@ class LiveView(LineView):
         if now < self._redraw_at:
             return
         self._redraw_at = now + REDRAW_S
-        if self._lighthouse:  # use the response to the previous request, to avoid blocking
+        if self._lighthouse:  # to avoid blocking, use the lighthouse's reply to the previous request
             for snapshot in self._lighthouse.receive(read_snapshot):
                 self._job = snapshot.jobs[0] if snapshot.jobs else None
             self._lighthouse.send(SnapshotRequest(""))
@@ -115,7 +112,6 @@ class LiveView(LineView):
         self._live.refresh()
 
     def _render(self, job: JobView | None, present: str) -> RenderableType:
-        """``present`` is the timeline's last line: the elapsed time and what the demo is waiting for."""
         members = job.members if job else ()
         lines_max = self._console.height - LINES_AROUND_TIMELINE - len(members)
         milestones = timeline(self._milestones, self._began_at)
@@ -137,7 +133,6 @@ class LiveView(LineView):
 
 
 def chosen_view(*, silent: bool) -> View:
-    """Return the view that suits the output destination."""
     if silent:
         return View()
     console = Console()
@@ -145,7 +140,6 @@ def chosen_view(*, silent: bool) -> View:
 
 
 def print_report(result: Result) -> None:
-    """Print the result table and the summary."""
     width_is_known = sys.stdout.isatty() or "COLUMNS" in os.environ
     console = Console() if width_is_known else Console(width=PLAIN_WIDTH)
     recovery = "on" if result.proactive else "off"
@@ -160,7 +154,7 @@ def print_report(result: Result) -> None:
 
 
 def _print_incidents(console: Console, final_snapshot: FinalSnapshot, *, since_restart: bool) -> None:
-    """Print the lighthouse's incidents since its last start, as ``procguard failures`` does."""
+    """Print what ``procguard failures`` would show. A restarted lighthouse omits earlier failures."""
     notable = incidents.notable_incidents(final_snapshot.job.incidents)
     at = time.time() - (time.monotonic() - final_snapshot.answered_at)
     console.print()
@@ -191,7 +185,6 @@ def _narrow_table(result: Result, title: str) -> Table:
 
 
 def print_line(console: Console, line: str) -> None:
-    """Print a line without markup or highlighting."""
     console.print(line, markup=False, highlight=False, soft_wrap=True)
 
 
@@ -217,7 +210,6 @@ def _members_table(members: tuple[MemberView, ...], width: int) -> Table:
 
 
 def _columns_within(width: int) -> list[str]:
-    """Return the member columns that fit a terminal of this width."""
     shown = list(MEMBER_COLUMNS)
     for heading in OPTIONAL_COLUMNS:
         if 1 + sum((MEMBER_COLUMNS[name] or CAUSE_WIDTH_MIN) + BORDER_WIDTH for name in shown) <= width:

@@ -1,7 +1,8 @@
-"""The guard: supervises the workers of a configuration file with ``procguard.process``.
+"""The guard: a process supervisor that runs and monitors the workers listed in a configuration file.
 
-``guard`` is the entry point. ``recovery`` acts on failures, ``remote`` tracks workers on other machines, and
-``control`` answers ``procguard status`` and the other subcommands.
+The ``guard`` module is the entry point. The ``recovery`` package restarts failed workers, ``remote`` tracks
+workers on other machines, and ``control`` serves CLI commands such as ``procguard status``. Local process
+handling is in ``procguard.process``.
 """
 
 from __future__ import annotations

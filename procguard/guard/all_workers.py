@@ -1,8 +1,8 @@
-"""``AllWorkers``: one interface for recovering, controlling and inspecting local and remote workers.
+"""Gives the guard (the process supervisor) a single interface to its local and remote workers.
 
-Local workers belong to a ``ProcessManager`` and a ``ProcessMonitor``. For remote workers, ``RemoteWorkers``
-provides the methods of both classes. If a local and a remote worker have the same ID, the local worker takes
-precedence.
+``ProcessManager`` starts and stops local workers, and ``ProcessMonitor`` checks their health.
+``RemoteWorkers`` does both for workers on other machines. If a local and a remote worker have the same ID,
+the local worker takes precedence.
 """
 
 from __future__ import annotations
@@ -21,11 +21,7 @@ from procguard.process.manager import ProcessManager
 
 
 class AllWorkers:
-    """Routes each call to the local or the remote implementation. Thread-safe.
-
-    Args:
-        configs: the settings of the local workers.
-    """
+    """Routes each call to a local or remote worker. Thread-safe. ``configs`` covers only local workers."""
 
     def __init__(
         self,
@@ -64,12 +60,11 @@ class AllWorkers:
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        """Start a worker, like ``ProcessManager.start_worker``."""
         owner = self._manager if self.is_local(worker_id) else self._remote
         return owner.start_worker(worker_id, delay_s=delay_s, environment=environment)
 
     def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> dict[str, bool]:
-        """Stop workers concurrently, like ``ProcessManager.stop_workers``."""
+        """Stop workers concurrently, each with its own reason. Return whether each one was stopped."""
         local = {worker_id: stop for worker_id, stop in stops.items() if self.is_local(worker_id)}
         remote = {worker_id: stop for worker_id, stop in stops.items() if worker_id not in local}
         pending = self._remote.ask_to_stop(remote, force)
@@ -77,7 +72,6 @@ class AllWorkers:
         return stopped | {worker_id: future.result().ok for worker_id, future in pending.items()}
 
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
-        """Signal a worker, like ``ProcessManager.kill_worker``."""
         owner = self._manager if self.is_local(worker_id) else self._remote
         return owner.kill_worker(worker_id, signal)
 
@@ -87,14 +81,13 @@ class AllWorkers:
         self._remote.subscribe(callback)
 
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
-        """Return part of a worker's output, or its tail if ``offset`` is None. Raises ``UsageError``."""
+        """Read a log from byte ``offset``, or its tail if None. Raises ``UsageError`` for a bad stream."""
         owner = self._manager if self.is_local(worker_id) else self._remote.launchers
         return owner.read_log(worker_id, stream, offset, bytes_max)
 
     # --- health
 
     def get_status(self, worker_id: str) -> HealthStatus:
-        """Return the worker's health status."""
         return self._monitor_of(worker_id).get_status(worker_id)
 
     def get_reasons(self, worker_id: str) -> list[str]:
@@ -106,9 +99,9 @@ class AllWorkers:
         return self._monitor_of(worker_id).get_usage(worker_id)
 
     def environment(self, worker_id: str) -> dict[str, str]:
-        """Return the environment variables that a local worker needs to reach its monitor.
+        """Return the environment variables that a local worker needs to send heartbeats to the monitor.
 
-        For a remote worker, the ``procguard-worker`` launcher on its machine sets these variables.
+        The result is empty for a remote worker, because ``procguard-worker`` sets its variables.
         """
         return self._monitor.environment(worker_id) if self.is_local(worker_id) else {}
 

@@ -1,6 +1,6 @@
-"""Validates a guard's configuration file, including the Python modules that its settings require.
+"""Validates the configuration file of a guard (the process supervisor), and the Python packages it needs.
 
-Startup, reload and ``procguard check-config`` apply the same checks, so they accept the same files.
+Startup, reload and ``procguard check-config`` all use this module, so they accept the same files.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ WEB_MODULES = ("fastapi", "uvicorn", "prometheus_client")
 
 
 def absolute_path(path: Path) -> Path:
-    """Return an absolute path that stays valid if the current directory is removed. Symlinks are kept."""
+    """Return an absolute path that stays valid if the cwd is removed. Symlinks are not resolved."""
     if path.is_absolute():
         return path
     base, parts = Path.cwd(), path.parts
@@ -36,12 +36,12 @@ def checked(
     replaces: GuardConfig | None = None,
     warn: Callable[[Problem], object] = lambda warning: None,
 ) -> tuple[GuardConfig | None, list[Problem]]:
-    """Return the configuration and its problems. The file is valid if there are no problems.
+    """Load ``file``, and return the configuration and its validation errors, if any.
 
     Args:
-        elsewhere: the file is for another machine, so do not check that programs and directories exist.
-        replaces: the running configuration, if the file is being reloaded.
-        warn: receives each setting that is valid but probably unintended.
+        elsewhere: The file will be used on another machine, so do not check that programs and paths exist.
+        replaces: The running configuration, if the file is being reloaded.
+        warn: Called for each setting that is valid but probably unintended.
     """
     loader = ConfigLoader(file, look_at_machine=not elsewhere, replaces=replaces)
     config, problems = loader.check()

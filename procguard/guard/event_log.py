@@ -1,6 +1,6 @@
-"""The event log of this guard: a bounded list of numbered events, newest last.
+"""An in-memory log of recent worker starts, exits, health changes and recoveries.
 
-The log is informational, for example for ``procguard events``. No decision depends on it.
+The guard (the process supervisor) keeps this log only to display it, as in ``procguard events``.
 """
 
 from __future__ import annotations
@@ -28,11 +28,7 @@ _LIVING = (
 
 
 class EventLog:
-    """A thread-safe log of recent events.
-
-    Args:
-        wall_clock: returns Unix time in seconds.
-    """
+    """A thread-safe ring buffer of numbered events. ``wall_clock`` must return Unix seconds."""
 
     def __init__(self, wall_clock: Callable[[], float] = time.time) -> None:
         self._wall_clock = wall_clock
@@ -40,9 +36,8 @@ class EventLog:
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT_MAX)
         self._seq = 0
         self._ended: set[str] = set()
-        """Workers whose last process has exited."""
         self.ended_at: dict[str, float] = {}
-        """When each worker's last process exited, in Unix seconds, if this guard observed it."""
+        """The Unix time of each worker's latest exit since the guard started."""
 
     def add(self, kind: str, text: str, worker_id: str | None = None, at: float | None = None) -> None:
         """Record an event. ``at`` defaults to the current time."""
@@ -50,7 +45,7 @@ class EventLog:
             self._add(kind, text, worker_id, at)
 
     def add_event(self, event: WorkerEvent) -> None:
-        """Record an event of a worker's process."""
+        """Record that a worker's process started, exited or survived SIGKILL."""
         with self._lock:
             if isinstance(event, WorkerStarted):
                 self._ended.discard(event.worker_id)
@@ -64,14 +59,13 @@ class EventLog:
                 self._add("unkillable", UNKILLABLE_TEXT, event.worker_id, event.at)
 
     def add_health(self, worker_id: str, status: HealthStatus, reasons: Sequence[str]) -> None:
-        """Record a health change. After a worker exits, late statuses such as ``HEALTHY`` are ignored."""
+        """Record a health change. A stale status, such as ``HEALTHY`` after the worker exited, is dropped."""
         why = f": {'; '.join(reasons)}" if reasons else ""
         with self._lock:
             if worker_id not in self._ended or status not in _LIVING:
                 self._add("health", f"{status.value}{why}", worker_id)
 
     def add_recovery(self, outcome: RecoveryOutcome) -> None:
-        """Record the outcome of a recovery."""
         if outcome.kind is OutcomeKind.GAVE_UP:
             self.add("gave_up", outcome.reason)
         elif outcome.failed:

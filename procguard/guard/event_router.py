@@ -1,7 +1,12 @@
-"""Routes events between the process manager, monitor, adapter, recovery and event log.
+"""Connects the components of the guard (the process supervisor) to each other through callbacks.
 
-The *adapter* is the pluggable channel between the guard and its workers. Failures from the monitor or the
-adapter start a recovery. All callbacks run on threads that must not block.
+Worker failures are forwarded to the ``FailureHandler``, which runs the recovery. They have three sources:
+
+- The *monitor*, which checks the health of local workers.
+- A *launcher* (``procguard-worker``), which runs a worker on another machine.
+- The *adapter*, a pluggable communication channel between the guard and its workers.
+
+The callbacks run on the threads of those components, so they must not block.
 """
 
 from __future__ import annotations
@@ -25,7 +30,11 @@ _log = logging.getLogger(__name__)
 
 
 class EventRouter:
-    """Routes events. Call ``connect`` first, and ``open_adapter`` after adopting running workers."""
+    """Forwards worker events and failures to the ``FailureHandler`` and the ``EventLog``.
+
+    Call ``connect`` first. Call ``open_adapter`` after taking over any workers that an earlier guard process
+    left running.
+    """
 
     def __init__(
         self,
@@ -73,7 +82,7 @@ class EventRouter:
     def worker_event(self, event: WorkerEvent) -> None:
         """Handle the start or exit of a worker's process.
 
-        Runs on the process manager's thread or, for a remote worker, on the thread that tracks launchers.
+        Runs on the event loop thread of ``ProcessManager`` (local workers) or ``Launchers`` (remote workers).
         """
         worker_id = event.worker_id
         self._event_log.add_event(event)
@@ -90,17 +99,17 @@ class EventRouter:
             _log.error("%s (pid %s) %s", worker_id, event.pid, UNKILLABLE_TEXT)
 
     def monitor_failures(self, failures: Sequence[FailureDetails]) -> None:
-        """Start a recovery for failures from the monitor, or add them to the running recovery."""
+        """Handle failures that the monitor detected, by starting a recovery or extending the current one."""
         failures = [failure for failure in failures if not self._ended_for_restart(failure)]
         if failures:
             hung = {failure.worker_id: failure.text for failure in failures if failure.reason.hung}
             self._recover({failure.worker_id: failure.pid for failure in failures}, hung)
 
     def remote_failure(self, failure: WorkerFailed) -> None:
-        """Handle a failure that a launcher reported, or a launcher's heartbeat timeout.
+        """Handle the failure of a remote worker.
 
-        After a timeout, the worker may still be running, so no recovery starts unless ``stop_all_on_failure``
-        is set.
+        If its launcher merely stopped sending heartbeats, the worker may still be running. In that case, a
+        recovery starts only if the ``stop_all_on_failure`` setting is enabled.
         """
         if failure.silent and not self._recovery.settings.stop_all_on_failure:
             return
@@ -108,7 +117,7 @@ class EventRouter:
         self._recover({failure.worker_id: failure.pid}, hung)
 
     def _ended_for_restart(self, failure: FailureDetails) -> bool:
-        """Return whether the worker exited only because the previous guard was restarting it."""
+        """Whether the worker was stopped for a restart that an earlier guard process did not finish."""
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)
 
@@ -123,7 +132,7 @@ class EventRouter:
             self._event_log.add(
                 "told", f"failure reported by the adapter: {failure.reason}", failure.worker_id
             )
-            # Ignore reports about a process that has been replaced. A PID of 0 means unknown.
+            # Ignore a stale report if the worker has restarted since. A PID of 0 means unknown.
             if failure.worker_id in now_pids and failure.pid in (0, now_pids[failure.worker_id]):
                 hung[failure.worker_id] = failure.reason
         if hung:
@@ -133,5 +142,5 @@ class EventRouter:
         self._event_log.add("recovery", f"recovery of {', '.join(pids)} is asked for")
         try:
             self._recovery.report_failure(pids, pids=pids, hung=hung)
-        except UsageError as error:  # all of these workers have been removed
+        except UsageError as error:  # the failed workers are no longer registered
             _log.warning("Skipping recovery: %s", error)
