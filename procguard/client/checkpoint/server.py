@@ -1,21 +1,19 @@
-"""The serving side of healing: serves one published state over HTTP to clients with an access token.
+"""The HTTP server from which a healing (out-of-date) replica downloads this rank's state.
 
 The only request is ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait``
-(seconds). The server delays its response until a state is published, so a healing replica may send the
-request before its source is ready. With the query ``?manifest`` the response lists the digests and sizes of
-the state's arrays (see ``sharing``). ``?omit=<hexadecimal bit mask>`` leaves out arrays. Status codes:
-- 200: a state stream follows.
+(seconds). It is a long poll: the response is delayed until a state is published. The query ``?manifest``
+returns only the digests and sizes of the arrays, and ``?omit=<hexadecimal bit mask>`` skips arrays. Ranks on
+one node use these queries to split a download among themselves (see ``sharing``). Status codes:
+- 200: the serialized state follows.
 - 400: the request is malformed.
-- 403: the token is unknown.
-- 409: the source serves another step.
-- 425: the source has published the manifest but is still fetching the arrays from a peer, so retry.
-- 503: nothing was published in time, or the source aborted or is busy.
+- 403: the access token is unknown.
+- 409: the published state is for a different step.
+- 425: retry later, because this rank is still downloading the arrays that it will serve.
+- 503: no state was published in time, the server is busy, or ``abort`` was called.
 
-A transfer reads the trainer's live arrays, so ``withdraw`` waits until no transfer is running. It disconnects
-stalled transfers, whose receivers then reject the truncated stream.
+Transfers read the trainer's live arrays, so call ``withdraw`` before modifying them.
 
-Each connection has a daemon thread, and the numbers of connections and transfers are limited. One lock
-(``_changed``) protects admission, and is never held while data is sent.
+Each connection has a daemon thread. No lock is held while data is sent.
 """
 
 from __future__ import annotations
@@ -49,11 +47,11 @@ NOT_YET = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
 TRANSFER_COUNT_MAX = 4  # transfers share one network card, so requests beyond this number wait
-# A round is one attempt at a training step. The tokens of the current and the previous round are valid,
-# because a request may race with a new round.
+# Each attempt at a training step gets a new token. The previous token stays valid, because a request may
+# already be in flight when it is replaced.
 TOKEN_COUNT_MAX = 2
-REQUEST_TIMEOUT_S = 10.0  # for a peer to send its request
-WAIT_S_MAX = 3600.0  # the longest time that a request is held
+REQUEST_TIMEOUT_S = 10.0  # how long a client may take to send its request
+WAIT_S_MAX = 3600.0  # upper bound on the ProcGuard-Wait header
 WRITE_BUFFER_BYTES = 64 << 10  # coalesces small arrays; larger writes bypass the buffer
 
 _TIMEVAL = struct.Struct("@ll")  # struct timeval: seconds, microseconds
@@ -77,12 +75,11 @@ class Rejection:
 
 
 def omitting(buffers: set[int]) -> str:
-    """Return the URL query that leaves out the arrays with these indices."""
     return f"{OMIT_QUERY}{sum(1 << each for each in buffers):x}"
 
 
 def omitted_in(query: str) -> set[int]:
-    """Invert ``omitting``. Raises ``ValueError`` for an unknown query."""
+    """Return the indices of the arrays to omit. Raises ``ValueError`` for an unknown query."""
     if query in ("", MANIFEST_QUERY):
         return set()
     if not re.fullmatch(f"{OMIT_QUERY}[0-9a-f]+", query):
@@ -101,12 +98,10 @@ class CheckpointSource:
         self._published: Publication | None = None
         self._sending: set[socket.socket] = set()
         self._aborted: tuple[str, ...] = ()
-        """The tokens of aborted rounds. Requests with them are rejected instead of held."""
         self._closed = False
         self._ended = 0
-        """Transfers that have ended since the last publication."""
+        """Successful and failed transfers since the last ``publish``."""
         self.sent_at = 0.0
-        """When a transfer last made progress."""
         self._server = _Server(self, listen(address, port, CONNECTION_COUNT_MAX))
         self._accepting = threading.Thread(
             target=self._server.serve_forever, name="procguard-checkpoint", daemon=True
@@ -130,12 +125,12 @@ class CheckpointSource:
             self._changed.notify_all()
 
     def await_ended(self, count: int, timeout_s: float) -> bool:
-        """Wait until ``count`` transfers have ended or the state is withdrawn. Return False on a timeout."""
+        """Wait until ``count`` transfers finish or ``withdraw`` is called. Return False on a timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: self._ended >= count or self._published is None, timeout_s)
 
     def withdraw(self, timeout_s: float) -> None:
-        """Stop admitting transfers, and wait for the running ones.
+        """Stop serving the state, and wait for the running transfers to finish.
 
         They are canceled if none of them makes progress for ``timeout_s``.
         """
@@ -155,7 +150,7 @@ class CheckpointSource:
                 sent_at = self.sent_at
 
     def abort(self) -> None:
-        """Cancel running transfers, and reject this round's pending and future requests."""
+        """Cancel running transfers, and reject all requests that use a token issued so far."""
         with self._changed:
             self._published = None
             self._aborted = tuple(self._tokens)
@@ -163,7 +158,6 @@ class CheckpointSource:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Abort all transfers and release the port."""
         self._closed = True
         self.abort()
         with suppress(OSError):
@@ -186,10 +180,9 @@ class CheckpointSource:
     def admit(
         self, token: str, step: int, wait_s: float, connection: socket.socket, *, is_transfer: bool = True
     ) -> Publication | Rejection:
-        """Wait until a request can be admitted or rejected.
+        """Block until a request can be served or rejected. After serving it, call ``release``.
 
-        An admitted connection counts as running until ``release``. A request for the manifest is not a
-        transfer, and does not wait for a free slot.
+        ``is_transfer`` is False for a manifest request, which is exempt from ``TRANSFER_COUNT_MAX``.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._decide(token, step, is_transfer), wait_s)
@@ -256,8 +249,6 @@ class _Server(ThreadingTCPServer):
 
 
 class _RequestHandler(PromptRequests):
-    """Handles the single request of a connection."""
-
     server: _Server
     protocol_version = "HTTP/1.1"
     default_request_version = "HTTP/1.1"  # so that a request without a version also gets a status line
@@ -290,12 +281,12 @@ class _RequestHandler(PromptRequests):
             self.server.source.release(self.connection, is_transfer=is_transfer)
 
     def _stream(self, encoded: Encoded, stall_timeout_s: float) -> None:
-        # Use a blocking socket with a kernel timeout instead of settimeout(), so that a chunk takes one
-        # system call. Each call must reacquire the GIL, which costs 5 ms while the trainer holds it. While
-        # another thread is busy, the blocking socket raises the throughput from 0.2 to 0.5 GB/s.
+        # Use SO_SNDTIMEO instead of settimeout(), so that each chunk needs only one system call. Reacquiring
+        # the GIL after a system call takes 5 ms if the training thread is busy. In that case SO_SNDTIMEO
+        # raises the throughput from 0.2 to 0.5 GB/s.
         self.connection.settimeout(None)
-        # Use half the timeout, because a stall can span two ``send`` calls. The first call sends some
-        # bytes, waits for the timeout, and returns their count. The second call waits again and raises.
+        # Halve the timeout, because a stall can span two send() calls: the first times out with a partial
+        # write, and only the second raises.
         stall_us = int(stall_timeout_s / 2 * 1e6)
         self.connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(*divmod(stall_us, 10**6))
@@ -306,7 +297,7 @@ class _RequestHandler(PromptRequests):
                 self._send(memoryview(part).cast("B"))
             self.wfile.flush()
         except OSError:
-            self.connection.shutdown(socket.SHUT_RDWR)  # do not wait again to flush the buffer
+            self.connection.shutdown(socket.SHUT_RDWR)  # otherwise the final flush would block again
             raise
 
     def _send(self, part: memoryview) -> None:
@@ -316,7 +307,7 @@ class _RequestHandler(PromptRequests):
             return
         self.wfile.flush()
         rest = part
-        while rest:  # on a slow link, each call returns what it has sent when the kernel's timeout expires
+        while rest:  # on a slow link, send() can time out after a partial write
             rest = rest[self.connection.send(rest) :]
             self.server.source.sent_at = time.monotonic()
 

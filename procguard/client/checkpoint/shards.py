@@ -1,7 +1,9 @@
-"""DTensors in a state dict. Each rank sends its local shard and the layout; nothing is gathered.
+"""Helpers for DTensors, including their transfer to a replica that heals (loads a peer's state).
 
-A device mesh holds process groups and cannot be sent, so the receiver rebuilds each DTensor on the matching
-mesh of its own state. PyTorch is never imported here: if a DTensor exists, PyTorch is already loaded.
+Each rank sends its local shard and the layout; nothing is gathered. A device mesh holds process groups and
+cannot be serialized, so the receiver rebuilds each DTensor on its own equivalent mesh.
+
+This module never imports PyTorch: if a DTensor exists, PyTorch is already loaded.
 """
 
 from __future__ import annotations
@@ -24,28 +26,27 @@ def _is_public() -> bool:
 
 
 def is_dtensor(value: Any) -> bool:
-    """Return whether ``value`` is a DTensor."""
     return hasattr(value, "placements") and isinstance(value, getattr(_module(), "DTensor", ()))
 
 
 def local(value: Any) -> Any:
-    """Return this rank's shard of a DTensor, sharing its memory, or any other value unchanged."""
+    """Return a view of a DTensor's local shard. Other values are returned unchanged."""
     if not is_dtensor(value):
         return value
     with sys.modules["torch"].no_grad():
         shard = value.to_local()
-    return shard.wait() if hasattr(shard, "wait") else shard  # an async collective may still be filling it
+    return shard.wait() if hasattr(shard, "wait") else shard  # an async collective may still be writing to it
 
 
 def distributed_like(example: Any, shard: Any) -> Any:
-    """Invert ``local``: return ``shard`` with the layout of ``example``, on the same device and memory."""
+    """If ``example`` is a DTensor, wrap ``shard`` in a DTensor with the same layout, without copying."""
     if not is_dtensor(example):
         return shard
     return type(example)(shard, example._spec, requires_grad=False)  # from_local would undo CPU offloading
 
 
 def describe_sharding(tensor: Any) -> str:
-    """Describe how a tensor is distributed, identically on all ranks."""
+    """Describe a tensor's placements and mesh shape. The result is the same on all ranks."""
     if not is_dtensor(tensor):
         return "not sharded"
     return f"{list(tensor.placements)} on a mesh of shape {list(tensor.device_mesh.shape)}"
@@ -66,12 +67,11 @@ def pack(path: str, value: Any) -> Any:
 
 
 def is_packed(value: Any) -> bool:
-    """Return whether ``pack`` made this value from a DTensor."""
     return type(value) is dict and _MARKER in value
 
 
 def needs_unpacking(value: Any) -> bool:
-    """Return whether a state that contains this value must pass through ``Unpacker``."""
+    """Return whether ``value`` is a packed DTensor or, if CUDA is in use, an optimizer's state dict."""
     return is_packed(value) or (_is_optimizer_state(value) and _uses_cuda())
 
 
@@ -80,31 +80,28 @@ def _uses_cuda() -> bool:
 
 
 def _is_optimizer_state(value: Any) -> bool:
-    """Return whether ``value`` is an optimizer's state dict.
-
-    ``Unpacker`` overwrites an optimizer's tensors in place. Otherwise ``Optimizer.load_state_dict`` would
-    copy the fetched tensors to the device before it frees the old ones.
-    """
     return type(value) is dict and value.keys() == {"state", "param_groups"}
 
 
 class Unpacker:
-    """Rebuilds a peer's DTensors, given the values of this rank's own state by path.
+    """Converts a state received from a peer back into DTensors.
 
-    A device may have no room for a second copy of the state. Shards and optimizer tensors that are already on
-    the device are therefore reused, and ``write`` copies the peer's values into them.
+    A GPU may have no room for a second copy of the state, so this rank's existing shards and optimizer
+    tensors are overwritten in place. Otherwise ``Optimizer.load_state_dict`` would allocate the new tensors
+    before it frees the old ones.
+
+    Args:
+        local_state: this rank's current state, flattened into a mapping from key path to value.
     """
 
     def __init__(self, own: dict[str, Any]) -> None:
         self._own = own
         tensors = [value for value in own.values() if is_dtensor(value)]
         self._examples = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
-        """One of this rank's DTensors for each device mesh."""
         self._placements = {repr(each): each for tensor in tensors for each in tensor.placements}
         self._tensors_per_storage = Counter(
             _memory(value) for value in own.values() if hasattr(value, "untyped_storage")
         )
-        """For each storage, the number of this rank's tensors that use it."""
         self._optimizers = tuple(f"{path}state." for path, each in own.items() if _is_optimizer_state(each))
         self._moved: dict[int, Any] = {}
         self._writes: list[tuple[Any, Any]] = []
@@ -122,7 +119,7 @@ class Unpacker:
                 if is_tensor and path.startswith(self._optimizers)
                 else value
             )
-        # Optimizer state does not exist before the first step, so there may be no tensor to compare with.
+        # Optimizer state is created lazily, so this rank may have no tensor at this path yet.
         api, example = _module(), self._examples.get(value["mesh"])
         if example is None:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
@@ -139,11 +136,11 @@ class Unpacker:
             shape=sys.modules["torch"].Size(value["shape"]),
             stride=tuple(value["stride"]),
         )
-        device = local(example if own is None else own).device  # the CPU if the shard is offloaded
+        device = local(example if own is None else own).device  # CPU if the shard is offloaded
         return distributed_like(layout, self._placed(value["local"], local(own), device))
 
     def write(self) -> None:
-        """Fill the reused shards. Call it once the whole state was unpacked without an error."""
+        """Copy the peer's values into the reused tensors. Call it once, after the whole state is unpacked."""
         for own, fetched in self._writes:
             own.copy_(fetched)
 
@@ -151,7 +148,7 @@ class Unpacker:
         is_reusable = (
             own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
         )
-        # Do not reuse a tensor that shares its memory with another: the two may be distinct on the peer.
+        # Do not overwrite tensors that share a storage, because their values may differ on the peer.
         if is_reusable and self._tensors_per_storage[_memory(own)] == 1:
             self._writes.append((own.detach(), fetched))
             return own.detach()

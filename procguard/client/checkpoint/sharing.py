@@ -1,7 +1,7 @@
-"""Divides a state transfer among the ranks of one node, so that each distinct array crosses the network once.
+"""Splits the download of a peer's state among the ranks of one node.
 
-Ranks compare digests instead of assuming that they hold the same state, because optimizers and buffers may
-differ by rank even in a model that is not sharded.
+If several ranks need the same array, one of them downloads it and serves it to the others. Identical arrays
+are found by digest, because optimizer state and buffers may differ by rank even in an unsharded model.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from procguard.errors import CheckpointError
 SHARED_BYTES_MIN = 4 << 10
 
 Manifest = list[tuple[str, int]]
-"""The name and size of each buffer in one rank's serialized state.
+"""The content ID and size in bytes of each array in one rank's serialized state.
 
-Equal names mean equal contents. Small buffers and ``bytes`` objects have an empty name.
+Arrays with the same ID are identical. Small arrays and ``bytes`` objects are never shared; their ID is empty.
 """
 
 
 def manifest_of(encoded: Encoded) -> Manifest:
-    """Name each array by its digest, plus a counter that keeps equal arrays within one state distinct."""
+    """Build a manifest. Each ID is a digest plus a counter, so that IDs are unique within one state."""
     manifest: Manifest = []
     seen: Counter[int] = Counter()
     with encoded.reading():
@@ -39,7 +39,6 @@ def manifest_of(encoded: Encoded) -> Manifest:
 
 
 def checked_manifest(received: Any) -> Manifest:
-    """Raise ``CheckpointError`` unless a peer's answer is a manifest."""
     if type(received) is not list or not all(
         type(each) is tuple and [*map(type, each)] == [str, int] for each in received
     ):
@@ -48,10 +47,7 @@ def checked_manifest(received: Any) -> Manifest:
 
 
 def fetchers(manifests: Sequence[Manifest]) -> dict[str, int]:
-    """Assign each array that several ranks need to one rank, which fetches it from the source.
-
-    Every rank is assigned a similar number of bytes.
-    """
+    """Choose the rank that downloads each shared array, balancing the number of bytes per rank."""
     needed_by: dict[tuple[str, int], list[int]] = {}
     for rank, manifest in enumerate(manifests):
         for name, length in manifest:

@@ -1,16 +1,13 @@
 """A 64-bit checksum of a state dict, independent of the order of its keys.
 
-Each value is hashed with its key path, so swapped values are detected. An array contributes its dtype, its
-shape, and the row and column sums of its memory, viewed as rows of ``ROW_BYTES`` (64-bit words, modulo
-2**64). Any change within one word, even one bit of a NaN, changes a row sum. Swapping two words changes two
-row sums or, within a row, two column sums. Accidental changes are very unlikely to cancel out in all rows and
-columns.
+It detects faulty memory and replicas that have diverged. It is not cryptographic.
 
-One core computes this checksum at 8.2 GB/s, a plain sum at 16.4 GB/s and CRC-32 at 3.4 GB/s. The state is not
-copied, except for noncontiguous arrays. Tensors on a device are summed there, with the same result.
+Each value is hashed with its key path, so swapped values are detected. An array's memory is viewed as a
+matrix of 64-bit words with ``ROW_BYTES`` per row. Its row and column sums (modulo 2**64) are hashed with its
+dtype and shape. Together, these sums detect any flipped bit and any two swapped words.
 
-The checksum detects faulty memory and training loops that let replicas drift apart. It is not secure against
-an attacker.
+On one core, this runs at 8.2 GB/s, compared with 3.4 GB/s for CRC-32. Only noncontiguous arrays are copied.
+GPU tensors are summed on the GPU, with the same result.
 """
 
 from __future__ import annotations
@@ -26,12 +23,12 @@ from procguard.client.checkpoint.stream import DEPTH_MAX, described
 
 ROW_BYTES = 4 << 10
 PIECE_ROWS = 256
-"""Rows per block. A block stays in the CPU cache while its rows and columns are summed."""
+"""Rows are summed in blocks of this size, which fit in the CPU cache."""
 SUM_BYTES = 8
 SUM_MAX = (1 << 8 * SUM_BYTES) - 1
 
 DeviceSums = Callable[[Sequence[Any], int], Sequence[bytes]]
-"""Given device tensors and ``ROW_BYTES``, returns each tensor's row sums, column sums and leftover bytes."""
+"""Computes ``row_and_column_sums`` for GPU tensors, given the tensors and ``ROW_BYTES``."""
 Path = tuple[str | int, ...]
 
 
@@ -39,11 +36,11 @@ def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) ->
     """Return the checksum of ``state``.
 
     Args:
-        left_out: names to exclude. A name is a key, or several keys joined by dots, and matches anywhere in a
-            path: ``loader`` excludes ``state["loader"]`` and everything in it.
+        excluded: keys or dotted key paths to skip, at any depth. For example, ``"loader"`` skips
+            ``state["loader"]`` and ``state["user"]["loader"]``.
 
     Raises:
-        UnsupportedState: the state contains an object that healing cannot send either.
+        UnsupportedState: the state contains an object that cannot be serialized.
     """
     total = 0
     on_device = []
@@ -70,7 +67,7 @@ def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) ->
 
 
 def _leaves(value: Any, path: Path, name: str, left_out: Sequence[str]) -> Iterator[tuple[Path, Any]]:
-    """Yield each leaf value with its path. ``name`` is the path with dots around each key."""
+    """Yield each leaf with its path. ``name`` is ``path`` as a string, such as ``".model.bias."``."""
     if any(each in name for each in left_out):
         return
     children: Any = None

@@ -1,4 +1,7 @@
-"""Traversal of state dicts. A path is the keys that lead to a value, each between dots: ``.model.bias.``"""
+"""Traversal of nested state dicts.
+
+Values are identified by dotted paths: the path of ``state["model"]["bias"]`` is ``".model.bias."``.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,10 @@ from procguard.client.checkpoint.stream import DEPTH_MAX
 def transform(
     value: Any, visit: Callable[[str, Any], Any], path: str = ".", parents: tuple[int, ...] = ()
 ) -> Any:
-    """Copy the containers of a state and replace each value, innermost first, with ``visit(path, value)``.
+    """Return a copy of a nested state with ``visit(path, value)`` applied to every node, bottom-up.
 
-    Cycles and excessive nesting are left in place for the encoder to report. ``parents`` holds the ``id()``
-    of each container that encloses ``value``.
+    The traversal stops at cycles and at ``DEPTH_MAX``; both are reported later, when the state is serialized.
+    ``parents`` holds the ``id()`` of each container that encloses ``value``.
     """
     kind = type(value)
     is_container = kind in (dict, OrderedDict, Counter, list, tuple)
@@ -29,7 +32,7 @@ def transform(
 
 
 def by_path(state: Any) -> dict[str, Any]:
-    """Return every value in a state, containers included."""
+    """Map the path of every leaf and container to its value."""
     found: dict[str, Any] = {}
 
     def record(path: str, value: Any) -> Any:
@@ -41,14 +44,15 @@ def by_path(state: Any) -> dict[str, Any]:
 
 
 def is_under(path: str, names: Collection[str]) -> bool:
-    """Return whether a path contains one of ``names``, each a key or several keys joined by dots."""
+    """Return whether ``path`` contains one of ``names``, such as ``"model"`` or ``"model.bias"``."""
     return any(f".{name}." in path for name in names)
 
 
 def assigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
-    """Return the path of a number or string that was assigned between two reads of a state, or None.
+    """Compare two snapshots of a state, and return the path of the first reassigned number or string.
 
-    Floats are compared with ``is``, because a newly assigned learning rate may happen to equal the old one.
+    Returns None if there is none. Floats are compared by identity, to detect a learning rate that was set
+    again to the same value.
     """
     old = by_path(before)
     for path, value in by_path(after).items():

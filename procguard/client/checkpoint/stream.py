@@ -1,38 +1,32 @@
-"""Serializes a state dict as the byte stream that a recovering replica reads from a peer, its *source*.
+"""The wire format in which a replica sends its state dict to a recovering peer.
 
 ::
 
     preamble    magic "PGSTATE2", header_bytes (uint64)
     header      msgpack [structure, [length of each buffer in bytes]]
     checksum    CRC-32 of preamble and header
-    buffer 0    raw bytes, in the order in which the structure names the buffers
+    buffer 0    raw bytes; buffers are in depth-first order
     checksum    of buffer 0 (uint32)
     buffer 1    ...
 
-The *structure* is the state dict without the contents of its arrays and ``bytes``, which are the *buffers*.
-Integers are big-endian. In the structure, None, bool, int, float and str are stored directly. Every other
-value is an array that begins with a tag: ``["tuple", ...]``, ``["dict", key, value, ...]``, ``["bytes"]``,
-``["ndarray", "<f4", [2, 3], False]``, and ``["str", bytes]`` for a string with lone surrogates. This keeps
-tuples distinct from lists, and str keys from int keys. Array contents bypass msgpack: encoding yields views
-of the caller's memory, and decoding reads directly into the arrays that it returns. An array is copied only
-if it is noncontiguous or not in host memory, and only one such copy exists at a time.
+Integers are big-endian. A *buffer* is the contents of one array (NumPy or torch) or ``bytes`` object. The
+*structure* is the rest of the state dict. It stores None, bool, int, float and str directly, and every other
+value as a tagged list:
+- ``["tuple", ...]``, ``["dict", key, value, ...]``: a container.
+- ``["bytes"]``, ``["ndarray", "<f4", [2, 3], False]``: a value whose contents are in the next buffer.
+- ``["str", bytes]``: a string with lone surrogates.
+- ``["same", 3]``: another reference to the array in buffer 3. Tied weights are thus sent once and stay tied.
 
-An array that occurs twice in the state, as tied weights do, is sent once and decoded as one object:
-``["same", 3]`` refers to the array of buffer 3.
+Buffers are sent and received without copying, except that noncontiguous and GPU arrays are staged in host
+memory one at a time. A receiver may ask the sender to omit arrays, which then decode as ``Omitted``.
 
-A receiver may ask the source to omit arrays. Their buffers are then empty, and decode as ``Omitted``.
+The checksum of a ``bytes`` object is its CRC-32. For speed (25 GB/s instead of 4.2 GB/s), an array is first
+reduced: each 4 KiB page is summed as little-endian uint64 values, modulo 2**64. The CRC-32 then covers these
+sums and the final partial page. This detects any changed word, and lost, duplicated or reordered pages, but
+is not cryptographic.
 
-The checksum of ``bytes`` is its CRC-32. The checksum of an array is the CRC-32 of its page sums and of the
-bytes after the last whole page. A page sum adds 512 little-endian uint64 values, modulo 2**64. The checksum
-detects any changed word, and lost, duplicated or moved pages, which faulty hardware or a concurrent write can
-cause. It is not secure against an attacker; the token in the transport's URL controls access. The checksum
-runs at 25 GB/s (plain CRC-32: 4.2 GB/s, Adler-32: 3.5 GB/s), so a loopback transfer reaches 2.9 GB/s instead
-of the 1.4 GB/s with plain CRC-32.
-
-A stream is untrusted input. Each size is checked against the total length before memory is allocated, and
-nothing is returned until every checksum has matched. There is no pickle, so a stream can build only the
-supported types. NumPy and torch are imported only if the stream contains their arrays. This module uses no
-socket, clock or file.
+A stream is untrusted input. Sizes are validated before memory is allocated, nothing is returned until every
+checksum has matched, and pickle is not used. NumPy and torch are imported only when needed.
 """
 
 from __future__ import annotations
@@ -56,15 +50,15 @@ from msgspec import DecodeError, msgpack
 from procguard.client.checkpoint.device import current_stream, in_stream
 from procguard.errors import CheckpointError, UnsupportedState
 
-# Chunk sizes, in whole pages. The source sends large chunks to reacquire the GIL less often while its trainer
-# runs. The receiver reads small chunks, which stay in the CPU cache for checksumming while the next ones
-# arrive. Over loopback, small reads reach 2.9 GB/s, compared with 2.0 GB/s for 16 MiB reads.
+# Chunk sizes must be multiples of PAGE_BYTES. Sends are large, so that the GIL is reacquired less often.
+# Reads are small, so that the data is still in the CPU cache when it is checksummed (2.9 GB/s over loopback,
+# compared with 2.0 GB/s for 16 MiB reads).
 SENT_BYTES = 16 << 20
 READ_BYTES = 1 << 20
 AHEAD_BYTES = 8 << 20
 PAGE_BYTES = 4 << 10
 HEADER_BYTES_MAX = 64 << 20  # limits the memory that decoding the structure can allocate
-ELEMENTS_MAX = 1 << 63  # caps an array's claimed element count, so that computing it stays cheap
+ELEMENTS_MAX = 1 << 63  # see _element_count
 DEPTH_MAX = 64  # deeper nesting is a cycle, or an attempt to overflow the stack
 
 _MAPPINGS: dict[str, Callable[[Iterable[tuple[Any, Any]]], dict[Any, Any]]] = {
@@ -77,9 +71,9 @@ _WORD_BYTES = 8
 _PREAMBLE = struct.Struct(">8sQ")
 _CHECKSUM = struct.Struct(">I")
 _PATH_SEGMENTS_MAX = 12
-_SURROGATE = re.compile("[\ud800-\udfff]")  # not encodable as UTF-8, but occurs in file names
+_SURROGATE = re.compile("[\ud800-\udfff]")  # surrogates occur in file names, but are invalid UTF-8
 _NUMPY_DTYPE = re.compile(r"[<>|][biufcmMSU][0-9]{1,9}(\[[0-9a-zA-Z]{1,16}\])?")
-_TORCH_DTYPE = re.compile(r"(bool|u?int|b?float|complex)[0-9]*(_[0-9a-z]+)?")  # nothing quantized
+_TORCH_DTYPE = re.compile(r"(bool|u?int|b?float|complex)[0-9]*(_[0-9a-z]+)?")  # excludes quantized dtypes
 _NUMPY_KINDS = "biufcmMSU"  # not O (pointers), V (structured), T (variable width)
 _ALLOWED = (
     "None, bool, int, float, str, bytes, list, tuple, dict with str or int keys, "
@@ -89,7 +83,7 @@ _ALLOWED = (
 ReadInto = Callable[[memoryview], None]
 """Fills the whole view from the stream, or raises."""
 Prepare = Callable[[memoryview], None]
-"""Receives memory that is about to be filled, for example to prefault its pages."""
+"""A hook that is called on memory before data is read into it, for example to prefault its pages."""
 Checksum = Callable[[memoryview, int], int]
 """Updates a running checksum with a chunk. All but a buffer's last chunk must be whole pages."""
 
@@ -118,30 +112,29 @@ _EMPTY = _Buffer(0, lambda: memoryview(b""), zlib.crc32, None)
 
 @dataclass(frozen=True)
 class Encoded:
-    """A state that can be sent any number of times. It references the live arrays without copying them."""
+    """A serialized state that can be sent repeatedly. It references the live arrays without copying them."""
 
     length_bytes: int
     _structure: Any
     _head: bytes
     _buffers: tuple[_Buffer, ...]
     _cuda_stream: Any
-    """The CUDA stream for copies to host memory: the one that was current in ``encode``."""
+    """The CUDA stream that was current in ``encode``. Device-to-host copies run on it."""
 
     def buffers(self) -> list[tuple[Any, int]]:
         """Return the array or ``bytes`` object in each buffer, and its length."""
         return [(buffer.value, buffer.length) for buffer in self._buffers]
 
     def reading(self) -> AbstractContextManager[Any]:
-        """Select the CUDA stream in which the arrays may be read."""
         return in_stream(self._cuda_stream)
 
     def without(self, omitted: Collection[int]) -> Encoded:
-        """Return a copy of this object in which the buffers with the ``omitted`` indices are empty."""
+        """Return a copy in which the buffers at the ``omitted`` indices are empty."""
         buffers = [_EMPTY if index in omitted else each for index, each in enumerate(self._buffers)]
         return _framed(self._structure, buffers, self._cuda_stream)
 
     def parts(self) -> Iterator[memoryview]:
-        """Yield the byte stream in chunks, reading each array's contents as it is reached."""
+        """Yield the byte stream in chunks, reading the arrays lazily."""
         yield memoryview(self._head)
         for buffer in self._buffers:
             with self.reading():
@@ -186,8 +179,7 @@ def decode(
 ) -> Any:
     """Read a stream of ``length_bytes`` and return its state, with tensors in host memory.
 
-    ``prepare`` is called with each region of memory before it is filled, ``AHEAD_BYTES`` ahead of the read
-    position. ``omitted`` lists the buffers that the source was asked to leave out.
+    ``omitted`` lists the indices of the buffers that the sender was asked to leave out.
 
     Raises ``CheckpointError`` if the stream is larger than ``total_bytes_max``, malformed or corrupted.
     Exceptions from ``read_into`` propagate.
@@ -204,9 +196,9 @@ def decode(
 
 
 def described(value: Any, path: Sequence[str | int]) -> tuple[Any, Callable[[], memoryview] | None]:
-    """Return a leaf's structure node and, if it has a buffer, a function that returns its memory.
+    """Encode a single value. Return its structure and a getter for its buffer, if it has one.
 
-    Raises ``UnsupportedState``, whose message names ``path``.
+    Raises ``UnsupportedState``. ``path`` is used only in the error message.
     """
     encoder = _Encoder(path)
     structure = encoder.node(value)
@@ -214,13 +206,13 @@ def described(value: Any, path: Sequence[str | int]) -> tuple[Any, Callable[[], 
 
 
 class _Encoder:
-    """Builds the structure of a state, and collects its buffers in the order in which they appear."""
+    """Splits a state into its structure and its buffers."""
 
     def __init__(self, path: Sequence[str | int] = ()) -> None:
         self.buffers: list[_Buffer] = []
         self._path: list[Any] = [*path]
         self._indices: dict[Hashable, int] = {}
-        """Buffer indices by address and layout.
+        """Maps an array's address and layout to its buffer index, to detect tied weights.
 
         ``buffers`` keeps the arrays alive, so no address is reused.
         """
@@ -246,7 +238,7 @@ class _Encoder:
             return ["numpy_scalar", self._ndarray(sys.modules["numpy"].asarray(value))]
         if kind is _loaded("torch", "Tensor") or kind is _loaded("torch.nn", "Parameter"):
             return self._tensor(value)
-        if kind is Omitted:  # gets an empty buffer, so that later buffers keep their indices
+        if kind is Omitted:  # add an empty buffer, so that later buffers keep their indices
             if not self._same(value):
                 self.buffers.append(_EMPTY)
             return None
@@ -290,7 +282,7 @@ class _Encoder:
         return ["tensor", str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
 
     def _same(self, *place: Hashable) -> list[Any] | None:
-        """Return a "same" node for a known array. Otherwise assign it the next buffer and return None."""
+        """Return a ``["same", index]`` reference if the array was already encoded. Otherwise record it."""
         buffer = self._indices.setdefault(place, len(self.buffers))
         return ["same", buffer] if buffer < len(self.buffers) else None
 
@@ -302,7 +294,7 @@ class _Encoder:
 
 
 class _Decoder:
-    """Builds a state from its structure, reading each buffer where the structure names it."""
+    """Rebuilds a state from its structure, reading the buffers from the stream in order."""
 
     def __init__(
         self, read_into: ReadInto, prepare: Prepare, lengths: list[int], omitted: Collection[int]
@@ -313,7 +305,6 @@ class _Decoder:
         self._lengths = lengths
         self._used = 0
         self._arrays: dict[int, Any] = {}
-        """The decoded arrays by buffer index."""
 
     def node(self, node: Any, depth: int) -> Any:
         if node is None or isinstance(node, (bool, int, float, str)):
@@ -337,7 +328,7 @@ class _Decoder:
             case ["ndarray", str(dtype), list(shape), bool(fortran)]:
                 return self._ndarray(dtype, shape, fortran)
             case ["numpy_scalar", ["ndarray", str(dtype), [], False]]:
-                return self._ndarray(dtype, [], False)[()]  # [()] extracts the scalar from a 0-d array
+                return self._ndarray(dtype, [], False)[()]
             case ["tensor", str(dtype), list(shape)]:
                 return self._tensor(dtype, shape)
             case ["same", int(buffer)] if buffer in self._arrays:
@@ -369,11 +360,11 @@ class _Decoder:
     def _bytes(self) -> bytes:
         length = self._next_length()
         try:
-            target = io.BytesIO(bytes(length))  # unlike a bytearray, converts to bytes without a copy
+            target = io.BytesIO(bytes(length))  # BytesIO converts to bytes without a copy
         except MemoryError as error:
             raise CheckpointError(f"no memory for {length} bytes of the state") from error
         with target.getbuffer() as view:
-            self._fill(view, zlib.crc32, _no_prepare)  # ``prepare`` could keep a reference to the view
+            self._fill(view, zlib.crc32, _no_prepare)  # the prepare hook could keep the view alive
         return target.getvalue()
 
     def _ndarray(self, dtype_name: str, shape: list[Any], fortran: bool) -> Any:
@@ -463,7 +454,7 @@ def _chunks(view: memoryview, length: int) -> Iterator[memoryview]:
 
 
 def _sums_of_pages(piece: memoryview, checksum: int) -> int:
-    """Update an array's checksum. This requires NumPy, so ``bytes`` objects use plain CRC-32 instead."""
+    """Update an array's running checksum. Requires NumPy, which is why ``bytes`` objects use plain CRC-32."""
     pages, rest = divmod(len(piece), PAGE_BYTES)
     if pages:
         words = sys.modules["numpy"].frombuffer(piece, "<u8", pages * PAGE_BYTES // _WORD_BYTES)
@@ -492,9 +483,9 @@ def _tensor_bytes(tensor: Any) -> memoryview:
 
 
 def _element_count(shape: list[Any]) -> int:
-    """Return the number of elements, capped at ``ELEMENTS_MAX``, which no stream can hold.
+    """Return the product of ``shape``, saturating at ``ELEMENTS_MAX``.
 
-    A stream of a few megabytes can claim a million dimensions, whose uncapped product would take minutes.
+    A malicious header can declare a million dimensions, whose exact product would take minutes to compute.
     """
     count = 1
     for extent in shape:
@@ -516,7 +507,7 @@ def _text(raw: bytes) -> str:
 
 
 def _loaded(module: str, name: str) -> Any:
-    """Return the named type. If its module is not imported, return (), which matches no object."""
+    """Return a type without importing its module. The fallback, ``()``, never matches in ``isinstance``."""
     return getattr(sys.modules.get(module), name, ())
 
 

@@ -14,7 +14,7 @@ WORD_BYTES = 8
 
 
 def device_sums(tensors: Sequence[torch.Tensor], row_bytes: int) -> list[bytes]:
-    """Return each tensor's row sums, column sums and the bytes after its last whole row."""
+    """Return each tensor's row sums and column sums, followed by the bytes that do not fill a row."""
     with torch.no_grad():
         parts = [_parts(tensor, row_bytes) for tensor in tensors]
         home = tensors[0].device  # the tensors may be on several devices

@@ -1,20 +1,17 @@
-"""The transport through which a replica that is behind fetches the state of an up-to-date replica.
+"""Checkpoint transports, through which a replica heals: it downloads the state of an up-to-date replica.
 
-``CheckpointTransport`` is the Manager's interface: torchft's five methods, plus ``advertise`` and ``abort``.
-In the default, ``HTTPTransport``, the source serves its live arrays over plain HTTP, and the healing replica
-reads them directly into new arrays.
+``CheckpointTransport`` is torchft's interface of the same name, plus ``advertise`` and ``abort``.
+``HTTPTransport`` is the default implementation. In each *round* (one attempt at a training step), the Manager
+uses it as follows:
+1. ``metadata()`` creates a URL with a new secret token. Peers receive the URL with the quorum.
+2. The source replica calls ``send_checkpoint``, and the healing replica calls ``recv_checkpoint``.
+3. ``disallow_checkpoint`` is called before the optimizer step, because the source serves its live tensors.
 
-A *round* lasts from one ``metadata()`` call to the next. That call creates a URL with a secret token, and
-peers receive the URL with the quorum. Once the quorum has formed, the source calls ``send_checkpoint`` and
-the healing replica calls ``recv_checkpoint``. ``disallow_checkpoint`` is called before the optimizer changes
-the arrays that are being served. A receiver gets the state of exactly one step, or an error.
+After a failure, another thread calls ``abort()``. The abort stays in effect until the next ``metadata()``, so
+a download that starts just afterward fails too, instead of waiting for a dead peer. The caller must ensure
+that a late ``abort()`` does not cancel the next round.
 
-The thread that handles failures calls ``abort()``, which cancels transfers in both directions and stays in
-effect until the next ``metadata()``. A fetch that starts just after the abort therefore fails too, instead of
-waiting for a failed peer. ``abort()`` always cancels the current round, so its caller must ensure that no new
-round has begun since the failure.
-
-The token in the URL is the only protection for the weights, so it never appears in logs, errors or responses.
+The token is the only protection for the weights, so it never appears in logs, errors or responses.
 """
 
 from __future__ import annotations
@@ -107,7 +104,7 @@ class HTTPTransport:
         self._closed = False
         self._port = port
         self.on_progress: Callable[[], None] = lambda: None
-        """Called regularly while a fetch receives data."""
+        """Called periodically while a transfer makes progress."""
         self._source = CheckpointSource(port, bind_address(host))
         _transports.add(self)
 
@@ -173,13 +170,13 @@ class HTTPTransport:
     def recv_shared(
         self, src_rank: int, metadata: str, step: int, timeout: timedelta, neighbors: Sequence[str], own: int
     ) -> Any:
-        """Like ``recv_checkpoint``, but share the download with the ranks in ``neighbors``.
+        """Like ``recv_checkpoint``, but split the download among the ranks of one node.
 
         If several ranks need the same array, one of them fetches it from the source and serves it to the
-        others. All of the ranks must call this method, and they fail together.
+        others. This is a collective call: all of the ranks must make it, and they fail together.
 
         Args:
-            neighbors: the ``metadata`` of all ranks that fetch together, including this one.
+            neighbors: the ``metadata()`` URLs of all participating ranks, including this one.
             own: this rank's index in ``neighbors``.
         """
 
@@ -245,8 +242,8 @@ class HTTPTransport:
             raise CheckpointError("this checkpoint transport is shut down, or was inherited by a fork")
 
     def _forked(self) -> None:
-        # Runs in a forked child, where the lock may be held by a thread that no longer exists. An open copy
-        # of a socket would keep peers from detecting the parent's exit.
+        # The lock is replaced, because another thread may have held it during the fork. Inherited sockets are
+        # closed, because they would keep peers from detecting the parent's exit.
         self._lock = threading.Lock()
         self._closed = True
         self._source.close_inherited()
@@ -256,11 +253,12 @@ class HTTPTransport:
 
 
 def healing_address(default: str) -> str:
-    """Return the address to serve states on. Raises ``ConfigError`` for an unknown interface.
+    """Return the address on which to serve checkpoints. Raises ``ConfigError`` for an unknown interface.
 
-    ``default``, the address that reaches the lighthouse, is often on a slow interface, so the interface that
-    NCCL or Gloo uses is preferred. If ``default`` is a loopback address, a host name or an address behind
-    NAT, only ``PROCGUARD_HEAL_IFNAME`` overrides it.
+    In order of preference:
+    1. The interface in ``PROCGUARD_HEAL_IFNAME``.
+    2. The interface that NCCL or Gloo uses. Skipped if ``default`` is loopback, a host name, or behind NAT.
+    3. ``default``, the local address of the lighthouse connection, which is often on a slow network.
     """
     if isinstance(names := HEAL_IFNAME.read(os.environ), str):
         if (address := select_address(names, interfaces := local_interfaces(), default)) is None:

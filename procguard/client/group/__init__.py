@@ -1,7 +1,7 @@
-"""Combines the ranks of a replica group: one quorum request and one commit decision for all of them.
+"""Coordinates the ranks of a replica group, so that they join quorums and commit steps as one replica.
 
-Read ``core`` first: it makes the decisions, without I/O. ``service`` runs that logic as a server in rank 0's
-listener process, and ``client`` is each rank's connection to the server. The messages are in
+``core`` holds the logic, without I/O; read it first. ``service`` runs it as a server in rank 0's listener (a
+monitor subprocess), and ``client`` is each rank's connection to that server. The messages are in
 ``procguard.wire.group_messages``.
 """
 

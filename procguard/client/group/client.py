@@ -1,15 +1,14 @@
-"""A rank's connection to its group's server: blocking calls that retry until they are answered.
+"""A rank's client for the group server, which coordinates the ranks of one replica.
 
-The server can move to another address at any time (see ``GroupCore``), so after unanswered requests the
-client asks the lighthouse for the server's address. Any thread may make a call, one at a time. Another thread
-can interrupt that call with ``GroupClient.lost``.
+Calls block and retry until they are answered. The server can move, so after unanswered requests the client
+looks up its address at the lighthouse (the job's quorum server). Calls are serialized by a lock, and another
+thread can interrupt them with ``GroupClient.abort``.
 
-If the lighthouse has evicted the replica, the address lookup also makes this rank rejoin the job. If the
-other ranks never rejoin, the pending call raises an error, so that the group is restarted. The call fails
-before its timeout only if another replica has a newer state from which the restarted group can heal.
+If the lighthouse evicts the replica, each rank rejoins the job during its next call. If some ranks do not
+rejoin, the call raises, so that the whole replica is restarted. It raises before its timeout only if another
+replica is ahead, because then a restart loses no progress.
 
-A *round* is one attempt at a training step. It has at most one quorum and one commit decision.
-An *incarnation* identifies one membership of a replica in the job. Each rejoin creates a new incarnation.
+A *round* is one attempt at a training step. An *incarnation* is an ID that changes with each rejoin.
 """
 
 from __future__ import annotations
@@ -45,24 +44,23 @@ from procguard.wire.messages import Cause, CauseKind, Incarnation, Participant
 _log = logging.getLogger(__name__)
 
 LOOKUP_AFTER = 2
-"""The number of unanswered requests after which the server's address is looked up again."""
 LOOKUP_TIMEOUT_S = 1.0
 LOOKUP_AGAIN_TIMEOUT_S = 0.2
-"""The lookup timeout while connected. It is short because the server's replies are not read meanwhile."""
+"""Short, because replies from the server are not processed during an address lookup."""
 RECEIVE_MAX = 100
 
 DECISION_GRACE_S = 2.0
-"""How long a vote may still wait for the commit decision after a rank has left."""
+"""How long ``vote`` keeps waiting for the commit decision after another rank has left."""
 REJOIN_WAIT_S = 60.0
-"""How long the other ranks get to rejoin after an eviction, while the job continues without this replica."""
+"""How long to wait for the other ranks to rejoin after an eviction."""
 BLOCKED_S = 2.0
-"""How long a rank whose step has failed waits for the other ranks' votes, in addition to one step time.
+"""If a step fails on one rank, the other ranks may hang in a collective that it skipped.
 
-The rank then asks the lighthouse to evict its replica.
+The failed rank waits for their votes for this many seconds plus one step time, and then asks the lighthouse
+to evict the replica.
 """
-# A rank whose step has failed waits for votes for BLOCKED_RESTART_S seconds plus BLOCKED_RESTART_STEPS step
-# times. It then assumes that the other ranks are stuck in a collective that it skipped, and restarts its
-# group. This limit applies only if the step time is known and the group can heal from another replica.
+# If the votes are still missing after 10 s plus 3 step times, the failed rank raises, so that the replica is
+# restarted. This happens only if the step time is known and another replica is ahead.
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
 
 A = TypeVar("A", GroupFormed, CommitDecision)
@@ -73,12 +71,12 @@ class VotesMissing(ReplicaGroupLost):
 
 
 class VoteWait(NamedTuple):
-    """Determines how long a rank waits for the other ranks' votes."""
+    """Inputs that determine how long ``GroupClient.vote`` waits for the other ranks."""
 
     limit_s: float = 0.0
-    """The minimum vote timeout. It applies only while no other replica has a newer state to heal from."""
+    """A longer vote timeout, used if no other replica is ahead, because a restart could lose progress."""
     error: str = ""
-    """The error that this rank's training loop has reported in the step."""
+    """The error with which the step failed on this rank, or empty."""
     step_s: float = 0.0
     """The usual step time, or 0 if it is unknown."""
 
@@ -110,7 +108,7 @@ class _Stopwatch:
         self._began_at = clock()
         self._suspensions = Suspensions(self._began_at)
         self.evicted_after_s = inf
-        """The elapsed time at which this call first saw that the replica was evicted."""
+        """The value of ``elapsed_s()`` when the eviction was first noticed."""
 
     def elapsed_s(self) -> float:
         now = self._clock()
@@ -119,13 +117,12 @@ class _Stopwatch:
 
 
 class GroupClient:
-    """One rank's connection to its group's server.
+    """One rank's connection to the group server.
 
     Args:
-        name: the group's name, for error messages.
-        lookup: given a timeout in seconds, returns the server's address, or None if it is not known yet.
-        connect: opens a connection to a host and port.
-        member: provides the replica's current incarnation. Without it, the replica never rejoins.
+        name: the replica's name, for error messages.
+        lookup: takes a timeout in seconds, and returns the server's address, or None if it is not known yet.
+        member: needed to rejoin the job after an eviction.
     """
 
     def __init__(
@@ -140,12 +137,12 @@ class GroupClient:
     ) -> None:
         self._member = member
         self.left_behind_s = 0.0
-        """The minimum wait for the other ranks to rejoin after an eviction for stalling.
+        """Extends ``REJOIN_WAIT_S`` if the replica was evicted for making no progress.
 
-        A rank that seems stalled may just be slow, and may still rejoin.
+        A rank that seems hung may just be slow, and may still rejoin.
         """
         self._eviction: _Eviction | None = None
-        """The last eviction, until the replica has a quorum again."""
+        """The most recent eviction. Cleared once the replica is in a quorum again."""
         self._step = 0
         self._name = name
         self._group_rank = group_rank
@@ -158,7 +155,6 @@ class GroupClient:
         self._transport: MemberTransport | None = None
         self._last: CommitDecision | None = None
         self._formed: GroupFormed | None = None
-        """The last quorum."""
         self._waiting: GroupWaiting | None = None
         self._loss: Exception | None = None
         self._departure: Exception | None = None
@@ -174,16 +170,16 @@ class GroupClient:
         *,
         can_reuse: bool = False,
     ) -> GroupFormed:
-        """Request the next quorum, or the reuse of the last one, together with the other ranks.
+        """Block until all ranks of the replica have requested a quorum and one is available.
 
         Args:
-            epoch: the oldest lighthouse generation from which a new quorum is accepted.
+            epoch: ignore quorums from a lighthouse with a lower epoch (its restart counter).
             waited_s: the time that the caller has already waited, for the error message.
-            can_reuse: this rank can reuse the last quorum.
+            can_reuse: whether the previous quorum may be returned again.
 
         Raises:
-            QuorumTimeout: no quorum formed in time. The message names what was missing.
-            QuorumForgone: the group is stopping, and has withdrawn its request.
+            QuorumTimeout: no quorum formed in time.
+            QuorumForgone: the replica is stopping, and has withdrawn its request.
             ReplicaGroupLost: another rank has exited.
         """
         wait = _Stopwatch(self._clock)
@@ -239,10 +235,7 @@ class GroupClient:
         timeout_s: float,
         limits: VoteWait | None = None,
     ) -> bool:
-        """Submit this rank's vote on a round, and return the group's commit decision.
-
-        Args:
-            commits: whether this rank votes to commit the step.
+        """Vote on whether to commit a step, and return the decision of all ranks.
 
         Raises:
             ReplicaGroupLost: another rank has exited.
@@ -295,14 +288,14 @@ class GroupClient:
         return verdict.commits
 
     def evicted(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Record that the replica was evicted for a suspected failure. The next call rejoins. Thread-safe."""
+        """Record that the lighthouse evicted this replica, so that the next call rejoins. Thread-safe."""
         self._eviction = _Eviction(incarnation, cause)
 
     def left(self, error: Exception) -> None:
-        """Record that another rank has left gracefully. Pending and later ``quorum`` calls raise ``error``.
+        """Handle another rank's graceful exit. Pending and later ``quorum`` calls raise ``error``.
 
-        A pending ``vote`` raises only after ``DECISION_GRACE_S``. The other rank may have left because it
-        received the last step's commit decision, and this rank may be about to receive that decision too.
+        ``vote`` raises only after ``DECISION_GRACE_S``: if the other rank exited because training is
+        complete, the final commit decision may still be in flight to this rank.
         """
         self._departure, self._departed_at = error, self._clock()
         self._wakeup.wake()
@@ -314,7 +307,6 @@ class GroupClient:
             self._wakeup.wake()
 
     def close(self) -> None:
-        """Interrupt any pending call and close the connection."""
         self.lost(UsageError("this Manager is shut down"))
         with self._lock:
             if self._transport is not None:
@@ -322,11 +314,10 @@ class GroupClient:
             self._wakeup.close()
 
     def _is_replaceable(self) -> bool:
-        """Return whether another replica has a newer state, so that restarting this group loses nothing."""
         return self._member is not None and (self._member.peer_step or 0) > self._step
 
     def _check_rejoin(self, wait: _Stopwatch) -> None:
-        """Raise if other ranks have not rejoined after an eviction, and a restart is safe."""
+        """Raise if other ranks have not rejoined in time after an eviction, and another replica is ahead."""
         if (eviction := self._eviction) is None:
             return
         wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())
@@ -375,12 +366,11 @@ class GroupClient:
                     return answer
 
     def _find(self, timeout_s: float, *, reconnect: bool = True) -> None:
-        """Look up the server's address and, if it is known, connect or reconnect to it."""
         address = self._lookup(timeout_s)
         if address is None or (address == self._address and not reconnect):
             return
         if self._transport is not None:
-            self._transport.reconnect()  # drops undelivered requests, for which close() would wait
+            self._transport.reconnect()  # drop unsent requests, or close() would block on them
             if address == self._address:
                 return
             self._transport.close()
@@ -391,7 +381,7 @@ class GroupClient:
             self._wakeup.clear()
         messages = []
         for frame in transport.receive(RECEIVE_MAX):
-            with suppress(ProtocolError):  # from another protocol version; the request will time out
+            with suppress(ProtocolError):  # ignore messages of another protocol version
                 messages.append(GROUP.decode(frame))
         return messages
 
