@@ -1,4 +1,4 @@
-"""Builds a ``LighthouseRendezvous`` from an address and a node's settings."""
+"""Connects a node to the lighthouse, the server that coordinates the rendezvous of a multi-node run."""
 
 from __future__ import annotations
 
@@ -38,18 +38,17 @@ def connect(
     is_shared: bool = True,
     environ: Mapping[str, str] = os.environ,
 ) -> LighthouseRendezvous:
-    """Join a run as a node.
+    """Register this node with a run, and return its rendezvous handle.
 
-    Call this on the main thread. If the calling thread exits before the process does, a crash is detected
-    more slowly.
+    Call this on the main thread: crash detection becomes slower once the calling thread has exited.
 
     Args:
         lighthouse: the lighthouse's address.
-        where_set: the flag or environment variable that gave the address, for error messages.
-        address: where other nodes reach this one. Default: the local address that routes to the lighthouse.
-        keep_alive_s: how long a node may be silent before it is evicted. 0 selects the lighthouse's timeouts.
-        is_shared: whether the lighthouse also serves other runs, in which case ``run_id`` must be unique. If
-            False, node 0 hosts the lighthouse, and the workers use node 0 as ``MASTER_ADDR``.
+        lighthouse_source: the flag or environment variable that set ``lighthouse``, for error messages.
+        address: this node's address. Default: the local address that routes to the lighthouse.
+        keep_alive_s: this node's heartbeat timeout. 0 uses the lighthouse's default.
+        is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique. False if node
+            0 hosts the lighthouse, in which case node 0 is also ``MASTER_ADDR``.
 
     Raises:
         UsageError: an argument or environment variable is invalid.
@@ -90,7 +89,7 @@ def connect(
 
 
 def _hosted_replica(settings: TrainerSettings, run_id: str) -> HostedReplica | None:
-    """Return the replica group that the workers form, according to the environment that they inherit."""
+    """Return the replica group that the environment assigns to this run's workers, if any."""
     job_id = settings.job_id or (DEFAULT_JOB if settings.lighthouse else run_id)
     timeout = settings.quorum_timeout or QUORUM_TIMEOUT
     return HostedReplica(job_id, settings.group, timeout.total_seconds()) if settings.group else None

@@ -1,9 +1,7 @@
-"""``LighthouseRendezvous``: the blocking rendezvous calls of an agent.
+"""Implements ``rounds.Rendezvous`` on top of the lighthouse, the server that coordinates the nodes.
 
-Each call updates the node's *report*, the state that ``SessionThread`` sends to the lighthouse, and waits for
-the reply. A ``Membership`` sends the node's heartbeats, and notifies the lighthouse when the node exits.
-
-A *round* is one completed rendezvous: a set of nodes, with their ranks, that run workers together.
+A *run* is the whole job. A *round* is one completed rendezvous, and each restart of the workers begins a new
+one. ``SessionThread`` sends this node's state to the lighthouse, and ``Membership`` sends its heartbeats.
 """
 
 from __future__ import annotations
@@ -49,20 +47,16 @@ REJECTION_RETRY_S = 5.0
 The requested node rank may belong to a crashed node that the lighthouse has not evicted yet.
 """
 POLL_INTERVAL_S = 0.5
-"""How often a waiting call checks its timeouts and exit conditions."""
 CLOSE_TIMEOUT_S = 3.0
 """How long to wait for the lighthouse to acknowledge the end of a run."""
 NOTES_TIMEOUT_S = 3.0
-"""How long to wait for the reply when this node exchanges values (notes) with the other nodes."""
 
 
 class RoundOver(Exception):
-    """The round was canceled while a node waited for its store."""
+    """The round was canceled during an operation on its key-value store."""
 
 
 class NodeOptions(NamedTuple):
-    """The settings of one node of a run."""
-
     run_id: str
     name: str
     address: str
@@ -73,23 +67,22 @@ class NodeOptions(NamedTuple):
     """The workers' ``MASTER_PORT`` if this node gets group rank 0. Port 0 selects a free port."""
     join_timeout_s: float = 600.0
     connect_timeout_s: float = 60.0
-    """How long this node waits for a response from the lighthouse."""
+    """How long the lighthouse may be unresponsive before it is considered unreachable."""
     needs_node_0: bool = False
-    """Whether to use only rounds that include node rank 0, because that node must be ``MASTER_ADDR``."""
+    """Whether every round must include node 0, because the workers use that node as ``MASTER_ADDR``."""
     keep_alive_s: float = 0.0
-    """How long a node may be silent before it is evicted. 0 selects the lighthouse's own timeouts."""
+    """This node's heartbeat timeout. 0 uses the lighthouse's default."""
     replica: HostedReplica | None = None
-    """The replica group that the run's workers form, if any."""
+    """Set if this run's workers form one replica group of a fault-tolerant training job."""
 
 
 class LighthouseRendezvous:
-    """A node's rendezvous with the other nodes of its run. See ``rounds.Rendezvous``.
+    """One node's handle on the rendezvous. ``rounds.Rendezvous`` documents the common methods.
 
     Args:
-        where: the lighthouse's address, for error messages.
-        become_member: joins the run's job. Called again if the lighthouse evicts this node.
+        lighthouse_label: describes the lighthouse in error messages.
+        become_member: registers this node with the lighthouse. Called again after an eviction.
         connect: opens a connection to the lighthouse.
-        worker_environment: environment variables for the workers.
 
     Raises:
         LighthouseUnreachable, LighthouseRejected: this node could not join.
@@ -113,7 +106,7 @@ class LighthouseRendezvous:
         self._has_left = False
         self._is_ready = False
         self._supports_notes: bool | None = None
-        """Whether the lighthouse supports notes: values that nodes publish by topic. None until known."""
+        """Whether the lighthouse supports ``exchange_values``. None until it first replies."""
         self._notes_lock = threading.Lock()
         self._observer = EvictionObserver(self._on_evicted)
         self._membership = become_member(self._observer)
@@ -126,7 +119,6 @@ class LighthouseRendezvous:
     # --- rounds
 
     def join(self) -> Round:
-        """Wait for the next round."""
         began_at = time.monotonic()
         offer = self._offer()
         while True:
@@ -151,7 +143,6 @@ class LighthouseRendezvous:
         return joined
 
     def waits_for(self) -> str:
-        """Return the last known reason why the next round has not formed."""
         silent_s = time.monotonic() - self._session.heard_at
         if silent_s > SILENCE_FIRST_S:
             return f"the lighthouse at {self._where} has not answered for {silent_s:.0f} s"
@@ -160,7 +151,6 @@ class LighthouseRendezvous:
         return describe_wait(self._session.waiting)
 
     def called_off(self) -> str:
-        """Return why the current round was canceled, or "" if it is still valid."""
         return self._session_thread.called_off
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
@@ -175,14 +165,13 @@ class LighthouseRendezvous:
             return self._session.end is RunEnd.OPEN
 
     def finished(self, *, for_good: bool = False) -> None:
-        """Report that this node's workers succeeded. With ``for_good``, they will not run again."""
+        """Report that this node's workers succeeded. With ``is_final``, they cannot be restarted."""
         with self._changed:
             self._session.finished(Finish.FOR_GOOD if for_good else Finish.FOR_NOW, time.monotonic())
             self._session.heard_at = time.monotonic()
             self._session_thread.wake()
 
     def all_finished(self, timeout_s: float) -> bool:
-        """Wait until every node's workers have succeeded. See ``Rendezvous.all_finished``."""
         deadline = time.monotonic() + timeout_s
         with self._changed:
             while not self._session.has_succeeded:
@@ -199,7 +188,7 @@ class LighthouseRendezvous:
                 self._changed.wait(min(deadline - now, POLL_INTERVAL_S))
             return True
 
-    # --- the store of the current round
+    # --- key-value store
 
     def ask_store(
         self,
@@ -210,12 +199,12 @@ class LighthouseRendezvous:
         *,
         timeout_s: float,
     ) -> tuple[tuple[bytes, ...], int]:
-        """Run an operation on the store that all nodes of the round share.
+        """Run an operation on the current round's key-value store, which all nodes share.
 
-        Returns the values of a GET, and the sum of an ADD.
+        Returns ``(values, counter)``: the values that a GET read, and the counter after an ADD.
 
         Raises:
-            RoundOver: the round was canceled, so the awaited keys may never be set.
+            RoundCanceledError: the round was canceled, so the awaited keys may never be set.
             TimeoutError: a key was not set in time.
         """
         deadline = time.monotonic() + timeout_s
@@ -236,15 +225,15 @@ class LighthouseRendezvous:
         return answer.values, answer.amount
 
     def share(self, topic: str, note: bytes) -> tuple[bytes, ...] | None:
-        """Publish ``note`` as this node's value for ``topic``, and return the nonempty values of all nodes.
+        """Publish this node's ``value`` under ``topic``, and return the nonempty values of all nodes.
 
-        Works during and after a round. Returns None if the lighthouse does not answer or lacks this feature.
+        This also works after a round has ended. Returns None if the lighthouse is unreachable or too old.
         """
         session = self._session
         with self._notes_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # Send nothing to a restarted lighthouse that may not support notes. Older versions cancel the
-            # round if they receive a store request after a restart.
+            # After a restart, an older lighthouse cancels the round on any store request. Send to a restarted
+            # lighthouse only if it is known to support ``exchange_values``.
             if (
                 self._has_left
                 or self._supports_notes is False
@@ -262,7 +251,7 @@ class LighthouseRendezvous:
             return answer.values if self._supports_notes else None
 
     def attend(self) -> None:
-        """Register with the run without joining a round, in order to exchange values with other nodes."""
+        """Register with the run without joining a round, so that ``exchange_values`` can be used."""
         with self._changed:
             self._session.request_round(None, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
@@ -271,11 +260,9 @@ class LighthouseRendezvous:
 
     @property
     def is_over(self) -> bool:
-        """Whether this node has learned that the run has ended for all nodes."""
         return self._session.end is not RunEnd.OPEN
 
     def close(self, reason: str) -> None:
-        """End the run for all nodes, and leave it."""
         with self._changed:
             if not self._has_left:
                 end = RunEnd.SUCCEEDED if self._session.has_succeeded else RunEnd.FAILED
@@ -284,7 +271,6 @@ class LighthouseRendezvous:
         self.leave()
 
     def leave(self) -> None:
-        """Leave the run, which continues without this node."""
         with self._changed:
             if self._has_left:
                 return
@@ -298,16 +284,14 @@ class LighthouseRendezvous:
     # --- helpers
 
     def _on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Handle the monitor process's report that the lighthouse has evicted this node."""
-        # An eviction during __init__ is ignored here. The lighthouse reports the eviction again in its reply
-        # to this node's first report.
+        # An eviction during __init__ can be ignored, because the lighthouse repeats it in its first reply.
         if self._is_ready:
             with self._changed:
                 self._session.is_over(incarnation, cause)
             self._session_thread.wake()
 
     def _offer(self) -> NodeOffer:
-        """Return this node's request to join the next round, reserving a port if necessary."""
+        """Build this node's request to join the next round, reserving a master port if none is configured."""
         options = self._options
         if self._port is not None:
             self._port.close()
@@ -324,7 +308,6 @@ class LighthouseRendezvous:
         )
 
     def _renew_membership(self) -> None:
-        """Rejoin the run's job if the lighthouse has evicted this node."""
         if self._session.gone is None or self._has_left:
             return
         _log.warning("Rejoining the job: %s", self._session.called_off)
@@ -332,11 +315,10 @@ class LighthouseRendezvous:
         self._membership = self._become_member(self._observer)
         with self._changed:
             self._session.rejoined(self._membership.token, self._membership.incarnation)
-        if self._has_left:  # another thread left during the rejoin
+        if self._has_left:  # another thread called leave() during the rejoin
             self._membership.leave(step=0)
 
     def _check_waiting(self, began_at: float) -> None:
-        """Raise if waiting for a round has timed out or can no longer succeed."""
         session, options, now = self._session, self._options, time.monotonic()
         if self._has_left:
             raise RendezvousClosed(f"this node has left run {self.run_id!r}")
@@ -361,7 +343,7 @@ class LighthouseRendezvous:
             )
 
     def _await_answer(self, timeout_s: float) -> None:
-        """Wait until the lighthouse acknowledges the latest report, for at most ``timeout_s``."""
+        """Wait up to ``timeout_s`` for the lighthouse to acknowledge this node's latest state."""
         self._session_thread.wake()
         deadline = time.monotonic() + timeout_s
         while not (self._session.is_answered or self._session.gone or self._has_left):

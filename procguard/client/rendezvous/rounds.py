@@ -1,8 +1,7 @@
-"""The rendezvous interface that agents use, and its data types.
+"""The rendezvous interface of the agent (``procguard-run``), and its data types.
 
-A node is one agent with its workers. A round is one formation of the worker group across all nodes. Each
-restart of the workers begins a new round with a higher number. A run is the whole job, across all of its
-rounds.
+A *node* is one agent with its workers. A *round* is one completed rendezvous, which assigns the nodes their
+ranks. Each restart of the workers begins a new round. A *run* is the whole job, across all of its rounds.
 """
 
 from __future__ import annotations
@@ -12,10 +11,8 @@ from typing import NamedTuple, Protocol
 
 
 class Node(NamedTuple):
-    """A node as all nodes of a round see it."""
-
     name: str
-    """Unique in the run."""
+    """Unique within the run."""
     address: str
     local_world_size: int
     node_rank: int | None = None
@@ -23,11 +20,11 @@ class Node(NamedTuple):
 
 
 class Round(NamedTuple):
-    """One formation of the worker group, as one of its nodes sees it."""
+    """The result of a rendezvous for one node."""
 
     number: int
     restart_count: int
-    """How many times workers have failed so far, on any node."""
+    """The number of restarts caused by worker failures on any node."""
     group_rank: int
     """This node's index in ``nodes``."""
     nodes: tuple[Node, ...]
@@ -38,12 +35,11 @@ class Round(NamedTuple):
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether this is a loopback address."""
     return address in ("localhost", "::1") or address.startswith("127.")
 
 
 def unreachable_master(nodes: tuple[Node, ...]) -> str:
-    """Describe why workers cannot reach the first node and how to fix it, or return "" if they can."""
+    """Return an error message if remote nodes cannot reach the master address, or else ""."""
     master = nodes[0]
     others = [node.name for node in nodes if not is_loopback(node.address)]
     if not (others and is_loopback(master.address)):
@@ -55,20 +51,16 @@ def unreachable_master(nodes: tuple[Node, ...]) -> str:
 
 
 class Rendezvous(Protocol):
-    """How the nodes of a run agree on rounds.
+    """The protocol by which the nodes of a run agree on their ranks.
 
     Make only one blocking call at a time. Any thread may call ``leave`` or ``close`` to interrupt it.
     """
 
     @property
-    def run_id(self) -> str:
-        """The name of the run."""
-        ...
+    def run_id(self) -> str: ...
 
     @property
-    def worker_environment(self) -> Mapping[str, str]:
-        """Environment variables for the workers."""
-        ...
+    def worker_environment(self) -> Mapping[str, str]: ...
 
     def join(self) -> Round:
         """Wait for the next round.
@@ -76,7 +68,7 @@ class Rendezvous(Protocol):
         Raises:
             RendezvousTimeout: no round formed in time. The message names what was missing.
             RendezvousClosed: the run has ended for all nodes.
-            LighthouseUnreachable, LighthouseRejected: the lighthouse is silent, or rejected this node.
+            LighthouseUnreachable, LighthouseRejected: the rendezvous server is down or rejected this node.
         """
         ...
 
@@ -89,7 +81,7 @@ class Rendezvous(Protocol):
         ...
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
-        """Register a callback, which may run on any thread, for when a round is canceled."""
+        """Register a callback for the cancellation of a round. It may run on any thread."""
         ...
 
     def workers_failed(self, text: str) -> bool:
@@ -104,7 +96,7 @@ class Rendezvous(Protocol):
         ...
 
     def all_finished(self, timeout_s: float) -> bool:
-        """Wait until every node's workers have succeeded. Returns False on timeout or a canceled round.
+        """Wait until every node's workers have succeeded. Return False on timeout or cancellation.
 
         Raises:
             LighthouseUnreachable: the result of the other nodes is unknown.

@@ -1,11 +1,10 @@
-"""One node's rendezvous protocol with the lighthouse, as a state machine without I/O.
+"""The client side of the rendezvous protocol with the lighthouse server, as a state machine without I/O.
 
-A *round* is one rendezvous: a set of nodes that start their workers together.
+A *round* is one completed rendezvous: a set of nodes that start their workers together.
 
-The node sends its complete state as one report whenever the state changes. The report is retried until it is
-answered, and then repeated once per second. The lighthouse answers each report, so the node learns of a new
-or canceled round even if a message was lost. The same report informs a restarted lighthouse of the current
-round.
+A node sends its entire state in one idempotent *report*, on every change and once per second. The lighthouse
+replies to each report with the status of the run. The protocol therefore tolerates lost messages, and a
+restarted lighthouse can recover the current round from the reports.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ from procguard.wire.rendezvous_messages import (
 )
 
 RETRY_LAST_S = 1.0
-"""The longest delay between retries, and the interval at which an answered report is repeated."""
+"""The cap on the retry backoff. Also the interval at which an acknowledged report is resent."""
 SILENCE_FIRST_S = 2.5
-"""How long the lighthouse may be silent before the first reconnect. It normally answers every report."""
+"""Reconnect if the lighthouse sends nothing for this long."""
 SILENCE_LAST_S = 10.0
-"""The allowed silence doubles with each reconnect, up to this limit."""
+"""The silence timeout doubles with each reconnect, up to this limit."""
 _REASONS = {
     RoundReason.LAST_CALL: "minimum reached, waiting for additional nodes",
     RoundReason.SETTLING: "the lighthouse is checking which nodes are alive",
 }
-"""Descriptions for the reasons whose names are not self-explanatory."""
+"""Messages for the ``RoundReason`` members whose names are not self-explanatory."""
 
 
 class NodeSession:
-    """A node's report to the lighthouse, and the last known status of its run.
+    """Tracks one node's report and the last known status of its run.
 
     ``token`` identifies the node's process. ``incarnation`` increases each time the node rejoins.
     """
@@ -56,13 +55,10 @@ class NodeSession:
         """The last round that this node was in."""
         self.status: RunStatus | None = None
         self.refusal: Rejected | None = None
-        """The rejection of the current report, if any."""
+        """Set if the lighthouse rejected the current report."""
         self.refused_at = inf
-        """When the current report was first rejected."""
         self.gone: Cause | None = None
-        """Why the lighthouse evicted this node, if it has."""
         self.heard_at = now
-        """When the last message from the lighthouse arrived."""
         self.store_answer: StoreAnswer | None = None
         self._report = NodeReport(token, incarnation, 1, 0, None, Finish.NOT_YET, "", RunEnd.OPEN, "", None)
         self._store_request: StoreRequest | None = None
@@ -75,19 +71,17 @@ class NodeSession:
     # --- updates from the node
 
     def rejoined(self, token: bytes, incarnation: Incarnation) -> None:
-        """Record that the node has rejoined after an eviction."""
         self.gone = None
         self.round = None
         self._report = self._report._replace(token=token, incarnation=incarnation, claim=None)
 
     def is_over(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Record an eviction, as reported by the lighthouse or by this node's monitor process."""
         if incarnation == self._report.incarnation and self.gone is None:
             self.gone = cause
             self._report_timer.due_at = self._silent_at = inf
 
     def request_round(self, offer: NodeOffer | None, now: float) -> None:
-        """Request a place in the next round, or withdraw the request if ``offer`` is None."""
+        """Request to join the next round, or withdraw the request if ``offer`` is None."""
         self._change(now, offer=offer, finish=Finish.NOT_YET, failure="")
 
     def workers_failed(self, text: str, now: float) -> None:
@@ -133,7 +127,7 @@ class NodeSession:
 
     @property
     def place(self) -> RoundAssignment | None:
-        """The node's round, or None while it is requesting a place in a new one."""
+        """The round that this node is assigned to. None while it waits to join the next one."""
         return self.round if self._report.offer is None else None
 
     @property
@@ -157,10 +151,7 @@ class NodeSession:
 
     @property
     def should_stop_waiting(self) -> bool:
-        """Whether to stop waiting for the other nodes to finish.
-
-        True if the workers must restart, this node was evicted, or the run has failed.
-        """
+        """Whether a restart, an eviction or a failed run makes it pointless to wait for the other nodes."""
         runs_again = bool(self.called_off) and self._report.finish is not Finish.FOR_GOOD
         return runs_again or self.gone is not None or self.end is RunEnd.FAILED
 
@@ -180,7 +171,6 @@ class NodeSession:
     # --- messages from the lighthouse
 
     def receive(self, message: Message, now: float) -> None:
-        """Handle a message from the lighthouse."""
         self.heard_at = now
         self._silence_s = SILENCE_FIRST_S
         self._silent_at = now + SILENCE_FIRST_S
@@ -197,7 +187,8 @@ class NodeSession:
             self.refused_at = min(self.refused_at, now)
         elif isinstance(message, Rejoin):
             self.is_over(message.incarnation, message.cause)
-        elif isinstance(message, HelloWanted):  # retry after the monitor process has registered this node
+        # The lighthouse does not know this node yet. Retry soon, because registration is in progress.
+        elif isinstance(message, HelloWanted):
             self._report_timer.due_at = min(self._report_timer.due_at, now + RETRY_FIRST_S)
 
     def _formed(self, formed: RoundFormed) -> None:
@@ -223,7 +214,7 @@ class NodeSession:
     # --- time
 
     def time_passed(self, now: float) -> tuple[ToLighthouse | Reconnect, ...]:
-        """Return the actions that are due: messages to send, or a reconnect."""
+        """Return the messages to send at ``now``, and a ``Reconnect`` if the lighthouse has timed out."""
         effects: list[ToLighthouse | Reconnect] = []
         if now >= self._silent_at:
             effects.append(Reconnect())
@@ -240,7 +231,7 @@ class NodeSession:
         return tuple(effects)
 
     def next_deadline(self) -> float:
-        """Return when ``time_passed`` is due."""
+        """Return when to call ``time_passed`` next."""
         return min(self._report_timer.due_at, self._store_at, self._silent_at)
 
 

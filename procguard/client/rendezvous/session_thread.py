@@ -1,7 +1,7 @@
-"""The thread that runs a node's rendezvous protocol (its session), on a separate lighthouse connection.
+"""Performs the I/O of a ``NodeSession``, the rendezvous state machine, on a background thread.
 
-A round is one formation of the worker group. The thread detects a canceled round immediately, whatever the
-agent is doing.
+The thread has its own connection to the lighthouse server. It therefore detects the cancellation of a
+rendezvous round immediately, even while the main thread is busy.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class SessionThread:
     """Runs one session on a background thread.
 
     Attributes:
-        changed: a condition that protects the session and signals each change. Do not block while holding it.
-        called_off: why the current round was canceled. Readable without the lock.
+        changed: guards the session, and is notified on each change. Do not block while holding it.
+        cancel_reason: why the current round was canceled. Readable without the lock.
     """
 
     def __init__(self, session: NodeSession, transport: MemberTransport) -> None:
@@ -94,7 +94,7 @@ class SessionThread:
 class EvictionObserver:
     """A ``FailureObserver`` that reports only this node's eviction.
 
-    The session learns about the failures of other nodes from the lighthouse's run status messages.
+    Failures of other nodes are ignored, because the session receives them directly from the lighthouse.
     """
 
     def __init__(self, call: Callable[[Incarnation, Cause], None]) -> None:

@@ -1,8 +1,12 @@
-"""One step of one replica: a quorum, a process group for it, collectives and a commit decision.
+"""Runs a replica's training step: joins a quorum, runs the collectives and decides whether to commit.
 
-Read ``machine`` first: it makes the decisions. Three modules carry out those decisions: ``driver`` in the
-training loop, ``formation`` on the quorum thread and ``abort`` on the failure thread. ``replica`` adds
-collectives and queries.
+Start with ``machine``, the state machine that makes all decisions. Three modules carry them out:
+
+- ``driver`` runs on the training thread.
+- ``formation`` requests quorums and configures the process group, on a background thread.
+- ``abort`` handles failure notifications, on another background thread.
+
+``replica`` adds the collectives and status queries to ``driver``.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
-"""The single place where a quorum's collectives are aborted. ``fence`` decides which quorum a failure aborts.
+"""Aborts a quorum's collectives after a failure. The ``fence`` module decides which quorum is affected.
 
-A *round* is one attempt at a step. A *standing quorum* is a quorum that is reused for many steps. An *epoch*
-is the lighthouse's generation number, not a training epoch. An *incarnation* is the ID that a replica gets
-each time it joins.
-
-This module is called from the failure thread (notifications), the quorum thread (new rounds), the process
-group's thread (backend errors) and the training loop. One lock protects its state. Each abort names its
-quorum, so a late abort cannot affect a newer quorum.
+- A *round* is one attempt at a training step.
+- A *standing quorum* is a cached quorum that is reused across steps.
+- An *epoch* is the generation number of the lighthouse server, not a training epoch.
+- An *incarnation* is the ID that a replica gets each time it joins.
+- The *failure thread* is the background thread that delivers failure notifications (``Notice``).
 """
 
 from __future__ import annotations
@@ -34,13 +32,14 @@ class Abortable(Protocol):
 
 
 class FencedAbort:
-    """Aborts the collectives and transfers that a failure affects, and runs the failure callbacks.
+    """Aborts the collectives and state transfers that a failure affects, and runs the failure callbacks.
+
+    Thread-safe. Each abort targets a quorum ID, so a late abort cannot affect a newer quorum.
 
     Args:
-        own_step: returns the number of steps that this replica has committed.
         call_later: schedules a call on the failure thread after a delay in seconds.
-        request_replacement: requests another quorum for the current step without discarding the step. Returns
-            True only if the step began in a standing quorum and has not used that quorum yet.
+        request_replacement: tries to switch the current step from its standing quorum to a new quorum.
+            Returns False if that is impossible, for example because the step has already run a collective.
     """
 
     def __init__(
@@ -59,51 +58,50 @@ class FencedAbort:
         self._call_later = call_later
         self._request_replacement = request_replacement
         self._aborted_id = -1
-        """The ID of the last quorum that was aborted, packed into one integer."""
+        """The ID of the last aborted quorum, as ``QuorumId.packed``."""
         self._was_left_out = False
-        """Since the last quorum formed, this replica was evicted or missed a quorum."""
+        """Whether this replica was evicted, or missed a quorum, since it last joined one."""
         self._lock = threading.Lock()
         self._fence = Fence()
         self._callbacks: list[Callable[[Notice], None]] = []
         self._failures: deque[Notice] = deque(maxlen=FAILURES_KEPT_MAX)
 
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
-        """Call back, on the failure thread, once for each failure or departure."""
+        """Register a callback for each peer that fails or leaves. It runs on the failure thread."""
         self._callbacks.append(callback)
 
     def failures(self) -> list[Notice]:
-        """Return the notifications received so far, oldest first."""
+        """Return the failure notifications received so far, oldest first."""
         with self._lock:
             return list(self._failures)
 
     def begin_round(self) -> None:
-        """Stop treating the last quorum as the current one, so that later failures do not abort it."""
+        """Clear the current quorum before requesting a new one, so that later failures do not abort it."""
         with self._lock:
             self._fence.begin_round()
 
     def install(self, quorum: Quorum) -> bool:
-        """Make a quorum the current one. Return False if it was invalidated or has lost a member."""
+        """Make ``quorum`` current. Return False if it was already invalidated or has lost a member."""
         with self._lock:
             self._was_left_out = False
             return self._fence.install(quorum, self._own_step())
 
     def can_reuse(self, step: int) -> bool:
-        """Return whether the current quorum is a standing quorum that is still valid for this step."""
+        """Return whether the current quorum is a standing quorum that is still valid."""
         with self._lock:
             return self._fence.can_reuse(step)
 
     def expects_healing(self, min_size: int) -> bool:
-        """Return whether a peer or this replica is likely to join or rejoin in the next quorum."""
+        """Return whether the next quorum is likely to include a joining replica that needs a peer's state."""
         with self._lock:
             return self._was_left_out or self._fence.expects_joiner(min_size)
 
     def has_ended(self, quorum_id: int) -> bool:
-        """Return whether that quorum was aborted, which makes its process group unusable."""
         with self._lock:
             return self._aborted_id == quorum_id
 
     def end(self, quorum_id: QuorumId, reason: str, *, keep_transfers: bool = False) -> None:
-        """Abort the collectives and transfers of ``quorum_id``, if it is still the current quorum."""
+        """Abort the collectives and state transfers of ``quorum_id``, unless it is no longer current."""
         with self._lock:
             current = self._fence.current
             if current is None or current.quorum_id != quorum_id:
@@ -112,8 +110,7 @@ class FencedAbort:
             self._aborted_id = quorum_id.packed
             if self._transport is not None and not keep_transfers:
                 self._transport.abort()
-        # ``pg.abort`` runs callbacks that reenter this object, so it must be called outside the lock. That is
-        # safe because the call names its quorum and cannot affect a newer one.
+        # Call ``pg.abort`` outside the lock, because it runs callbacks that reenter this object.
         try:
             self._pg.abort(quorum_id.packed)
         except Exception:  # noqa: BLE001 - the failure thread must survive a backend error
@@ -123,14 +120,14 @@ class FencedAbort:
     # --- FailureObserver, on the failure thread -----------------------------------------------------
 
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
-        """Handle failures and departures of peers.
+        """Notify the callbacks that peers have failed or left, and abort the affected quorum.
 
-        The ``on_failure`` callbacks run before the abort. The abort wakes other threads, which would delay
-        the callbacks.
+        The order matters:
 
-        If the current step has not used its standing quorum yet, nothing is aborted, and a new quorum is
-        requested instead. That request is made before the callbacks run, so that the step cannot start to use
-        the invalid quorum meanwhile.
+        1. If the step has not used its standing quorum yet, replace that quorum instead of aborting it. This
+           comes first, so that the step cannot start a collective in the stale quorum.
+        2. Run the ``on_failure`` callbacks.
+        3. Abort. This comes last, because it wakes threads that would delay the callbacks.
         """
         for notice in notices:
             kind = "Peer departure" if notice.left else "Peer failure"
@@ -145,10 +142,9 @@ class FencedAbort:
                 _log.warning("%s received: %s (incarnation %s)", kind, reason, notice.incarnation)
 
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
-        """Handle the eviction of this replica.
+        """Abort this replica's quorum after the lighthouse has evicted the replica.
 
-        The replica rejoins only when the training loop starts its next step, because a hung loop may have
-        caused the eviction.
+        Rejoining is left to the training loop's next step, because a hung loop may have caused the eviction.
         """
         reason = f"this replica's incarnation {incarnation} has ended: {cause}"
         self._was_left_out = True
@@ -174,9 +170,8 @@ class FencedAbort:
     def regroup(self, regroup: Regroup) -> None:
         """Handle the invalidation of a standing quorum.
 
-        If this replica has already used the quorum for a step that its peers will not join, abort that step.
-        The abort follows a grace period, because the peers may have joined the step after all and be about to
-        finish it.
+        This replica may already be blocked in a collective that its peers will never enter. If so, abort the
+        step, but only after a grace period, in case the collective is about to complete.
         """
         with self._lock:
             quorum = self._fence.regroup(regroup, self._own_step())
@@ -184,10 +179,10 @@ class FencedAbort:
             self._call_later(DEPARTURE_GRACE_S, partial(self._end_if_unfinished, quorum, self._own_step()))
 
     def _asks_instead_of(self, quorum_id: QuorumId) -> bool:
-        """Request another quorum for the current step, and return whether that was possible.
+        """Try to switch the current step to a new quorum, and return whether a request was sent.
 
-        No quorum is requested if ``quorum_id`` was aborted. This replica may have been evicted because its
-        training loop hangs, and a new request would make its peers wait for it again.
+        An aborted quorum is never replaced: if this replica was evicted for hanging, a new request would
+        block its peers again.
         """
         return not self.has_ended(quorum_id.packed) and self._request_replacement()
 

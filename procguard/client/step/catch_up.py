@@ -1,11 +1,11 @@
-"""Plans how a starting replica gets the job's state and warms up while its peers keep training. No I/O.
+"""Plans how a new replica joins a running job without stalling its peers during its own startup. No I/O.
 
-1. Transfer quorum: the replica joins one quorum as an observer, which fetches the state but does not train.
-   Later quorums do not wait for the replica.
-2. Setup: the script's setup code sees the job's state, step and epoch.
-3. Rehearsal: the replica runs one step alone and uncommitted, to compile and to start its data loader.
-4. First quorum: the replica requests a regular quorum as the rehearsal ends, so that the next iteration of
-   the training loop sees the job's current step.
+1. The replica joins a single quorum, the *transfer quorum*, as an *observer*: it fetches the training state
+   from a peer but does not train. The peers then continue without it.
+2. The script runs its setup code, with the fetched state already loaded.
+3. The replica runs a *rehearsal*: a local warm-up step that compiles the model and starts the data loader,
+   but does not commit.
+4. The replica joins a regular quorum, fetches the latest state and starts training.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from procguard.wire.messages import Directive, Participant, Quorum, QuorumId
 
 
 class Transfer(NamedTuple):
-    """The members of a transfer quorum that can exchange state, and this replica's plan."""
+    """This replica's plan for a state transfer. ``quorum`` includes only the compatible replicas."""
 
     quorum: Quorum
     plan: RecoveryPlan
 
 
 def observers_of(quorum: Quorum) -> tuple[str, ...]:
-    """Return the replicas that only fetch state. Empty unless this is a transfer quorum."""
+    """Return the observers' replica IDs. Empty unless this is a transfer quorum."""
     return quorum.directive.observers if quorum.directive else ()
 
 
 def peers_of(quorum: Quorum) -> list[Participant]:
-    """Return the members of a transfer quorum that train the job."""
+    """Return the members that are not observers."""
     return [each for each in quorum.participants if each.replica_id not in observers_of(quorum)]
 
 
 def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer | None:
     """Plan this replica's part in a transfer quorum. Return None if it has nothing to send or fetch.
 
-    An observer is left out of the transfer if it differs from the training replicas, for example in its model
-    or its number of ranks. That observer reports the difference in its first step.
+    An incompatible observer, such as one with a different model or world size, receives no state. It raises
+    an error later, in its first step.
     """
     sources = [each for each in peers_of(quorum) if each.ranks]
     if not sources:
@@ -56,7 +56,7 @@ def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer 
 
 
 def plan_rehearsal(quorum: Quorum, replica_id: str, step: int) -> tuple[Quorum, RecoveryPlan]:
-    """Return a placeholder quorum and a plan in which this replica is behind and contributes nothing."""
+    """Return a placeholder quorum and a recovery plan for a rehearsal, whose gradients are discarded."""
     absent = tuple({replica_id, *observers_of(quorum)})
     names = [each.replica_id for each in quorum.participants]
     peers = tuple([rank for rank, name in enumerate(names) if name not in absent])

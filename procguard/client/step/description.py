@@ -1,8 +1,9 @@
-"""The description that a replica sends to the other members of a quorum in ``Participant.data``.
+"""Encodes the metadata that a replica shares with the other members of its quorum, in ``Participant.data``.
 
-The lighthouse forwards this text without reading it. Peers that run an older release (commit 25e89d7) compare
-the text line by line, ignoring empty lines and lines that their own text lacks. To stay compatible with them,
-new fields go at the end, after empty lines.
+The lighthouse server forwards it as opaque bytes: ``Description.lines``, then the optional fields.
+
+Older releases (commit 25e89d7) compare the metadata line by line, but skip empty lines and extra trailing
+lines. For compatibility, append any new field at the end, after padding with empty lines.
 """
 
 from __future__ import annotations
@@ -14,26 +15,23 @@ from typing import NamedTuple
 from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import Participant, Quorum
 
-# The markers that encode the optional fields of ``Description`` at the end of the text.
+# Markers that introduce the optional fields of ``Description``.
 _NONCE = b"\n" * 32 + b"\x02"
 _ABSTAINS = b"\n" * 32 + b"\x03"
 _CHECKS_STEPS = b"\n"
 
 
 class Description(NamedTuple):
-    """The decoded text."""
+    """One replica's decoded metadata."""
 
     lines: Sequence[str]
-    """The strings passed to ``require_alike``, such as a model's shapes. All replicas must agree on them."""
+    """Settings that must match on all replicas, such as the model's parameter shapes."""
     checks_steps: bool = False
-    """Whether this replica's all-reduce can check that all replicas are at the same step."""
+    """Whether this replica's all-reduce can verify that all replicas are at the same training step."""
     nonce: str = ""
-    """This replica's part of the key that authenticates collectives. Only sent over an encrypted connection.
-
-    The key is a hash that includes the nonces of all members.
-    """
+    """A random input to ``quorum_secret``. Empty unless the lighthouse connection is encrypted."""
     abstains: bool = False
-    """Whether this replica withholds its gradients in this step. Ignored if too few contributors remain."""
+    """Whether to exclude this replica's gradients, provided that enough other replicas contribute."""
 
     def encode(self) -> bytes:
         nonce = _NONCE + self.nonce.encode() if self.nonce else b""
@@ -50,7 +48,7 @@ class Description(NamedTuple):
 
 
 def difference(one: Participant, other: Participant) -> str:
-    """Describe the first line in which two replicas differ, ignoring lines that only one has."""
+    """Describe the first mismatch between two replicas' ``lines``, or return "". Extra lines are ignored."""
     for ours, theirs in zip(Description.of(one).lines, Description.of(other).lines, strict=False):
         if ours and theirs and ours != theirs:
             return f"replica {one.replica_id} trains {ours}, replica {other.replica_id} {theirs}"
@@ -58,17 +56,16 @@ def difference(one: Participant, other: Participant) -> str:
 
 
 def abstains(participant: Participant) -> bool:
-    """Return whether the replica withholds its gradients, without decoding its whole description."""
+    """Return ``Description.abstains`` without decoding the other fields."""
     return _ABSTAINS in participant.data
 
 
 def all_check_steps(quorum: Quorum) -> bool:
-    """Return whether every member's all-reduce can check that all replicas are at the same step."""
     return all(Description.of(each).checks_steps for each in quorum.participants)
 
 
 def secret_of(quorum: Quorum, group_rank: int) -> bytes:
-    """Return a key that only the members of this quorum know; empty if a member cannot authenticate."""
+    """Derive the key that authenticates the quorum's collectives. Empty if any member sent no nonce."""
     nonces = [Description.of(each).nonce for each in quorum.participants]
     if not all(nonces):
         return b""

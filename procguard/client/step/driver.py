@@ -1,11 +1,12 @@
-"""Runs the step state machine: takes its decisions and performs their I/O.
+"""Drives ``StepMachine`` from the training loop, and performs the I/O for its decisions.
 
-The training loop owns ``StepDriver``. A round is one attempt at a step. If a round needs a new quorum, the
-driver passes the round to the quorum thread (``formation``) and waits on a future. The failure thread
-(``abort``) and the process group's threads can change a round in only two ways: they can mark it as failed,
-or request a replacement for a quorum that the round has not used yet.
+- A *round* is one attempt at a training step.
+- A *standing quorum* is a cached quorum that later steps reuse without contacting the lighthouse server.
+- A replica that is behind *heals* by loading the training state of a peer.
+- A *quarantined* replica is suspected of being faulty, and is kept out of its peers' quorums.
 
-A standing quorum is a cached quorum that later steps reuse without a request to the lighthouse.
+Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure thread*. The
+failure thread and the process group's threads may only fail a round or replace its unused quorum.
 """
 
 from __future__ import annotations
@@ -57,20 +58,20 @@ _log = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 STOP_POLL_S = 0.25
 VOTE_TIMEOUTS = 2
-"""How long a rank waits for the other ranks' votes, as a multiple of the collective timeout.
+"""The timeout of the commit vote among a replica's ranks, as a multiple of the collective timeout.
 
-Another rank may reach a collective late and then time out in it.
+It must exceed 1, because a rank may enter a collective late and then wait for the full collective timeout.
 """
 
 
 class StepDriver:
-    """Starts, heals, commits and stops the steps of one rank.
+    """Implements the ``Manager``'s step lifecycle for one rank.
 
     Args:
         host: the address at which peers reach this machine.
-        join: registers this rank with the lighthouse. Its argument receives the failure notifications.
+        join: registers this rank with the lighthouse, given an observer for failure notifications.
         start_worker: starts the quorum thread, given its name.
-        state_check: compares this replica's state with its peers'. Default: no comparison.
+        state_check: detects divergence between this replica's state and its peers'. Default: no check.
     """
 
     def __init__(
@@ -97,14 +98,14 @@ class StepDriver:
         self.set_state_dict_fns(load_state_dict, state_dict)
         self._state_check = state_check or StateCheck()
         self.abstains = False
-        """Whether to withhold this replica's gradients. Ignored if too few contributors would remain."""
+        """Whether to exclude this replica's gradients, provided that enough other replicas contribute."""
         self._heal_check: HealCheck | None = None
         self._observed: Quorum | None = None
-        """The quorum that ``catch_up`` joined only to fetch the state. Cleared when training begins."""
+        """The quorum from which ``catch_up`` fetched the state. Cleared when training begins."""
         self._rehearses_for: Quorum | None = None
-        """If set, the next step is a rehearsal (see ``catch_up``), and pretends to be in this quorum."""
+        """If set, the next step is a local warm-up, which takes its world size and rank from this quorum."""
         self._commit_checks: list[Callable[[], None]] = []
-        self._alike: list[str] = []  # descriptions that must match on all replicas, such as model shapes
+        self._alike: list[str] = []  # must match on all replicas, e.g. parameter shapes
         self._closed = self._has_voted = False
         pg.advertise(pg.given_host or host)
         transport.advertise(host)
@@ -143,10 +144,11 @@ class StepDriver:
     def catch_up(self) -> bool:
         """Load a running job's state from a peer before the first step. Return whether a state was loaded.
 
-        The other replicas wait only for the state transfer. If they can train without this replica, this
-        replica's first step is a rehearsal: a warm-up step that runs alone and does not commit. Changes to
-        the registered state before the first real step are discarded. Call this method once, on all ranks.
-        ``prepare`` calls it automatically.
+        Call this method once, on all ranks. ``prepare`` calls it automatically.
+
+        The other replicas pause only for the state transfer. If they can train without this replica, its
+        first step is a rehearsal: a local warm-up step that does not commit. Any changes to the model or
+        other registered state before the first real step are discarded.
         """
         self._check_owner()
         machine, member = self._machine, self._membership
@@ -175,10 +177,10 @@ class StepDriver:
     ) -> None:
         """Start a step, reusing the previous quorum if it is still valid.
 
-        With ``use_async_quorum`` this normally returns immediately, and the first collective waits for the
-        quorum. Otherwise it returns once the quorum has formed and this replica has healed. If the training
-        loop is known to assign to the registered state during steps, this method waits for a new quorum even
-        with ``use_async_quorum``. Healing later in the step would overwrite the assigned values.
+        With ``use_async_quorum``, this method returns immediately, and the first collective waits for the
+        quorum. Otherwise it blocks until the quorum has formed and this replica has healed. It also blocks on
+        each new quorum if the training loop is known to assign to the registered state mid-step, because
+        healing later would overwrite the assigned values.
 
         A previous step that never reached ``should_commit`` is discarded.
 
@@ -210,14 +212,15 @@ class StepDriver:
     def _begin(self, terms: Terms, limit: timedelta, *, holds: bool = False) -> None:
         """Begin a round.
 
-        With ``holds``, wait for the quorum and heal now. The next ``start_quorum`` call then uses this round
-        instead of beginning another.
+        With ``is_early``, the round begins before the training loop calls ``start_quorum``, and this method
+        blocks until the replica has healed. The next ``start_quorum`` call then resumes this round.
         """
         self._observed = None
         self._reload(None)
         machine, step, allow_heal = self._machine, self._committed_step(), terms.allow_heal
         if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
-            # The optimizer has state by now. Reject a state that cannot be sent before a peer needs it.
+            # Fail early if the state is not serializable, rather than when a peer needs it. This check waits
+            # for the second step, because optimizers create their state lazily.
             check({"user": self._state.parts()})
         state_sum = self._state_sum(step)
         is_valid = self._membership.is_lease_valid() and self._abort.can_reuse(step)
@@ -232,7 +235,7 @@ class StepDriver:
         if not current.standing:
             current.formed = self._request(current)
         machine.begin(current, self._clock())
-        # The quorum may have been invalidated just before this round became the current one.
+        # Check the standing quorum again: its invalidation may have raced with the start of this round.
         if current.standing and not self._abort.can_reuse(step):
             self._reopen()
         self._phases.expect_steps(True)
@@ -246,7 +249,7 @@ class StepDriver:
         current.is_held = holds
 
     def _state_sum(self, step: int) -> StateSum | None:
-        """Return the state digest for this step's quorum request, or None if no comparison is due."""
+        """Return a checksum of the state for the divergence check, or None if this step has no such check."""
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
         if (comparison is None and not self._state_check.is_due(step)) or self._is_alone():
             return None
@@ -289,8 +292,10 @@ class StepDriver:
         """End the step and return whether to apply the optimizer.
 
         A step commits if its collectives succeeded and enough replicas participated. Otherwise, discard the
-        gradients. A healing replica loads the fetched state here. If loading fails, the replica's step count
-        is reset to 0 until it heals, from another peer if there is one.
+        gradients.
+
+        A healing replica loads its peer's state here. If loading fails, the replica resets its step count to
+        0 and retries in a later step, preferring a different peer.
 
         Args:
             timeout: for each collective still in flight. Default: the Manager's ``timeout``.
@@ -316,14 +321,14 @@ class StepDriver:
             self._begin(current.terms._replace(abstains=self.abstains), current.timeout, holds=True)
             return False
         self._verify(current)
-        if not current.standing:  # no replica heals in a standing quorum
+        if not current.standing:  # healing happens only in a newly formed quorum
             self._load(current)
             self._note_heals(current)
             with self._phases.during(Phase.HEAL):
                 self._transport.disallow_checkpoint()
         assert current.quorum is not None
         if current.error is not None and self._plan().healers:
-            self._transport.abort()  # frees peers whose transfer has not started
+            self._transport.abort()  # unblock the peers that are waiting to heal from this replica
         if current.is_trial:
             current.fail(ProcGuardError("this replica is quarantined"))
         machine = self._machine
@@ -348,8 +353,8 @@ class StepDriver:
     def current_step(self) -> int:
         """Return the number of committed steps.
 
-        During a step, a replica that is still healing returns the step number of its up-to-date peers. That
-        number is known once a call such as ``wait_quorum`` has waited for the quorum.
+        A healing replica returns its up-to-date peers' step count instead, but only after it has waited for
+        the step's quorum, for example in ``wait_quorum``.
         """
         current = self._round
         if current is not None and current.behind and current.is_known and not current.concluded:
@@ -359,8 +364,9 @@ class StepDriver:
     def report_error(self, error: Exception) -> None:
         """Prevent this step from committing, and abort its collectives. Thread-safe.
 
-        A replica that keeps reporting errors while the others do not is quarantined. A ``CollectiveError``
-        does not count toward quarantine, and is ignored entirely if it comes from an earlier quorum.
+        A replica that keeps reporting errors while its peers report none is quarantined. A
+        ``CollectiveError`` does not count toward quarantine, and a stale one from an earlier quorum is
+        ignored.
         """
         current = self._round
         if current is None:
@@ -380,10 +386,11 @@ class StepDriver:
         self._request_stop(scope_of(scope), reason)
 
     def should_stop(self) -> bool:
-        """Return whether the step that just ended was the last. If so, save and call ``shutdown``.
+        """Return whether to stop training. If so, save a checkpoint and call ``shutdown``.
 
-        All ranks that stop together see True after the same step. A replica that is waiting for a quorum or
-        a busy peer stops on its own, with the state of the last committed step.
+        After ``request_stop``, all affected ranks see True after the same step. The exception is a replica
+        that is stuck waiting for a quorum or a peer: it stops independently, with the state of its last
+        committed step.
         """
         return self._machine.stop.is_agreed
 
@@ -418,9 +425,9 @@ class StepDriver:
         return current.plan
 
     def _expects_healing(self, current: Round) -> bool:
-        """Return whether healing is likely in this step. If so, ``_begin`` snapshots the state for peers.
+        """Return whether a replica is likely to heal in this step, so that a state snapshot is worth taking.
 
-        Healing that was not expected is deferred to the next step.
+        Without a snapshot, healing is deferred to the next step.
         """
         return current.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
 
@@ -429,7 +436,7 @@ class StepDriver:
         return self._quorum_thread.submit(partial(self._formation.run, current))
 
     def _reopen(self) -> bool:
-        """Request a new quorum for the current step, unless the step has already used the standing quorum."""
+        """Request a new quorum in place of the standing quorum. Return False if the step already used it."""
         current = self._round
         return current is not None and current.reopen(self._request)
 
@@ -445,8 +452,8 @@ class StepDriver:
             return
         _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
         if current.quorum is not None and not isinstance(error, CollectiveAborted):
-            # Do not cancel state transfers when a collective times out. Otherwise a replica whose transfer
-            # takes longer than that timeout could never heal.
+            # Keep the state transfers running after a collective error. Otherwise a transfer that takes
+            # longer than the collective timeout could never finish.
             serves = (
                 isinstance(error, CollectiveError)
                 and current.is_known
@@ -457,7 +464,7 @@ class StepDriver:
             )
 
     def _record(self, current: Round) -> None:
-        """Record the outcome of a step that has ended, for the lighthouse, and report progress."""
+        """Record the finished step's outcome and health metrics, which are reported to the lighthouse."""
         quorum, recorder = current.quorum, self._recorder
         batch, counts = None, False
         if current.has_committed:
@@ -468,11 +475,12 @@ class StepDriver:
         recorder.end(
             quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=current.has_healed
         )
-        if quorum is not None and quorum.directive is not None:  # older lighthouses do not use vitals
+        # Skip the health metrics if the lighthouse is too old to use them.
+        if quorum is not None and quorum.directive is not None:
             self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
     def _verify(self, current: Round) -> None:
-        """Run the checks that follow the step's collectives."""
+        """Run the registered commit checks, then the process group's commit barrier, if it has one."""
         try:
             for check in self._commit_checks:
                 check()
@@ -514,9 +522,9 @@ class StepDriver:
         self._state_replaced()
 
     def _reload(self, held: Round | None) -> None:
-        """Reload the peer's state that was loaded ahead of the step, undoing the script's changes to it.
+        """Reload the state that a joining replica fetched, to undo changes made during setup or warm-up.
 
-        ``held`` is the round that ``_begin`` started in advance, if any. It fails if the reload fails.
+        If reloading fails, ``early_round`` is marked as failed.
         """
         try:
             self._state.reload()
@@ -528,7 +536,7 @@ class StepDriver:
                 self._fail(held, without_frames(error))
 
     def _state_replaced(self) -> None:
-        """Record that the state was loaded outside a quorum."""
+        """Record that the state was loaded outside a step, for example from a checkpoint."""
         self._machine.state_replaced()
         self._phases.progressed()
         if self._heal_check is not None:
@@ -548,10 +556,11 @@ class StepDriver:
             error = last.formed.exception()
         if error is None and last.error is None:
             self._recorder.fail(Failure.LOCAL, ProcGuardError("a step that never reached should_commit"))
-        if last.quorum is not None:  # peers may be waiting in its collectives
+        if last.quorum is not None:  # abort, because peers may be blocked in the discarded step's collectives
             self._abort.end(last.quorum.quorum_id, "the training loop started another step")
             for work in last.pending:
-                if isinstance(work, ManagedWork):  # already aborted; wait() runs the on_lost callback
+                # Waiting on aborted work does not block, and runs its buffer cleanup callback.
+                if isinstance(work, ManagedWork):
                     work.wait()
         if error is None:
             self._transport.disallow_checkpoint()
@@ -571,10 +580,10 @@ class StepDriver:
         self._membership.update_status(stops=stop.requested[0])
 
     def _watch_stop(self, seen: Round | None, waited_s: float) -> None:
-        """Fail the step if its collectives delay a requested stop for too long.
+        """Fail the current step if a blocked collective delays a requested stop for too long.
 
-        Runs periodically on the failure thread until the stop is agreed on. ``seen`` is the round that had
-        pending collectives in the previous call, and ``waited_s`` is how long it had been waiting by then.
+        Reschedules itself on the failure thread until the stop takes effect. ``waited_s`` is how long
+        ``blocked_round`` had been blocked at the previous poll.
         """
         current = self._round if self._round is not None and self._round.pending else None
         waited_s = waited_s + STOP_POLL_S if current is seen else 0.0
@@ -584,7 +593,7 @@ class StepDriver:
             self._call_later(STOP_POLL_S, partial(self._watch_stop, current, waited_s))
 
     def _end_step(self, quorum: Quorum) -> bool:
-        """Return whether the members of this quorum have just agreed to stop."""
+        """Apply any stop request at the end of a step. Return True if this was the final step."""
         stop = self._machine.stop
         if is_last := stop.step_over(quorum, self._is_alone()):
             _log.info(
@@ -599,7 +608,6 @@ class StepDriver:
         return self._membership.group_world_size == 1 and self._membership.is_lighthouse_unreachable
 
     def _is_inherited(self) -> bool:
-        """Return whether this is a forked child, which must not use its parent's locks or status."""
         return os.getpid() != self._pid
 
     def _check_owner(self) -> None:
@@ -613,7 +621,7 @@ class StepDriver:
         self._membership.check_group()
 
     def _last_round(self, what: str) -> Round:
-        """Return the current or most recent round. Use it for queries only, because it may have ended."""
+        """Return the most recent round, which may have ended. ``caller`` is for the error message."""
         self._check_owner()
         if (current := self._machine.round) is None:
             raise UsageError(f"{what} needs a quorum: call start_quorum first")
