@@ -1,8 +1,10 @@
-"""The launcher (``procguard-worker``): supervises one local worker for a guard on another machine.
+"""The launcher (``procguard-worker``) runs one worker on behalf of a remote supervisor, the guard.
 
-Start with ``core``, which decides without I/O how to react to worker events, commands and guard timeouts.
-``launcher`` runs it with the same process manager and monitor that the guard uses. ``guard_link`` is the HTTP
-connection to the guard, ``log_sender`` uploads the worker's output, and ``cli`` is the command.
+* ``core``: the state machine that reacts to worker events, commands and timeouts. Read it first.
+* ``launcher``: connects the state machine to a process manager and a health monitor.
+* ``guard_link``: the HTTP connection to the guard.
+* ``log_sender``: uploads the worker's output.
+* ``cli``: the command-line entry point.
 """
 
 from __future__ import annotations

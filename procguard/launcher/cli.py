@@ -1,6 +1,6 @@
-"""The ``procguard-worker`` command: reads the settings and runs the launcher.
+"""The ``procguard-worker`` command, which runs one worker on behalf of a remote supervisor, the guard.
 
-Options override environment variables. A usage error prints one message to stderr and exits with code 2.
+A usage error prints one message to stderr and exits with code 2.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LOGS = "logs"
 DIRECTORY_SUFFIX = ".d"
 """Suffix of the launcher's state directory, which is next to the worker's log."""
 DEFAULT_URL = "http://127.0.0.1:5000"
-"""Avoids ``localhost``, which may resolve to ``::1``, where another program could be listening."""
+"""Uses 127.0.0.1 because ``localhost`` may resolve to ``::1``, where another program could be listening."""
 
 
 class _UsageException(click.ClickException):
@@ -95,7 +95,7 @@ def main(**options: Any) -> None:
     Worker output goes to logs/WORKER_ID.log and logs/WORKER_ID.err. The launcher logs to
     logs/WORKER_ID.launcher.log.
     """
-    os.environ.pop(TOKEN_VARIABLE, None)  # keep the API token from the worker
+    os.environ.pop(TOKEN_VARIABLE, None)  # the worker must not inherit the API token
     try:
         with ctrl_c.Working():
             config = worker_config(options)
@@ -118,7 +118,6 @@ def main(**options: Any) -> None:
 
 
 def worker_config(options: dict[str, Any]) -> WorkerConfig:
-    """Build the worker's settings from the options. Raises ``UsageError`` for an invalid value."""
     settings: dict[str, Any] = {
         "command": options["command"],
         "env": dict(_variable(text) for text in options["env"]),

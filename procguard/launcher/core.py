@@ -1,14 +1,14 @@
-"""The launcher's state machine: tracks commands, events and results, and decides on local restarts.
+"""The launcher's state machine: takes events and returns *effects* (actions to perform), without I/O.
 
-The launcher runs one worker on behalf of a remote supervisor, the guard. While the guard is reachable and has
-recovery enabled, only the guard handles failures, because it may have to stop other workers or move tasks
-first. If the guard has not responded within the heartbeat timeout, or has recovery disabled, the launcher
-restarts the worker itself, with the same restart policy. A failed worker therefore restarts even if the guard
-dies before sending the command to start it. The guard and the launcher never both decide on a restart.
+The launcher runs one worker on behalf of a remote supervisor, the guard. Only one of them is responsible for
+restarting a failed worker:
 
-Commands must not be lost or repeated. The launcher therefore saves each command before acknowledging it, and
-keeps the result until the guard confirms receipt. A ``Save`` effect comes before the effects that rely on the
-saved record. This module does no I/O.
+* Normally the guard is, because it may first have to stop other workers or reassign their tasks.
+* If the guard is unreachable for a full heartbeat timeout, or has recovery disabled, the launcher restarts
+  the worker itself, using the same restart policy.
+
+The guard's commands must not be lost or duplicated. The launcher therefore persists each command before
+acknowledging it, and keeps the result until the guard confirms receipt.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ After that, the launcher assumes that the guard wants the worker to stay down.
 """
 INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
 _FINAL_STOP_REASONS = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
-"""A worker that is stopped for these reasons stays down."""
+"""A worker that is stopped for one of these reasons is not restarted automatically."""
 
 
 class LauncherRecord(BaseModel):
-    """The state that a launcher keeps across its own restarts. Fields of later versions are ignored."""
+    """The state that persists across launcher restarts. Fields added by newer versions are ignored."""
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
@@ -61,9 +61,9 @@ class LauncherRecord(BaseModel):
     """The worker exited with code 0 and has not been started since."""
     next_event: int = 1
     epoch: int = 0
-    """A number that changes whenever the guard restarts. Each epoch has its own command numbers."""
+    """Changes whenever the guard restarts. Command numbering starts over in each epoch."""
     received: int = 0
-    """The greatest command number that has arrived."""
+    """The highest command number received from the guard."""
     pending: tuple[RemoteCommand, ...] = ()
     """Unfinished commands, in order."""
     results: tuple[CommandResult, ...] = ()
@@ -73,7 +73,7 @@ class LauncherRecord(BaseModel):
     tasks: tuple[dict[str, object], ...] = ()
     """The worker's assigned tasks, from the guard's last start command."""
     restarts_due: tuple[float, ...] = ()
-    """The scheduled times of recent restarts, in monotonic seconds. A reboot invalidates them."""
+    """The monotonic times at which recent restarts were scheduled to run. Cleared after a reboot."""
     failures_in_a_row: int = 0
     boot_id: str = ""
 
@@ -83,14 +83,14 @@ class LauncherRecord(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class LauncherStarted:
-    """The launcher has started. ``adopted`` means that it adopted a running worker."""
+    """The launcher has started. ``adopted`` is True if the previous launcher's worker is still running."""
 
     adopted: bool
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerChanged:
-    """A worker event. The core assigns its sequence number."""
+    """A worker event to forward to the guard. ``LauncherCore`` assigns its sequence number."""
 
     event: RemoteEvent
 
@@ -104,23 +104,19 @@ class GuardRegistered:
 
 @dataclass(frozen=True, slots=True)
 class GuardAnswered:
-    """The guard responded to this heartbeat."""
-
     heartbeat: Heartbeat
     answer: HeartbeatAnswer
 
 
 @dataclass(frozen=True, slots=True)
 class RegistrationLost:
-    """The guard rejected a heartbeat that was sent with ``epoch``, so the launcher must register again."""
+    """The guard rejected a heartbeat, so the launcher must register again."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class CommandDone:
-    """The result of a command."""
-
     epoch: int
     number: int
     ok: bool
@@ -134,7 +130,7 @@ class ShuttingDown:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed."""
+    """A timer event that lets the state machine check its deadlines."""
 
 
 Event: TypeAlias = (
@@ -160,7 +156,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class StartWorker:
-    """Start the worker. ``number`` identifies the guard's command, or is None if the guard sent none."""
+    """``number`` is the guard's command number, or None if the launcher initiated the start."""
 
     delay_s: float
     environment: Mapping[str, str]
@@ -171,8 +167,6 @@ class StartWorker:
 
 @dataclass(frozen=True, slots=True)
 class StopWorker:
-    """Stop the worker."""
-
     reason: StopReason
     because: str
     """A human-readable explanation of the stop."""
@@ -183,8 +177,6 @@ class StopWorker:
 
 @dataclass(frozen=True, slots=True)
 class SignalWorker:
-    """Send a signal to the worker's process."""
-
     signal: int
     epoch: int
     number: int
@@ -192,8 +184,6 @@ class SignalWorker:
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Log a message."""
-
     text: str
     is_warning: bool = False
 
@@ -203,29 +193,30 @@ Effect: TypeAlias = Save | StartWorker | StopWorker | SignalWorker | Log
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """The worker is down or hung, and the guard or the launcher must restart it."""
+    """A worker failure that is waiting to be handled by the guard or the launcher."""
 
     at: float
     delay_s: float | None
     """The restart delay, or None if the restart limit has been reached."""
     hung: str = ""
-    """Why the worker counts as hung, or empty if it does not. A hung worker is stopped before its restart."""
+    """Empty unless the worker is hung, in which case it must be stopped before it is restarted."""
     stopped_by_guard: bool = False
-    """The guard stopped the worker in order to restart it. A reachable guard then sends the start command
-    even if it has recovery disabled."""
+    """The guard stopped the worker as the first half of a restart.
+
+    The guard will follow up with a start command, even if it has recovery disabled.
+    """
 
 
 class LauncherCore:
-    """The launcher's state for one worker.
+    """The state machine for one worker.
 
     Args:
-        record: the previous launcher's record, or a new one.
-        policy: how often and how fast the worker may restart.
+        record: the state saved by the previous launcher, or a new record.
         jitter: returns a random number in [0, 1).
 
     Attributes:
-        record: the persistent state. Every change produces a ``Save``.
-        events: the events that the guard has not confirmed.
+        record: the persistent state. Every change produces a ``Save`` effect.
+        events: the worker events that the guard has not confirmed.
     """
 
     def __init__(self, record: LauncherRecord, policy: RestartPolicy, jitter: Callable[[], float]) -> None:
@@ -235,9 +226,7 @@ class LauncherCore:
         self._jitter = jitter
         self._guard: Registered | None = None
         self._recovers = False
-        """Whether the guard has recovery enabled, which means that it restarts failed workers."""
         self._timeout_s = 0.0
-        """The most recent heartbeat timeout from the guard."""
         self._last_response_at = -inf
         self._failure: _Failure | None = None
         self._shutting_down = False
@@ -262,7 +251,8 @@ class LauncherCore:
                 self._done(event)
             case ShuttingDown():
                 self._shutting_down, self._failure = True, None
-                self._change(finished=False)  # the next launcher should run the worker again
+                # After a clean shutdown, the next launcher reruns a finished worker
+                self._change(finished=False)
         self._decide(now)
         effects, self._effects = self._effects, []
         return (Save(self.record), *effects) if self.record != before else tuple(effects)
@@ -286,12 +276,12 @@ class LauncherCore:
 
     @property
     def has_unconfirmed(self) -> bool:
-        """Whether any events or results are unconfirmed."""
+        """Whether the guard has yet to confirm any worker events or command results."""
         return bool(self.events or self.record.results)
 
     @property
     def stays_down(self) -> bool:
-        """Whether the worker, once it is down, stays down until the guard sends a start command."""
+        """Whether automatic restarts are disabled, so that the worker needs a start command to run again."""
         return self._shutting_down or not self.record.wanted or self.record.finished
 
     def is_connected(self, now: float) -> bool:
@@ -321,7 +311,7 @@ class LauncherCore:
     # --- the worker
 
     def _on_launcher_started(self, event: LauncherStarted, now: float) -> None:
-        """Resume the previous launcher's pending work."""
+        """Start the worker if it should be running, and resume the commands left by the previous launcher."""
         record = self.record
         signals = [command for command in record.pending if command.verb is CommandVerb.SIGNAL]
         results = [CommandResult(number=each.number, ok=False, error=INTERRUPTED) for each in signals]
@@ -363,7 +353,6 @@ class LauncherCore:
         self._failure = _Failure(now, decision.delay_s, event.text if event.hung else "")
 
     def _decide(self, now: float) -> None:
-        """Handle a pending failure locally if the guard will not."""
         failure = self._failure
         if failure is None:
             return
@@ -389,7 +378,7 @@ class LauncherCore:
     def _registered(self, answer: Registered, now: float) -> None:
         self._guard, self._last_response_at = answer, now
         self._recovers, self._timeout_s = answer.recovers, answer.heartbeat_timeout_s
-        if answer.epoch != self.record.epoch:  # a new guard numbers its commands from the start
+        if answer.epoch != self.record.epoch:  # a restarted guard resets its command numbers
             self._change(epoch=answer.epoch, received=0, pending=(), results=())
 
     def _answered(self, heartbeat: Heartbeat, answer: HeartbeatAnswer, now: float) -> None:
@@ -417,7 +406,8 @@ class LauncherCore:
             self._effects.append(start)
         else:
             is_final = command.reason in _FINAL_STOP_REASONS
-            # A guard that stops a worker to restart it may die before it sends the start.
+            # The guard may die between the stop and start commands of a restart. Record a failure, so that
+            # the launcher starts the worker in that case.
             self._failure = None if is_final else _Failure(now, 0.0, stopped_by_guard=True)
             self._change(wanted=not is_final)
             self._effects.append(StopWorker(command.reason, command.because, command.force, epoch, number))

@@ -1,8 +1,8 @@
-"""A persistent connection to the guard's HTTP server. Not thread-safe.
+"""The HTTP client with which a launcher (``procguard-worker``) talks to its remote supervisor, the guard.
 
-If the server has closed the connection, the request is retried once on a new one, which is safe because all
-launcher requests are idempotent. Every response has a timeout, which detects half-open connections. Proxy
-environment variables are ignored.
+The connection is persistent. If the server has closed it, the request is retried once on a new connection,
+which is safe because all launcher requests are idempotent. Every request has a timeout, which detects
+half-open connections. Proxy environment variables are ignored.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ TOKEN_VARIABLE = "PROCGUARD_TOKEN"
 M = TypeVar("M", bound=BaseModel)
 _PORTS = {"http": 80, "https": 443}
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
-"""HTTP statuses that indicate a transient server or proxy error."""
 
 
 class ManagerUrl(NamedTuple):
@@ -58,7 +57,7 @@ def parse_url(text: str) -> ManagerUrl:
 
 
 class GuardLink:
-    """An HTTP client for the guard. Calling ``close`` before the process exits is optional."""
+    """A connection to the guard. Not thread-safe. Calling ``close`` before the process exits is optional."""
 
     def __init__(self, url: ManagerUrl, token: str | None) -> None:
         self._url = url
@@ -74,7 +73,7 @@ class GuardLink:
         timeout_s: float = ANSWER_TIMEOUT_S,
         content_type: str = "application/json",
     ) -> M:
-        """Send a request, and parse the response as ``kind``.
+        """Send a request, and parse the response as ``response_type``.
 
         Raises:
             NotRegistered: the guard does not know this launcher.

@@ -1,8 +1,11 @@
-"""``Launchers``: the guard's registry of launchers (``procguard-worker``), each running a remote worker.
+"""Tracks the launchers that are registered with the guard (the process supervisor).
 
-``session`` turns each launcher's reports into *effects*: notifications such as a worker's failure or a
-command's result. This module adds locking, timers and files. It delivers the effects in order on a dedicated
-thread, so that HTTP requests never wait for subscribers.
+A *launcher* is a ``procguard-worker`` process that runs one worker on another machine. It is considered
+*lost* when its heartbeats time out.
+
+Each launcher has a ``RemoteSession``, a state machine that emits *effects*: notifications such as a worker
+failure or a command result. This module adds locking, timers and persistence. Effects are delivered in order
+on a dedicated thread, so that callbacks never block HTTP requests.
 """
 
 from __future__ import annotations
@@ -38,9 +41,9 @@ _log = logging.getLogger(__name__)
 WORKERS_COUNT_MAX = 10_000
 HEARTBEATS_PER_TIMEOUT = 4
 STALL_S = 1.0
-"""If the heartbeat check runs more than this many seconds late, the guard process itself has stalled.
+"""If a timeout check runs this many seconds late, the guard assumes that its own process stalled.
 
-The guard then resets all heartbeat deadlines.
+It then resets all heartbeat deadlines, so that the stall is not blamed on the launchers.
 """
 LOGS = "logs"
 WORKER_KEYS = frozenset(
@@ -49,19 +52,17 @@ WORKER_KEYS = frozenset(
         *("stop_signal", "stop_timeout", "start_period", "takes_tasks", "tasks", "log_rotation"),
     }
 )
-"""The worker settings that the guard uses. It ignores the others, which matter only to the launcher."""
 
 
 class Launchers:
-    """Implements ``RemoteApi`` for the HTTP server. Thread-safe.
+    """The launcher registry. Implements ``RemoteApi`` for the HTTP server. Thread-safe.
 
     Args:
-        directory: the directory for the launcher list and the copies of the workers' logs.
-        heartbeat_timeout_s: a launcher without a heartbeat for this long is marked as lost.
+        directory: where to store the registrations and the copies of the workers' logs.
         recovers: whether this guard restarts failed workers.
-        is_local: returns whether a local worker has this ID.
+        is_local: returns whether a worker ID belongs to one of the guard's local workers.
         has_local: returns whether any local worker is running.
-        on_effect: receives every effect except command results. Runs on this object's event loop thread.
+        on_effect: called on the event loop thread with every effect except command results.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class Launchers:
     # --- lifecycle
 
     def start(self) -> None:
-        """Load the launchers that an earlier guard knew, and start enforcing heartbeat timeouts."""
+        """Restore the saved registrations and start enforcing heartbeat timeouts."""
         with self._lock:
             if self._loop is None:
                 self._loop = EventLoop("procguard-launchers", lambda: None, self._clock)
@@ -110,7 +111,7 @@ class Launchers:
                 self._loop.call_soon(self._check_timeouts)
 
     def close(self) -> None:
-        """Stop accepting reports and fail all pending commands. The workers keep running."""
+        """Stop accepting heartbeats and fail all pending commands. The workers keep running."""
         with self._lock:
             loop, self._loop = self._loop, None
             waiting, self._waiting = self._waiting, {}
@@ -168,7 +169,6 @@ class Launchers:
             return self.answer(worker_id, heartbeat.received)
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
-        """Return a heartbeat response that holds the commands after command number ``received``."""
         with self._registered(worker_id) as session:
             commands = session.commands_after(received)
             return HeartbeatAnswer(epoch=self.epoch, event_seq=session.event_seq, commands=commands)
@@ -217,11 +217,10 @@ class Launchers:
             return dict(self._sessions)
 
     def config_of(self, worker_id: str) -> WorkerConfig | None:
-        """Return a worker's settings as reported by its launcher."""
         return self._configs.get(worker_id)
 
     def ask(self, worker_id: str, command: RemoteCommand) -> Future[CommandDone]:
-        """Queue a command. The future completes when the launcher has executed it or is lost."""
+        """Queue a command. The future completes when the launcher reports a result or is lost."""
         future: Future[CommandDone] = Future()
         with self._lock:
             session = self._sessions.get(worker_id)
@@ -231,19 +230,18 @@ class Launchers:
             number, effects = session.command(command)
             self._waiting[worker_id, number] = future
             self._perform(effects)
-            if session.lost:  # save the command, since the guard may restart before the launcher reconnects
+            if session.lost:  # the guard may restart before the launcher reconnects, so persist the command
                 self._save()
         for callback in self._command_callbacks:
             callback(worker_id)
         return future
 
     def log_paths(self, worker_id: str) -> dict[str, Path]:
-        """Return the paths of the guard's copies of a worker's logs, by stream."""
         log_file = self._directory / LOGS / f"{worker_id}.log"
         return {"stdout": log_file, "stderr": error_file_of(log_file)}
 
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
-        """Return part of the local copy of a worker's output. Raises ``UsageError`` for an unknown stream."""
+        """Read from the guard's copy of a worker's log. Raises ``UsageError`` for an unknown stream."""
         with self._lock:
             log = self._log(worker_id, stream)
         return log.read(offset, bytes_max)
@@ -270,10 +268,7 @@ class Launchers:
         )
 
     def _end_isolation(self) -> None:
-        """Record that the guard can reach a worker again, after a period in which it could reach none.
-
-        Launchers that were lost during that period get one more heartbeat timeout to reconnect.
-        """
+        """Start the reconnect timeout of any launcher that was lost while the guard's network was down."""
         now = self._clock()
         for session in self._sessions.values():
             session.isolation_ended(now)
@@ -301,7 +296,7 @@ class Launchers:
         )
 
     def _perform(self, effects: Iterable[Effect]) -> None:
-        """Queue effects for delivery. Holding the lock preserves the order of events."""
+        """Queue effects for delivery. The caller must hold the lock, so that they stay in order."""
         for effect in effects:
             self._call_soon(partial(self._perform_one, effect))
 
@@ -321,7 +316,6 @@ class Launchers:
             future.set_result(effect)
 
     def _check_timeouts(self) -> None:
-        """Detect lost launchers, and schedule the next check."""
         with self._lock:
             if self._loop is None:
                 return
@@ -342,12 +336,11 @@ class Launchers:
             self._loop.call_at("silence", self._next_check_at, self._check_timeouts)
 
     def _reaches_any_worker(self, now: float) -> bool:
-        """Return whether a local worker runs, or a launcher reported within half of the heartbeat timeout."""
+        """Return whether any local worker is running or any launcher has sent a recent heartbeat."""
         recently = now - self._timeout_s / 2
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())
 
 
 def settings_of(registration: Registration) -> WorkerConfig:
-    """Return the worker's settings. Raises ``UsageError`` for an invalid value."""
     settings = {key: value for key, value in registration.settings.items() if key in WORKER_KEYS}
     return parse_worker(registration.worker_id, {**settings, "command": list(registration.command)})

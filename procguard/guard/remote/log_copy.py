@@ -1,7 +1,8 @@
-"""The guard's copy of a remote worker's log.
+"""Stores the output of a remote worker on the machine of the guard (the process supervisor).
 
-The files are named like those of a local worker: ``x.log``, ``x.log.1`` and so on. An *offset* is a byte
-position in the worker's whole output, not in one file. Offsets stay correct whenever the guard is killed.
+The files rotate like those of a local worker: ``x.log``, ``x.log.1`` and so on. An *offset* is a byte
+position in the worker's entire output, across rotations. Offsets remain valid even if the guard is killed in
+the middle of a rotation.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ REPORT_INTERVAL_S = 60.0
 
 
 class LogCopy:
-    """A rotating log copy. Thread-safe; use one instance per file. Write errors are logged.
+    """A rotating log file. Thread-safe; use one instance per file. Write errors are logged, not raised.
 
     Args:
         bytes_max: the size above which the file is rotated.
@@ -51,15 +52,15 @@ class LogCopy:
 
     @property
     def end(self) -> int:
-        """The offset of the next byte that the copy expects."""
+        """The offset just past the last stored byte."""
         with self._lock:
             return self._end()
 
     def append(self, offset: int, content: bytes) -> int:
-        """Append the new part of ``content``, which begins at ``offset``, and return the new end offset.
+        """Append ``content``, which starts at ``offset``, and return the new end offset.
 
-        An ``offset`` beyond the end leaves a gap. Data before a gap stays in the files but can no longer be
-        read by offset. If the disk is full, the end does not advance.
+        Bytes that are already stored are skipped. An ``offset`` past the end leaves a gap: earlier data stays
+        on disk, but ``read`` no longer returns it. If the disk is full, the end offset does not advance.
         """
         with self._lock:
             try:
@@ -69,9 +70,9 @@ class LogCopy:
             return self._end()
 
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
-        """Read up to ``bytes_max`` bytes from ``offset``, or the last bytes of the log if ``offset`` is None.
+        """Read up to ``bytes_max`` bytes from ``offset``, or the tail of the log if ``offset`` is None.
 
-        If the data at ``offset`` is no longer stored, start at the next byte that is stored.
+        If the data at ``offset`` is no longer available, start at the next available byte.
         """
         with self._lock:
             return read_part(self._path, self._position, offset, bytes_max)
@@ -94,7 +95,7 @@ class LogCopy:
             self._finish_rotation()
 
     def _finish_rotation(self) -> None:
-        """Complete a pending rotation. This must happen before the new file is written."""
+        """Complete any pending rotation. Call this before writing to the log file."""
         if self._position.stage is not Stage.MOVING:
             return
         if self._backups:
@@ -109,7 +110,6 @@ class LogCopy:
         self._position = position
 
     def _report(self, error: OSError) -> None:
-        """Log the error, at most once per minute."""
         now = time.monotonic()
         if now >= self._silent_until:
             self._silent_until = now + REPORT_INTERVAL_S

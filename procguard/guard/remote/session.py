@@ -1,13 +1,16 @@
-"""The state of one remote worker as its launcher reports it, and the commands that await a result.
+"""The state machine with which the guard (the process supervisor) tracks one remote worker.
 
-This module does no I/O: it takes reports, commands and the time, and returns effects in event order. A
-launcher that misses the heartbeat timeout is *lost*, and its worker may or may not be running. Callers that
-are waiting for a command's result then get one immediately, but start and stop commands stay queued until the
-launcher reconnects.
+A *launcher* on the worker's machine sends heartbeats and executes the guard's start, stop and signal
+commands. This module does no I/O. Its methods return *effects*: notifications for the caller to deliver in
+order.
 
-A lost launcher counts as a failure only if the guard can still reach other workers. Otherwise, the guard
-assumes that its own network is down (it is *isolated*). An isolated guard waits until some launcher
-reconnects. The other launchers then have one more heartbeat timeout to reconnect before they count as failed.
+A launcher is *lost* when its heartbeats time out. Its worker is then reported as failed, although it may
+still be running. Commands return immediately while the launcher is lost, but starts and stops stay queued and
+run when it reconnects.
+
+If the guard cannot reach any worker, it assumes that its own network is down (it is *isolated*) and reports
+no failures. Once one launcher reconnects, the others must reconnect within the heartbeat timeout, or their
+workers are reported as failed.
 """
 
 from __future__ import annotations
@@ -39,14 +42,14 @@ from procguard.process.remote_messages import (
 )
 
 COMMANDS_COUNT_MAX = 1_000
-"""The maximum number of commands per worker for which the launcher has not reported a result."""
+"""The maximum number of outstanding commands per worker."""
 _INACTIVE = frozenset({WorkerState.STOPPED, WorkerState.FINISHED, WorkerState.FAILED})
 _UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="exited with unknown status")
 
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Publish an event of the worker's process."""
+    """Deliver a worker event, such as a process start or exit, to subscribers."""
 
     event: WorkerEvent
 
@@ -60,16 +63,13 @@ class WorkerFailed:
     text: str
     hung: bool
     at: float
-    """Unix seconds on the launcher's machine, or 0 for a lost launcher."""
+    """The Unix time of the failure on the launcher's clock, or 0 if the launcher is lost."""
     report: Mapping[str, Any] | None = None
     silent: bool = False
-    """Whether the failure is only assumed, because the launcher stopped sending heartbeats."""
 
 
 @dataclass(frozen=True, slots=True)
 class HealthChanged:
-    """The worker's health has changed."""
-
     worker_id: str
     health: HealthStatus
     reasons: tuple[str, ...]
@@ -77,8 +77,6 @@ class HealthChanged:
 
 @dataclass(frozen=True, slots=True)
 class CommandDone:
-    """The result for the caller that is waiting for this command."""
-
     worker_id: str
     number: int
     ok: bool
@@ -87,8 +85,6 @@ class CommandDone:
 
 @dataclass(frozen=True, slots=True)
 class LauncherConnected:
-    """The launcher has connected or reconnected, so it can receive commands."""
-
     worker_id: str
 
 
@@ -103,14 +99,13 @@ Effect: TypeAlias = Publish | WorkerFailed | HealthChanged | CommandDone | Launc
 
 
 class RemoteSession:
-    """One remote worker.
+    """The state and command queue of one remote worker.
 
     Args:
-        registration: the launcher's registration.
-        now: monotonic seconds, as in every later call.
-        lost: whether the previous guard had already marked the launcher as lost. If so, the failure is not
+        now: the monotonic time in seconds.
+        lost: whether the launcher was already lost before the guard restarted. If so, the failure is not
             reported again.
-        commands: the commands that the previous guard queued for the lost launcher.
+        commands: the commands that were queued for a lost launcher before the guard restarted.
     """
 
     def __init__(
@@ -129,16 +124,14 @@ class RemoteSession:
         self.event_seq = registration.next_event - 1
         self._timeout_s = heartbeat_timeout_s
         self._commands = {command.number: command for command in commands}
-        """Commands without a result, by number."""
         self._number = max(self._commands, default=0)
         self._answered = set(self._commands)
-        """Commands that are still queued, but whose callers got a result when the launcher was lost."""
+        """Commands that have already returned to their callers but stay queued for a lost launcher."""
         self._process_is_known = False
-        """Whether subscribers have been notified of the worker's current process, if there is one."""
+        """Whether subscribers have been notified of the worker's current process."""
         self._lost_while_isolated = False
-        """Whether the launcher was lost while the guard could reach no other worker."""
         self._fails_at = inf
-        """The deadline for reconnecting, if the launcher was lost while the guard was isolated."""
+        """Applies only if the launcher was lost while the guard was isolated."""
 
     @property
     def worker_id(self) -> str:
@@ -166,10 +159,10 @@ class RemoteSession:
         return self._on_report(registration.worker, now)
 
     def heartbeat(self, heartbeat: Heartbeat, now: float) -> tuple[Effect, ...]:
-        """Handle a report from the launcher.
+        """Process the worker status, events and command results in a heartbeat.
 
         Raises:
-            NotRegistered: the report is not from the registered launcher.
+            NotRegistered: the heartbeat is not from the registered launcher.
         """
         if heartbeat.launcher_id != self.registration.launcher_id:
             raise NotRegistered(f"{self.worker_id}: this launcher is not registered; register first")
@@ -210,7 +203,7 @@ class RemoteSession:
         return []
 
     def _adopted(self, worker: WorkerReport) -> list[Effect]:
-        """Publish a start event for a process that was running before this guard knew its launcher."""
+        """Publish a start event for a process that was already running when its launcher registered."""
         self._process_is_known = True
         if worker.pid is None:
             return []
@@ -220,9 +213,9 @@ class RemoteSession:
     # --- commands
 
     def command(self, command: RemoteCommand) -> tuple[int, tuple[Effect, ...]]:
-        """Number a command and queue it for the launcher.
+        """Queue a command for the launcher. Returns the command's sequence number and any effects.
 
-        If the launcher is lost, the caller gets an immediate result. Starts and stops stay queued.
+        If the launcher is lost, the effects include an immediate ``CommandDone``.
 
         Raises:
             Conflict: too many commands are queued.
@@ -244,14 +237,11 @@ class RemoteSession:
         return number, (self._unreachable(number, command),)
 
     def commands_after(self, received: int) -> tuple[RemoteCommand, ...]:
-        """Return the queued commands after number ``received``, the last that the launcher has received."""
+        """Return the queued commands whose sequence number is greater than ``received``."""
         return tuple([command for number, command in self._commands.items() if number > received])
 
     def _forget_superseded(self, verb: CommandVerb) -> None:
-        """Drop the queued commands that a new command replaces.
-
-        A new stop replaces earlier starts and stops. A new start replaces only earlier starts.
-        """
+        """A new stop supersedes queued starts and stops. A new start supersedes only queued starts."""
         gone = (CommandVerb.START, CommandVerb.STOP) if verb is CommandVerb.STOP else (CommandVerb.START,)
         for number in [n for n, command in self._commands.items() if command.verb in gone]:
             del self._commands[number]
@@ -264,7 +254,7 @@ class RemoteSession:
         return [CommandDone(self.worker_id, number, ok, error)]
 
     def _unreachable(self, number: int, command: RemoteCommand) -> CommandDone:
-        """Return the result of a command for a lost launcher.
+        """Build the immediate result for a command that cannot be delivered because the launcher is lost.
 
         A start is reported as successful, because the launcher will execute it after reconnecting. A stop
         succeeds only if the worker is already down.
@@ -275,23 +265,19 @@ class RemoteSession:
     # --- time
 
     def next_deadline(self) -> float:
-        """Return when the launcher will count as lost, or its worker as failed, if no heartbeat arrives."""
+        """Return when ``time_passed`` must next be called."""
         return self._fails_at if self.lost else self.heard_at + self._timeout_s
 
     def isolation_ended(self, now: float) -> None:
-        """Record that the guard can reach other workers again.
-
-        If this launcher was lost while the guard was isolated, it gets one more heartbeat timeout to
-        reconnect.
-        """
+        """Start the reconnect timeout if the launcher was lost while the guard was isolated."""
         if self._lost_while_isolated and self._fails_at == inf:
             self._fails_at = now + self._timeout_s
 
     def time_passed(self, now: float, *, reaches_others: bool = True) -> tuple[Effect, ...]:
-        """Mark the launcher as lost after its timeout, and report its worker as failed.
+        """If the launcher has timed out, mark it as lost and report its worker as failed.
 
         Args:
-            reaches_others: the guard can reach other workers. If False, no failure is reported yet.
+            reaches_others: whether the guard can reach other workers. If False, the failure is deferred.
         """
         if now < self.next_deadline():
             return ()
@@ -322,7 +308,7 @@ class RemoteSession:
 
     @property
     def _is_down(self) -> bool:
-        """Whether the worker is down and will stay down: it needs a start command, and none is queued."""
+        """Whether the worker is down, with no automatic restart expected and no start command queued."""
         starts = any(command.verb is CommandVerb.START for command in self._commands.values())
         return self.worker.state in _INACTIVE and self.worker.stays_down and not starts
 
@@ -333,11 +319,10 @@ class RemoteSession:
 
     @property
     def reasons(self) -> tuple[str, ...]:
-        """Human-readable reasons why the worker is not healthy."""
         return (self.timeout_text,) if self.lost else self.worker.reasons
 
     def status(self, unix_now: float) -> WorkerStatus:
-        """Return the status in the same form as a local worker's status, but without log files."""
+        """Return the worker's status, with the log file paths left unset."""
         worker = self.worker
         due_s = worker.next_start_in_s
         status = WorkerStatus(
@@ -357,7 +342,6 @@ class RemoteSession:
 
 
 def exit_of(report: ExitReport | None) -> Exit | None:
-    """Convert a launcher's exit report to an ``Exit``."""
     if report is None:
         return None
     return Exit(report.kind, report.code, report.signal, report.core_dumped, report.text)

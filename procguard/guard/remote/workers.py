@@ -1,4 +1,8 @@
-"""``RemoteWorkers``: a process manager and monitor interface for workers under ``procguard-worker``."""
+"""Lets the guard (the process supervisor) control and monitor remote workers as it does local ones.
+
+Each remote worker runs under a *launcher*: a ``procguard-worker`` process that executes the guard's commands.
+A launcher is considered *lost* when its heartbeats time out.
+"""
 
 from __future__ import annotations
 
@@ -40,15 +44,14 @@ HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]
 
 
 class RemoteWorkers:
-    """All remote workers, each controlled through its launcher (``procguard-worker``). Thread-safe.
+    """The process manager and health monitor for all remote workers. Thread-safe.
 
-    "The launchers' thread" is the event loop thread of ``Launchers``, in the guard's process.
+    All callbacks run in order on the event loop thread of ``Launchers``.
 
     Args:
-        directory: the directory for the launcher list and the copies of the workers' logs.
-        heartbeat_timeout_s: a launcher without a heartbeat for this long is *lost*.
+        directory: where to store the launchers' registrations and the copies of the workers' logs.
         recovers: whether this guard restarts failed workers.
-        is_local: returns whether a local worker has the given ID.
+        is_local: returns whether a worker ID belongs to one of the guard's local workers.
         has_local: returns whether any local worker is running.
         reports: stores the failure reports that launchers send.
 
@@ -120,7 +123,7 @@ class RemoteWorkers:
         return done.ok
 
     def ask_to_stop(self, stops: Mapping[str, Stop], force: bool) -> dict[str, Future[CommandDone]]:
-        """Request concurrent stops. Returns a future with the result for each worker."""
+        """Send a stop command to each worker without waiting. Returns the futures by worker ID."""
         return {
             worker_id: self.launchers.ask(
                 worker_id,
@@ -132,31 +135,27 @@ class RemoteWorkers:
         }
 
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
-        """Signal a worker's process. Returns False if there is none or its launcher is lost."""
+        """Send a signal to a worker. Returns False if it is not running or its launcher is lost."""
         number = signal_number(signal, "signal")
         command = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=number)
         return self.launchers.ask(worker_id, command).result().ok
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
-        """Register a callback for process events. They are delivered in order on the launchers' thread."""
+        """Register a callback for worker events, such as process starts and exits."""
         self._subscribers.append(callback)
 
     def config_of(self, worker_id: str) -> WorkerConfig | None:
-        """Return a worker's settings as reported by its launcher."""
         return self.launchers.config_of(worker_id)
 
     # --- as a monitor
 
     def set_failure_callback(self, callback: FailureCallback) -> None:
-        """Set the callback for worker failures. It runs on the launchers' thread."""
         self._failure_callback = callback
 
     def set_status_callback(self, callback: HealthCallback) -> None:
-        """Set the callback for health changes. It runs on the launchers' thread."""
         self._health_callback = callback
 
     def get_status(self, worker_id: str) -> HealthStatus:
-        """Return the worker's health status."""
         session = self.launchers.sessions().get(worker_id)
         return HealthStatus.UNKNOWN if session is None else session.health
 
@@ -166,21 +165,21 @@ class RemoteWorkers:
         return [] if session is None else list(session.reasons)
 
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
-        """Return the launcher's latest usage measurement, or None."""
+        """Return the worker's latest CPU and memory usage, or None if it is unknown."""
         session = self.launchers.sessions().get(worker_id)
         if session is None or session.lost or session.worker.rss_bytes is None:
             return None
         return WorkerUsage(session.worker.cpu_percent, session.worker.rss_bytes)
 
     def set_return_callback(self, callback: Callable[[str], object]) -> None:
-        """Set the callback for a launcher that connects or reconnects. It runs on the launchers' thread."""
+        """Set the callback to run when a launcher connects or reconnects."""
         self._return_callback = callback
 
     def set_forget_callback(self, callback: Callable[[str], object]) -> None:
-        """Set the callback for a worker that an operator removed. It runs on the launchers' thread."""
+        """Set the callback to run when an operator removes a worker."""
         self._forget_callback = callback
 
-    # --- on the launchers' thread
+    # --- on the event loop thread
 
     def _on_effect(self, effect: Effect) -> None:
         if isinstance(effect, Publish):
@@ -203,7 +202,6 @@ class RemoteWorkers:
 
 
 def _tasks_in(path: str | None) -> tuple[dict[str, Any], ...]:
-    """Read a worker's task file."""
     if path is None:
         return ()
     try:
