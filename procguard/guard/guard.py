@@ -1,16 +1,14 @@
-"""``ProcGuard``: builds and runs a guard from its configuration file.
+"""``ProcGuard``: runs a *guard*, the process that supervises the workers listed in a configuration file.
 
 ::
 
     guard = ProcGuard("configs/procguard_config.yaml")
     raise SystemExit(guard.run())
 
-This class creates, starts and closes the components, and ``EventRouter`` connects them. Slow work runs in the
-background: each recovery on its own thread, and startup on a ``JobThread``.
+This class owns the lifecycle of the guard's components. Startup and recovery run on background threads.
 
-``run`` returns on a stop request (SIGTERM, SIGINT, a terminal hangup, or ``stop``), when recovery fails
-permanently, or when all workers have exited and none will restart. A guard without workers runs until it is
-stopped. SIGHUP reloads the configuration file, like ``reload``.
+``run`` returns when the guard is told to stop, when recovery fails permanently, or when all workers have
+exited and none will restart. A guard without workers runs until it is stopped.
 """
 
 from __future__ import annotations
@@ -61,17 +59,17 @@ _log = logging.getLogger(__name__)
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 NAMES_SHOWN_MAX = 5
-"""The maximum number of workers that the shutdown log message lists."""
+"""How many worker names the shutdown log message lists."""
 CHECK_INTERVAL_S = 5.0
-"""The interval between the main loop's checks of the state file lock, the disk space and the terminal."""
+"""How often the main loop checks the state file's lock, free disk space, and whether the terminal is open."""
 REMOTE_DIRECTORY = "remote"
 JOBS_CLOSE_S = 10.0
-"""How long shutdown waits for a background job. Longer than the communication adapter's default timeout."""
-OPEN_FILES_WANTED = 1 << 16
-"""The limit on open files that the guard requests.
+"""How long shutdown waits for the background thread, which may be in a communication adapter call.
 
-Each worker uses four file descriptors, so the usual limit of 1,024 would allow only about 250 workers.
+This is longer than the adapter's default timeout.
 """
+OPEN_FILES_WANTED = 1 << 16
+"""The open file limit to request. Each worker needs four descriptors, so 1,024 allows only ~250 workers."""
 
 
 class ProcGuard:
@@ -111,7 +109,6 @@ class ProcGuard:
         self._terminal = Terminal()
         self._outlives_terminal = False
         self._reloading = threading.Lock()
-        """Held while the configuration is applied to the workers, at startup and on each reload."""
         self._exit_code = 0
         self._reason = ""
         self._started_at = time.time()
@@ -126,7 +123,7 @@ class ProcGuard:
         return self.config
 
     def setup_logging(self) -> None:
-        """Apply the ``logging`` section until :meth:`close` is called."""
+        """Apply the configuration's ``logging`` section until :meth:`close` is called."""
         if not self._logging_is_set_up:
             wanted = self._loaded().logging
             fd = self._stack.enter_context(log_file(wanted.file))
@@ -224,7 +221,7 @@ class ProcGuard:
     def start_workers(self) -> bool:
         """Adopt running workers, resume any interrupted recovery, and start the remaining workers.
 
-        Later calls have no effect.
+        Workers that a previous guard left running are adopted without a restart. Later calls have no effect.
 
         Returns:
             False if a recovery failed or was interrupted, or if a worker failed to start while automatic
@@ -248,8 +245,8 @@ class ProcGuard:
     def reload(self) -> ReloadResult:
         """Reload the configuration file, and start, stop, or restart workers to match it.
 
-        Unchanged workers keep running. Changes outside ``workers`` require a guard restart. Thread-safe,
-        but must not be called from a callback.
+        Unchanged workers keep running. Changes outside the ``workers`` section require a guard restart.
+        Thread-safe, but must not be called from a callback.
 
         Raises:
             ConfigError: The file is invalid or empty. No changes are applied.
@@ -266,7 +263,8 @@ class ProcGuard:
                 raise ConfigError(one_line_each(problems))
             result = self._reload.apply(self._loaded(), after)
             self.config = self._loaded().model_copy(update={"workers": after.workers})
-            if not self._stop_requested.is_set():  # otherwise, the next guard finishes the reload
+            # If shutdown interrupts a reload, the reload is completed when the guard next starts.
+            if not self._stop_requested.is_set():
                 self._reload.finish()
         self.event_log.add("reload", f"configuration reloaded: {result}")
         result.log()
@@ -276,14 +274,14 @@ class ProcGuard:
     def run(self) -> int:
         """Supervise the workers until they finish or the guard is stopped, and return the exit code.
 
-        On the main thread, SIGTERM, SIGINT, and a terminal hangup (except under ``nohup``) stop the guard.
-        Any other SIGHUP reloads the configuration.
+        If called on the main thread, this also handles signals. SIGTERM and SIGINT stop the guard, as does
+        closing its terminal (except under ``nohup``). SIGHUP from any other source reloads the configuration.
         """
         self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         with contextlib.ExitStack() as at_exit:
             at_exit.enter_context(
                 stop_signals(self._on_signal, although_ignored=(signal.SIGHUP,))
-            )  # the handlers stay installed during close, where a second signal kills the workers
+            )  # keep the signal handlers during close(), so that a second signal can force-kill the workers
             at_exit.callback(self.close)
             self._loaded()
             self.setup_logging()
@@ -302,7 +300,7 @@ class ProcGuard:
         return self._exit_code
 
     def _check_storage(self) -> None:
-        """Check for a full disk even if nothing is being written, and retry a failed save of the state."""
+        """Check for a full disk, and retry saving the state file if the last write failed."""
         config = self._loaded()
         directories = {Path(file).parent for file in (config.state.state_file, config.logging.file) if file}
         self._full_directories = [directory for directory in directories if is_disk_full(directory)]
@@ -318,7 +316,6 @@ class ProcGuard:
         return tuple(warnings)
 
     def _log_stop(self) -> None:
-        """Log why the guard is stopping, and which workers it may have to wait for."""
         living = [w for w, status in self.process_manager.statuses().items() if status.pid is not None]
         configs = dict(self._worker_configs)
         timeouts = {
@@ -331,7 +328,7 @@ class ProcGuard:
         _log.log(level, "Shutting down: %s%s", self._reason or "stop requested", waits if living else "")
 
     def stop(self) -> None:
-        """Make :meth:`run` stop all workers and return. A second call sends SIGKILL. Thread-safe."""
+        """Make :meth:`run` stop all workers and return. A second call force-kills them. Thread-safe."""
         if self._stop_requested.is_set() and self._started:
             threading.Thread(target=self._force, name="procguard-force").start()
         self._stop_requested.set()
@@ -385,11 +382,11 @@ class ProcGuard:
     def _serve_web(self) -> None:
         """Start the web server.
 
-        Raises ``ConfigError`` for a missing module. Possibly transient errors, such as a port in use, raise
-        ``GuardError`` so that a service manager retries.
+        Errors that may be transient, such as a port in use, raise ``GuardError`` rather than ``ConfigError``,
+        so that systemd restarts the guard.
         """
         try:
-            from procguard.web.guard_server import guard_server  # the import takes half a second
+            from procguard.web.guard_server import guard_server  # lazy: the import takes half a second
         except ImportError as error:
             raise ConfigError(
                 f"the web server (web.enabled, --web) requires {error.name}; run pip install "
@@ -398,7 +395,9 @@ class ProcGuard:
         config, launchers = self._loaded(), self.remote_workers.launchers
         directory, has_started = self.process_manager.state_dir, self._has_adopted.is_set
         self.web_server = guard_server(config, self._commands, launchers, directory, has_started)
-        launchers.start()  # as late as possible, because this starts the remote agents' heartbeat timeouts
+        # Start the heartbeat timeouts of remote hosts as late as possible: they cannot send heartbeats until
+        # the web server is up.
+        launchers.start()
         try:
             self.web_server.start()
         except ConfigError as error:
@@ -417,12 +416,12 @@ class ProcGuard:
                 )
         if adopted:
             _log.info("Adopted from an earlier guard: %s", ", ".join(adopted))
-        # If the previous guard was killed while stopping its workers, stop the remaining ones. Do this before
-        # opening the communication adapter, which may block while it waits for a lighthouse.
+        # If the previous guard was killed during shutdown, finish stopping its workers. Do this first,
+        # because opening the communication adapter can block until the lighthouse (the quorum server) is
+        # reachable.
         desired.finish_end()
         self._events.open_adapter(self._loaded().communication.adapter_type, self._worker_configs)
-        # Report the guard as ready without waiting for all workers to start, because a recovery may take a
-        # long time.
+        # Signal readiness before the workers have started, because resuming a recovery can take a long time.
         self._has_adopted.set()
         self._service.ready(f"guarding {len(self._worker_configs)} workers")
         self._reload.resume(desired)
@@ -447,7 +446,8 @@ class ProcGuard:
 
     def _recovery_ended(self, outcome: RecoveryOutcome) -> None:
         if outcome.kind is OutcomeKind.GAVE_UP:
-            if self.remote_workers.statuses():  # operators control remote workers through this guard
+            # Keep the guard running if it has remote workers, so that operators can still control them.
+            if self.remote_workers.statuses():
                 _log.error(
                     "The guard keeps running for its remote workers; run `procguard start --all` to "
                     "restart them"
@@ -469,7 +469,6 @@ class ProcGuard:
             self.stop()
 
     def _reload_by_signal(self) -> None:
-        """Reload after SIGHUP. Errors are logged because there is no caller to receive them."""
         try:
             self.reload()
         except ProcGuardError as error:
@@ -478,7 +477,8 @@ class ProcGuard:
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGHUP and not self._terminal.hung_up:
-            if self._initialized:  # otherwise, startup is about to read the configuration anyway
+            # A SIGHUP before initialization needs no reload, since startup will read the configuration.
+            if self._initialized:
                 self._jobs.call(self._reload_by_signal)
             return
         if number == signal.SIGHUP and (self._outlives_terminal or self._stop_requested.is_set()):

@@ -1,8 +1,7 @@
-"""Sends the guard's status to its service manager, if any. See ``man 3 sd_notify``.
+"""Reports the status of a guard (the process supervisor) to systemd. See ``man 3 sd_notify``.
 
-The notification and watchdog variables are removed from the environment. If a worker inherited them, systemd
-would reject its messages or, worse, attribute them to the guard. The guard gives its workers a separate
-socket instead.
+``NOTIFY_SOCKET`` and the ``WATCHDOG_*`` variables are removed from the environment so that workers do not
+inherit them. Otherwise, systemd would reject a worker's notifications or, worse, attribute them to the guard.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ _VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 class ServiceManager:
-    """Removes the systemd variables from ``environ``. Sends nothing if they are absent.
+    """An ``sd_notify`` client. Its methods do nothing if the guard does not run under systemd.
 
     Attributes:
-        watchdog_interval_s: how often to call ``alive``, or None if the watchdog is disabled.
+        watchdog_interval_s: how often to call ``ping_watchdog``, or None if the watchdog is disabled.
     """
 
     def __init__(self, environ: MutableMapping[str, str]) -> None:

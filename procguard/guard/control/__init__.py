@@ -1,9 +1,9 @@
-"""The control socket of a running guard, used by ``procguard status``, ``stop`` and other subcommands.
+"""The Unix socket through which the CLI controls a running guard (the process supervisor).
 
-Read ``api`` first. It defines the commands, which the protocol calls verbs. ``snapshot`` defines the state
-that the guard reports. ``commands`` implements the commands, ``server`` serves them, and ``client`` sends
-them. ``protocol`` defines the JSON lines format, ``socket_file`` locates the socket, and ``registry`` finds
-the current user's guards.
+- ``api`` defines the commands, and ``commands`` implements them.
+- ``snapshot`` defines the result of the ``status`` command.
+- ``server`` and ``client`` exchange the JSON lines that ``protocol`` defines.
+- ``socket_file`` locates a guard's socket, and ``registry`` lists the current user's guards.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The API of a running guard: its commands (verbs), their arguments and their results.
+"""The commands that a running guard (the process supervisor) accepts. The protocol calls them *verbs*.
 
-``GuardApi`` is the interface, and ``perform`` dispatches a JSON request to it. The client may be another
-ProcGuard version or a person using ``socat``, so every argument is validated here. A request that names an
-unknown worker is rejected before it affects any worker, and the error suggests similar names. This module
-does no I/O.
+``GuardApi`` is the interface, and ``dispatch_request`` routes a JSON request to it. Requests may be
+handwritten or come from another ProcGuard version, so all arguments are validated first. If a request names
+an unknown worker, no worker is affected.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ class GuardApi(Protocol):
     """
 
     def worker_ids(self) -> Sequence[str]:
-        """Return all worker IDs without measuring usage. Not exposed on the socket."""
+        """Return all worker IDs. Cheaper than ``status``, and not exposed on the socket."""
         ...
 
     def status(self) -> GuardSnapshot:
-        """Return the complete state, including each worker's resource usage."""
+        """Return a snapshot of the guard and its workers, including their CPU and memory usage."""
         ...
 
     def log_paths(self, id: str) -> Mapping[str, str]:
@@ -51,7 +50,10 @@ class GuardApi(Protocol):
         ...
 
     def tasks(self) -> Mapping[str, Any]:
-        """Return ``{"workers": {worker id: [task id]}, "queue": [unassigned task id]}``."""
+        """Return the IDs of the tasks that are assigned to each worker, and of those that are still queued.
+
+        The format is ``{"workers": {worker_id: [task_id, ...]}, "queue": [task_id, ...]}``.
+        """
         ...
 
     def events(self, after_seq: int | None, count: int) -> Sequence[Mapping[str, Any]]:
@@ -63,10 +65,10 @@ class GuardApi(Protocol):
         ...
 
     def failures(self, count: int) -> Sequence[Mapping[str, Any]]:
-        """Return the latest failure reports, newest first, including those of earlier guards.
+        """Summarize the latest failures, newest first, including those from before a guard restart.
 
-        Each is ``{"id", "worker_id", "at", "status", "cause", "text", "pid", "exit_kind"}``. ``at`` is in
-        Unix seconds. ``exit_kind`` is null if the process was still running.
+        Each summary is ``{"id", "worker_id", "at", "status", "cause", "text", "pid", "exit_kind"}``. ``at``
+        is in Unix seconds. ``exit_kind`` is null if the process was still running.
         """
         ...
 
@@ -83,7 +85,7 @@ class GuardApi(Protocol):
         ...
 
     def stop(self, ids: Sequence[str], force: bool) -> Mapping[str, bool]:
-        """Stop workers, and return for each whether all of its processes have exited."""
+        """Stop workers, and return whether each has fully exited, including its child processes."""
         ...
 
     def restart(self, ids: Sequence[str]) -> Mapping[str, bool]:
@@ -97,14 +99,13 @@ class GuardApi(Protocol):
     def reload(self) -> Mapping[str, Any]:
         """Reload the configuration file, and return what changed.
 
-        The result has the keys ``workers`` (the action per worker), ``troubles`` (the error per worker that
-        could not be updated) and ``needs_restart`` (changed settings that need a guard restart).
+        In the result, ``workers`` maps worker IDs to the action taken, and ``troubles`` maps them to the
+        error if the update failed. ``needs_restart`` lists the changed settings that need a guard restart.
         """
         ...
 
 
 READ_ONLY_VERBS = ("status", "log_paths", "tasks", "events", "failures", "failure")
-"""Read-only commands."""
 VERBS: Mapping[str, tuple[str, ...]] = {
     "status": (),
     "log_paths": ("id",),
@@ -144,7 +145,6 @@ def perform(guard: GuardApi, request: Request) -> Any:
 
 class _Argument(NamedTuple):
     wanted: str
-    """A description of the valid values, for error messages."""
     is_valid: Callable[[Any], bool]
     default: Any = ...
     """``...`` marks a required argument."""
@@ -152,7 +152,7 @@ class _Argument(NamedTuple):
 
 
 def _is_ids(value: Any) -> bool:
-    """Accept ``null`` (all workers) or a list of IDs. An empty list is invalid and never means all."""
+    """``None`` selects all workers. An empty list is rejected, so that it cannot be mistaken for "all"."""
     if value is None:
         return True
     return isinstance(value, list) and bool(value) and all(isinstance(name, str) for name in value)

@@ -1,8 +1,7 @@
-"""``ControlClient``: sends commands to a running guard and turns socket errors into readable messages.
+"""``ControlClient``: sends commands to a running guard (the process supervisor).
 
-The connection is reused across requests. The client reconnects if the guard has closed the connection, which
-happens when the guard restarts or reaches its connection limit. Only read-only commands are retried
-automatically.
+The connection is reused across requests, and reopened if the guard has closed it, for example on a restart.
+Only read-only commands are retried automatically. Socket errors become user-facing messages.
 """
 
 from __future__ import annotations
@@ -23,15 +22,12 @@ from procguard.guard.control.socket_file import UNKNOWN_PID, Peer, peer_of
 
 TIMEOUT_S = 5.0
 BACKLOG_RETRY_S = 0.01
-"""Delay between connection attempts while the listen backlog is full."""
 
 
 class ControlClient:
     """A connection to a guard's control socket. Not thread-safe.
 
-    Args:
-        path: path of the guard's socket.
-        timeout_s: timeout for connecting and for the response to begin.
+    ``timeout_s`` applies to connecting and to waiting for a response.
     """
 
     def __init__(self, path: Path, timeout_s: float = TIMEOUT_S) -> None:
@@ -111,7 +107,7 @@ class ControlClient:
         return connection
 
     def _check(self, guard: Peer) -> None:
-        """Check which user runs the server, because any user could create a socket in a shared directory."""
+        """Reject a server that another user runs, since anyone can create a socket in a shared directory."""
         if guard.uid not in (0, os.geteuid()) and os.geteuid() != 0:
             raise GuardError(
                 f"the socket {self.path} is served by another user ({user_name(guard.uid)}), so the "
@@ -147,7 +143,7 @@ class ControlClient:
 
 
 def _owner_of(path: Path) -> str:
-    """Return the socket's owner or, if the socket is inaccessible, the nearest accessible parent's owner."""
+    """Return the owner of ``path`` or, if it is inaccessible, of its nearest accessible ancestor."""
     for place in (path, *path.parents):
         with suppress(OSError):
             return user_name(os.lstat(place).st_uid)
@@ -155,7 +151,6 @@ def _owner_of(path: Path) -> str:
 
 
 def user_name(uid: int) -> str:
-    """Return the user's login name, or a text such as ``uid 1000`` if there is none."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -1,6 +1,6 @@
-"""``GuardCommands``: implements ``api.GuardApi`` with the guard's components.
+"""Implements the control commands of a guard (the process supervisor), such as ``status`` and ``stop``.
 
-Each response is built from the components' current state. Nothing is cached here.
+Responses are built from live state and never cached.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ _STEP_LABELS = {
 
 
 class GuardCommands:
-    """The guard's ``GuardApi``.
+    """Implements ``GuardApi``.
 
     Args:
-        about: returns the status of the guard process.
-        ended_at: when each worker's last process exited, in Unix seconds, if this guard observed it.
-        reload: reloads the configuration and returns the fields of ``reload.ReloadResult``.
+        ended_at: maps worker IDs to the Unix time of their last exit. Excludes exits before this guard
+            started.
+        reload: reloads the configuration and returns the ``ReloadResult`` as a dict.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class GuardCommands:
         usage = self._workers.get_usage(worker_id)
         state, health = status.state, self._workers.get_status(worker_id)
         if record.left_out and state is WorkerState.STOPPED and status.last_exit is None:
-            # The worker exited under an earlier guard, so only the state file knows the outcome.
+            # The worker exited before this guard process started, so take the outcome from the state file.
             finished = record.left_out == LEFT_OUT_FINISHED
             state = WorkerState.FINISHED if finished else WorkerState.FAILED
             health = HealthStatus.STOPPED if finished else HealthStatus.DEAD
@@ -126,7 +126,7 @@ class GuardCommands:
         )
 
     def _last_exit(self, status: WorkerStatus, record: WorkerRecord) -> LastExit | None:
-        """Return the worker's last exit. If it failed under an earlier guard, use the failure report."""
+        """Return the worker's last exit, using its failure report if it failed before this guard started."""
         if (last := status.last_exit) is not None:
             return LastExit(last.kind, last.text, self._ended_at.get(status.worker_id))
         if status.pid is not None or record.left_out in ("", LEFT_OUT_FINISHED):
@@ -135,7 +135,7 @@ class GuardCommands:
         return _reported_exit(report) if report else None
 
     def _left_out(self, record: WorkerRecord) -> list[str]:
-        """Return the reason, if any, why the worker stays stopped until an operator starts it."""
+        """Explain why the worker will not be restarted automatically. Empty if that is not the case."""
         if record.exhausted:
             return [f"gave up: {record.left_out}"]
         return [record.left_out] if record.left_out else []
@@ -143,7 +143,7 @@ class GuardCommands:
     def _awaited_dependencies(
         self, config: WorkerConfig, status: WorkerStatus, record: WorkerRecord
     ) -> list[str]:
-        """Describe the dependencies that block a worker's pending start."""
+        """Return a status message that names the dependencies the worker is waiting for, if any."""
         if status.pid is not None or record.start_due is None or status.next_start_at is not None:
             return []
         not_ready = [w for w in config.depends_on if self._workers.get_status(w) is HealthStatus.STARTING]
@@ -239,7 +239,7 @@ class GuardCommands:
 
 
 def _is_recovering(worker_id: str, record: WorkerRecord, journal: Journal | None) -> bool:
-    """Return whether the worker is due to start, or a recovery has not yet decided whether to restart it."""
+    """Whether the worker is scheduled to start, or a recovery in progress may still restart it."""
     undecided = journal is not None and not journal.restarts_decided and worker_id in journal.stop
     return record.wanted is not False and (undecided or record.start_due is not None)
 
@@ -247,7 +247,8 @@ def _is_recovering(worker_id: str, record: WorkerRecord, journal: Journal | None
 def _reported_exit(report: Mapping[str, Any]) -> LastExit:
     """Return how the worker exited, according to a failure report.
 
-    A hung worker's report is written before the worker exits, so its exit is reported as a watchdog kill.
+    A hang report has no exit status, because it is written before the worker is killed. In that case, this
+    returns ``ExitKind.WATCHDOG``.
     """
     exit_ = report.get("exit") or {"kind": ExitKind.WATCHDOG, "text": f"hung: {report.get('text')}"}
     kind = next((kind for kind in ExitKind if kind.value == exit_.get("kind")), ExitKind.UNKNOWN)

@@ -1,12 +1,13 @@
-"""The control socket protocol: one JSON object per line, and one response per request.
+"""The wire format between the CLI and a guard (the process supervisor): one JSON object per line.
 
-A request is ``{"verb": ..., "args": {...}}``. A response is ``{"ok": true, "result": ...}`` or ``{"ok":
-false, "error": text, "usage": bool}``, where ``usage`` means that the request was invalid. A connection
-carries any number of sequential requests, and clients poll to follow changes. The server sends nothing
-unrequested, so it buffers at most one response for a client that stops reading.
+::
 
-The format uses lines so that ``socat - UNIX-CONNECT:...`` works as a client. All lengths are bounded. This
-module does no I/O; see ``server`` and ``client``.
+    request:  {"verb": "<command>", "args": {...}}
+    success:  {"ok": true, "result": ...}
+    error:    {"ok": false, "error": "<message>", "usage": <true if the request was invalid>}
+
+Each request gets exactly one response, and a connection can be reused. The server never pushes updates, so it
+buffers at most one response for a stalled client. For debugging, ``socat`` works as a client.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from typing import Any, NamedTuple
 from procguard.errors import GuardError, ProtocolError, UsageError
 
 REQUEST_BYTES_MAX = 256 << 10
-"""The maximum request size, which is enough for the names of a few thousand workers."""
+"""Enough for the names of a few thousand workers."""
 ANSWER_BYTES_MAX = 16 << 20
-"""The maximum response size, which is enough for a snapshot of about twenty thousand workers."""
+"""Enough for the status of about twenty thousand workers."""
 PIECE_BYTES = 64 << 10
 
 
@@ -71,7 +72,7 @@ def result_line(result: object) -> bytes:
 
 
 def refusal_line(error: str, usage: bool) -> bytes:
-    """Encode an error response."""
+    """Encode an error response. ``usage`` is true if the request itself was invalid."""
     return _line({"ok": False, "error": error, "usage": usage})
 
 
@@ -93,7 +94,7 @@ def read_answer(line: bytes) -> Any:
 
 
 def _line(content: Mapping[str, object]) -> bytes:
-    """Encode a line as ASCII, so that strings with unpaired surrogates can be sent too."""
+    """Encode one line of JSON. Non-ASCII is escaped, so even unpaired surrogates can be sent."""
     return json.dumps(content, separators=(",", ":"), default=str).encode() + b"\n"
 
 

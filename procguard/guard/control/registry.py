@@ -1,9 +1,9 @@
-"""The registry of the current user's guards. A subcommand searches it if the user specifies no guard.
+"""Lets the CLI discover the current user's running guards (process supervisors).
 
-Each guard has a small file in a private directory (see ``env.guard_folders``). The file, called an entry,
-contains the path of the guard's socket. An entry is ignored if no process listens on that socket, so a killed
-guard's entry is harmless. The next guard that starts removes stale entries. Directories that other users can
-write to are neither read nor written.
+Each guard writes an *entry*, a small JSON file with the path of its control socket, to a private directory
+(see ``env.guard_folders``). A killed guard leaves a stale entry behind. Such entries are ignored because
+nothing listens on their socket, and the next guard to start deletes them. Directories that other users can
+access are skipped.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Entry(NamedTuple):
 
 
 def register(entry: Entry, directories: Sequence[Path]) -> Path | None:
-    """Write the entry to the first usable directory. Returns its path, or None."""
+    """Write the entry to the first usable directory and return its path, or None if none is usable."""
     for directory in directories:
         path = directory / (short_name(Path(entry.state_file)) + SUFFIX)
         if make_private(directory):
@@ -44,13 +44,12 @@ def register(entry: Entry, directories: Sequence[Path]) -> Path | None:
 
 
 def running(directories: Sequence[Path]) -> list[Entry]:
-    """Return the guards that are listening, without duplicates, oldest first."""
+    """Return the entries of running guards, oldest first."""
     found = {entry.socket: entry for _, entry in _entries(directories) if _listens(entry)}
     return sorted(found.values(), key=lambda entry: entry.started_at)
 
 
 def remove_stale_entries(directories: Sequence[Path]) -> None:
-    """Remove the entries of guards that no longer run."""
     for path, entry in _entries(directories):
         if not _listens(entry):
             with contextlib.suppress(OSError):

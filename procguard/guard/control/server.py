@@ -1,12 +1,10 @@
-"""``ControlServer``: serves a running guard's commands on its Unix socket.
+"""``ControlServer``: serves the commands of a guard (the process supervisor) on a Unix socket.
 
-One thread accepts connections, and each connection has its own thread. A client that sends a partial line,
-never reads, or runs a slow command therefore blocks no other client. At the connection limit, the connection
-that has been idle longest is closed to admit the new one.
+Each connection has its own thread, so a stalled client or a slow command blocks no other client. At the
+connection limit, the least recently used idle connection is closed to make room.
 
-The server also adds the guard to the registry, a directory in which the CLI finds running guards. The server
-recreates the socket file and the registry entry if a temporary file cleaner deletes them. At shutdown, the
-server removes the entry. It also removes the socket file, unless another file has replaced it.
+The server also writes a registry entry, a file through which the CLI discovers this guard. The entry and the
+socket file are recreated if a tool such as ``systemd-tmpfiles`` deletes them, and are removed at shutdown.
 """
 
 from __future__ import annotations
@@ -36,13 +34,12 @@ from procguard.system.after_fork import own
 
 CONNECTIONS_MAX = 64
 IDLE_TIMEOUT_S = 60.0
-"""A client that neither sends nor reads for this long is disconnected."""
 REQUEST_INTERVAL_S = 0.005
-"""Minimum interval between requests across all clients, so that a flood cannot starve worker monitoring."""
+"""A rate limit shared by all clients, so that a flood of requests cannot starve worker monitoring."""
 ACCEPT_PAUSE_S = 0.5
-"""Delay after ``accept`` fails, for example when file descriptors run out."""
+"""Backoff after ``accept`` fails, for example when file descriptors run out."""
 UPKEEP_S = 60.0
-"""Interval between checks that the socket file and the registry entry still exist."""
+"""How often to check that the socket file and the registry entry still exist."""
 CLOSE_S = 2.0
 
 logger = logging.getLogger(__name__)
@@ -53,10 +50,11 @@ class ControlServer:
 
     Args:
         guard: executes the commands; called from several threads.
-        state_file: the guard's state file, locked by the caller. The socket goes next to it if possible.
-        directories: where to try to create the registry entry, and the socket if it needs another location.
-        config: the guard's configuration file, by which clients can select this guard.
-        started_at: Unix seconds; now if None.
+        state_file: the guard's state file, which the caller must have locked. The socket is created next to
+            it if possible.
+        directories: candidate directories for the registry entry, and fallback locations for the socket.
+        config: the guard's configuration file. The CLI uses it to tell guards apart.
+        started_at: the guard's start time in Unix seconds. Defaults to now.
     """
 
     def __init__(
@@ -80,11 +78,10 @@ class ControlServer:
         self._thread = threading.Thread(target=self._accept_all, name="procguard-control", daemon=True)
         self._closing = threading.Event()
         self._pace = threading.Lock()
-        """Held during the delay before each request, so that the rate limit applies across all clients."""
         self._lock = threading.Lock()
         self._connections: set[socket.socket] = set()
         self._waiting: dict[socket.socket, None] = {}
-        """Idle connections, longest idle first."""
+        """A dict used as an ordered set, least recently used first."""
 
     @property
     def path(self) -> Path:
@@ -134,7 +131,7 @@ class ControlServer:
                 upkeep_at = time.monotonic() + UPKEEP_S
 
     def _accept(self) -> None:
-        """Accept the next connection, waiting up to ``UPKEEP_S``."""
+        """Accept the next connection, waiting up to ``FILE_CHECK_INTERVAL_S``."""
         assert self._listener is not None
         poll = select.poll()
         poll.register(self._listener, select.POLLIN)
@@ -172,7 +169,7 @@ class ControlServer:
                 longest = next(iter(self._waiting))
                 del self._waiting[longest]
                 self._connections.discard(longest)
-                _shut_down(longest)  # its thread closes it
+                _shut_down(longest)  # the evicted connection's own thread closes it
             self._connections.add(connection)
             self._waiting[connection] = None
             return True
@@ -185,11 +182,10 @@ class ControlServer:
         connection.close()
 
     def _serve(self, connection: socket.socket) -> None:
-        """Serve one connection until either side closes it."""
         try:
             for line in lines(connection.recv, REQUEST_BYTES_MAX):
                 with self._lock:
-                    if connection not in self._waiting:  # it was evicted
+                    if connection not in self._waiting:  # the connection was evicted while idle
                         return
                     del self._waiting[connection]
                 with self._pace:
@@ -228,7 +224,7 @@ class ControlServer:
     def _recreate_missing_files(self) -> None:
         """Recreate the socket file and the registry entry if they are missing.
 
-        The entry's timestamp is updated too, so that temporary file cleaners do not delete it.
+        This also refreshes the entry's mtime, so that temporary file cleaners do not consider it unused.
         """
         if self._entry is not None:
             try:
@@ -252,7 +248,7 @@ def answer(guard: GuardApi, line: bytes) -> bytes:
         return result_line(perform(guard, read_request(line)))
     except ProcGuardError as error:
         return refusal_line(str(error), isinstance(error, UsageError))
-    except Exception as error:  # report it to the client and keep running
+    except Exception as error:  # a bug in one command must not take down the server
         verb = read_request(line).verb
         logger.exception("The guard could not %s", verb)
         return refusal_line(
@@ -261,7 +257,7 @@ def answer(guard: GuardApi, line: bytes) -> bytes:
 
 
 def _shut_down(connection: socket.socket) -> None:
-    """Shut down the socket in both directions, even if its descriptor is shared, and wake blocked threads."""
+    """Unlike ``close``, ``shutdown`` wakes blocked threads and works even if a child inherited the socket."""
     with suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
 

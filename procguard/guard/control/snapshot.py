@@ -1,7 +1,7 @@
-"""A guard's status snapshot: the guard process, each worker, and the recovery in progress.
+"""The status that a guard (the process supervisor) reports about itself, its workers and any recovery.
 
-``procguard status --json`` prints it with these field names. Scripts parse that output, so fields may be
-added but never renamed or removed. All times are Unix seconds.
+``procguard status --json`` prints these field names. Scripts parse that output, so fields may be added but
+never renamed or removed. All timestamps are Unix seconds.
 """
 
 from __future__ import annotations
@@ -14,8 +14,6 @@ from procguard.process.health.events import HealthStatus
 
 
 class GuardState(str, Enum):
-    """The guard's current state."""
-
     RUNNING = "running"
     RECOVERING = "recovering"
     STOPPING = "stopping"
@@ -24,8 +22,6 @@ class GuardState(str, Enum):
 
 
 class StepState(str, Enum):
-    """The progress of a recovery step."""
-
     DONE = "done"
     DOING = "doing"
     TO_DO = "to_do"
@@ -33,7 +29,7 @@ class StepState(str, Enum):
 
 @dataclass(frozen=True, slots=True)
 class GuardStatus:
-    """The status of the guard process. ``reason`` and ``exit_code`` describe why and how it exits."""
+    """The status of the guard process. ``reason`` and ``exit_code`` are set once it stops or gives up."""
 
     pid: int
     started_at: float
@@ -43,7 +39,7 @@ class GuardStatus:
     exit_code: int = 0
     host: str = ""
     warnings: tuple[str, ...] = ()
-    """Conditions that need an operator although the guard keeps running, such as a full disk."""
+    """Non-fatal problems that need an operator's attention, such as a full disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +55,9 @@ class LastExit:
 class WorkerSnapshot:
     """One worker's status.
 
-    ``restarts`` is the number of restarts within ``restart_window_s``, counted at the worker's last failure.
-    ``max_restarts`` is the limit for that number.
+    ``reasons`` explains ``state`` and ``health`` in words. ``restarts`` counts the restarts in a sliding
+    window of ``restart_window_s``, and is only updated when the worker fails. ``max_restarts`` is the limit
+    per window.
     """
 
     worker_id: str
@@ -75,21 +72,20 @@ class WorkerSnapshot:
     next_start_at: float | None
     last_exit: LastExit | None
     tasks: tuple[str, ...]
-    """The IDs of the tasks that are assigned to this worker."""
     rss_bytes: int | None
     cpu_percent: float | None
     """Percentage of one CPU."""
     adopted: bool
-    """Whether the process was found running after a restart of its supervisor, instead of being started."""
+    """Whether the process was inherited from a previous run of its supervisor."""
     host: str = ""
-    """The worker's host. Empty for a local worker."""
+    """Empty for a local worker."""
     recovering: bool = False
-    """Whether the worker is waiting to be started, or for a recovery to decide whether to restart it."""
+    """Whether the worker is scheduled to start, or a recovery in progress may still restart it."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepSnapshot:
-    """One recovery step, with a human-readable name."""
+    """One step of a recovery. ``step`` is a display name, such as "stop" or "restart"."""
 
     step: str
     state: StepState
@@ -97,7 +93,7 @@ class StepSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class RecoverySnapshot:
-    """The recovery in progress. ``text`` explains why its last attempt failed."""
+    """The recovery in progress. ``text`` is the error from the last failed attempt, if any."""
 
     failed: tuple[str, ...]
     """The IDs of the failed workers."""
@@ -110,8 +106,6 @@ class RecoverySnapshot:
 
 @dataclass(frozen=True, slots=True)
 class GuardSnapshot:
-    """The complete state that a guard reports."""
-
     guard: GuardStatus
     workers: tuple[WorkerSnapshot, ...]
     recovery: RecoverySnapshot | None

@@ -1,13 +1,11 @@
-"""Locates and binds a guard's control socket file.
+"""Locates and binds the Unix socket on which a guard (the process supervisor) accepts commands.
 
-The socket is normally next to the state file, so that each path can be derived from the other. If the
-socket's path is too long for a socket address, or the file system does not support sockets (as with some
-network file systems), the socket goes in the first usable runtime directory. The socket's file name is then
-derived from the state file's path, so clients can still find it.
+The socket is normally ``<state file>.sock``. If that path is too long, or its file system does not support
+sockets, the socket goes in a runtime directory instead. It is then named after a hash of the state file's
+path, so that clients can still find it.
 
-A socket file outlives a killed guard, so only connecting to it reveals whether a guard is listening. A stale
-file is replaced, but a live one never is. Checking, removing and binding happen under a directory lock, in
-case two guards start simultaneously.
+A killed guard leaves its socket file behind, so the only way to tell whether a socket is live is to connect
+to it. Stale sockets are replaced under a directory lock, in case two guards start simultaneously.
 """
 
 from __future__ import annotations
@@ -41,26 +39,24 @@ _UNSUPPORTED_LOCATION_ERRNOS = {
 
 
 class Peer(NamedTuple):
-    """The kernel's credentials for the process at the other end of a connection."""
+    """The ``SO_PEERCRED`` credentials of the process at the other end of a connection."""
 
     pid: int
     uid: int
 
 
 def peer_of(connection: socket.socket) -> Peer:
-    """Return the credentials of the process at the other end of a connection."""
     packed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     pid, uid, _ = struct.unpack("3i", packed)
     return Peer(pid, uid)
 
 
 def short_name(path: Path) -> str:
-    """Return a short name derived from the resolved path."""
     return "guard-" + hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
 
 
 def socket_places(state_file: Path, directories: Sequence[Path]) -> list[Path]:
-    """Return the socket paths to try: next to the state file, then in each of the runtime ``directories``."""
+    """Return the socket paths to try, in order: next to the state file, then in each of ``directories``."""
     whole = Path(os.path.realpath(state_file))
     places = [
         whole.with_name(whole.name + ".sock"),
@@ -70,7 +66,9 @@ def socket_places(state_file: Path, directories: Sequence[Path]) -> list[Path]:
 
 
 def listener_pid(path: Path) -> int | None:
-    """Return the listening process's PID, ``UNKNOWN_PID`` if its backlog is full, or None if none listens.
+    """Return the PID of the process that listens on ``path``, or None if there is none.
+
+    If the listen backlog is full, the PID cannot be read, and this returns ``UNKNOWN_PID``.
 
     Raises:
         PermissionError: the socket belongs to another user.
@@ -80,7 +78,7 @@ def listener_pid(path: Path) -> int | None:
         try:
             probe.connect(str(path))
             return peer_of(probe).pid
-        except BlockingIOError:  # the backlog is full, so a listener exists
+        except BlockingIOError:
             return UNKNOWN_PID
         except PermissionError:
             raise
@@ -105,7 +103,7 @@ def make_private(directory: Path) -> bool:
 
 
 def open_listener(state_file: Path, directories: Sequence[Path]) -> tuple[socket.socket, Path]:
-    """Return a nonblocking listening socket at the first usable location, and its path (mode 0600).
+    """Listen at the first usable location, and return the nonblocking socket and its path (mode 0600).
 
     Raises:
         StateError: another guard is already listening, or no location supports a socket.
@@ -138,13 +136,13 @@ def claim(path: Path) -> socket.socket:
         OSError: the socket cannot be created at this path.
     """
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):  # continue unlocked if directory locks are unsupported
+        with contextlib.suppress(OSError):  # some file systems do not support directory locks
             stack.enter_context(locked_folder(path.parent, LOCK_S))
         _clear(path)
-        # If a forked child kept the socket open, this guard would appear to be running after it has exited.
+        # Close the socket in forked children, or this guard would still appear to be running after it exits.
         listener = own(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         try:
-            # bind() creates the file with this mode, so no other user can connect before the chmod.
+            # Set the mode before bind(), so that the socket file is never accessible to other users.
             os.fchmod(listener.fileno(), 0o600)
             listener.bind(str(path))
             path.chmod(0o600)

@@ -1,8 +1,9 @@
-"""Failure recovery: stops workers, moves their tasks and restarts them, journaling each step.
+"""Failure recovery for a guard (the process supervisor): stop workers, reassign their tasks, restart them.
 
-Start with ``handler``, which serializes failures and operator commands. ``plan`` makes the recovery decisions
-without I/O, and ``chain`` executes them. ``state`` persists the recovery journal, the desired state and the
-tasks in one file. ``reload`` applies a changed configuration file.
+- ``handler`` is the entry point. It processes failures and operator commands one at a time.
+- ``plan`` decides which steps a recovery takes, and ``chain`` executes them.
+- ``state`` persists each step, so that a restarted guard can resume an interrupted recovery.
+- ``reload`` applies a changed configuration file.
 """
 
 from __future__ import annotations
