@@ -1,9 +1,9 @@
-"""``Launcher``: runs one worker and communicates with the guard, the remote process that supervises it.
+"""Runs one worker process on behalf of the *guard*, a supervisor on another host.
 
-Three threads each have their own connection: one long-polls for commands, one reports events immediately, and
-one uploads the worker's output. No thread can block the other threads or the worker. The state machine in
-``core`` processes one event at a time and returns effects, such as starting the worker. The thread that
-delivered the event performs them. Starts and stops do not block; their results arrive as later events.
+Three threads each have their own connection to the guard, so that they cannot block each other: one
+long-polls for commands, one reports events, and one uploads the worker's output. All decisions are made by
+the ``LauncherCore`` state machine, which takes an event and returns *effects*, such as starting the worker.
+Starts and stops are asynchronous, and their results come back as events.
 """
 
 from __future__ import annotations
@@ -58,29 +58,25 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 FIRST_ANSWER_S = 1.0
-"""How long to wait for the guard to report a duplicate worker ID before starting the worker."""
+"""How long startup waits for the guard, which may reject the worker ID as a duplicate."""
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
 REJECTED_RETRY_S = 5.0
 """The maximum retry delay after the guard rejects a request. An operator usually has to fix the cause."""
 TIMEOUT_S_MAX = 120.0
-"""The heartbeat timeout to assume before the guard has reported one."""
+"""Used until the guard has sent its own value."""
 SHUTDOWN_FLUSH_S = 2.0
 """Time allowed at shutdown for sending the remaining events and output."""
 TERMINAL_CHECK_INTERVAL_S = 5.0
 SHUTDOWN_REASON = "its launcher is shutting down"
 SHORT_WAIT_S = 0.01
-"""The pause after a long poll that returned immediately and without a command, to avoid a busy loop.
-
-This happens only while the guard's server is shutting down.
-"""
+"""Avoids a busy loop while the guard is shutting down, when long polls return immediately."""
 _CHARS_MAX = 2_000
 _REASONS_COUNT_MAX = 20
 _SETTINGS = {
     *("max_restarts", "restart_window", "restart_delay", "restart_delay_max", "restart"),
     *("stop_signal", "stop_timeout", "start_period"),
 }
-"""The settings that the guard needs to recover the worker."""
 
 
 class Launcher:
@@ -119,7 +115,7 @@ class Launcher:
         )
         self._core = LauncherCore(record, policy, random.random)
         self._lock = threading.RLock()
-        """Held during a core step and its effects. Never acquired on the process manager's thread."""
+        """Serializes ``_step``. Must never be acquired on the ``ProcessManager`` thread."""
         self._manager = ProcessManager(directory)
         self._manager.register_worker_config(self._worker_id, config)
         self._monitor = ProcessMonitor(
@@ -135,14 +131,15 @@ class Launcher:
         self._report_due = threading.Event()
         self._last_error = ""
         self._replaced_since = inf
-        """When the guard began to report that another launcher has this worker ID, or ``inf``."""
+        """When the guard first reported that another launcher has this worker ID. ``inf`` if it has not."""
         self._exit_code = 0
 
     def run(self) -> int:
         """Run until SIGTERM or Ctrl-C, and then stop the worker. Returns the exit code.
 
         Raises:
-            UsageError, Conflict: the guard rejects this launcher, and the worker is not running yet.
+            UsageError, Conflict: the guard rejected the initial registration, and there was no running worker
+                to adopt.
         """
         with stop_signals(self._on_signal):
             try:
@@ -221,7 +218,7 @@ class Launcher:
     # --- the worker
 
     def _step(self, event: core.Event) -> None:
-        """Step the core and perform its effects. Never call this on the process manager's thread."""
+        """Feed ``event`` to the state machine and perform the resulting effects."""
         with self._lock:
             for effect in self._core.step(event, time.monotonic()):
                 self._perform(effect)
@@ -270,17 +267,18 @@ class Launcher:
             self._report_result_when_done(future, start.epoch, start.number)
 
     def _start_done(self, future: Future[bool]) -> None:
-        """Report the error if a start that the launcher initiated itself has failed.
-
-        Such a start has no command result, so the error is sent as a failure event.
-        """
+        """Notify the guard if an automatic start or restart of the worker has failed."""
         if (error := future.exception()) is not None:
             event = self._event(EventKind.FAILED, text=f"could not be started: {error}"[:_CHARS_MAX])
             _log.error("%s could not be started: %s", self._worker_id, error)
             self._jobs.call(lambda: self._step(core.WorkerChanged(event)))
 
     def _report_result_when_done(self, future: Future[bool], epoch: int, number: int | None) -> None:
-        """Report the result of the guard's command ``number``. ``epoch`` changes with each guard restart."""
+        """Report the outcome of ``future`` to the guard as the result of a command.
+
+        ``number`` is the command's sequence number, or None if there was no command. ``epoch`` is the guard's
+        generation number, which changes when it restarts.
+        """
         if number is None:
             return
 
@@ -309,7 +307,7 @@ class Launcher:
         self._step(core.WorkerChanged(remote_event))
 
     def _failed(self, failures: list[FailureDetails]) -> None:
-        """Queue failure events. Runs on the monitor's callback thread."""
+        """Runs on the ``ProcessMonitor`` callback thread."""
         for failure in failures:
             event = self._event(
                 EventKind.FAILED,
@@ -325,7 +323,7 @@ class Launcher:
         return RemoteEvent(seq=1, kind=kind, at=time.time() if at is None else at, **fields)
 
     def _worker_report(self) -> WorkerReport:
-        """Build a status report. Requires the lock, so that report numbers are in order."""
+        """The caller must hold ``_lock``, so that newer reports get higher sequence numbers."""
         status = self._manager.get_worker_status(self._worker_id)
         usage = self._monitor.get_usage(self._worker_id) if status.pid is not None else None
         due = status.next_start_at
@@ -347,7 +345,7 @@ class Launcher:
             adopted=status.adopted,
             rss_bytes=usage.rss_bytes if usage else None,
             cpu_percent=usage.cpu_percent if usage else None,
-            number=time.monotonic_ns(),  # keeps increasing across launcher restarts
+            number=time.monotonic_ns(),  # a sequence number that keeps increasing across launcher restarts
         )
 
     # --- the guard
@@ -356,7 +354,6 @@ class Launcher:
         return GuardLink(self._url, self._token)
 
     def _register(self, link: GuardLink, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
-        """Register with the guard. Raises like ``GuardLink.post``."""
         with self._lock:
             registration = Registration(
                 worker_id=self._worker_id,
@@ -376,8 +373,8 @@ class Launcher:
         self._report_due.set()
 
     def _exchange(self, link: GuardLink, wait_s: float) -> bool:
-        """Send one heartbeat, and return whether the reply has a command. Raises like ``GuardLink.post``."""
-        with self._lock:  # the status must be at least as recent as the heartbeat's events and results
+        """Return whether the guard's reply contains a command."""
+        with self._lock:  # the worker status must not be older than the events that are sent with it
             heartbeat = self._core.heartbeat(self._worker_report(), wait_s)
         if heartbeat is None:
             return False
@@ -428,7 +425,7 @@ class Launcher:
                 return
 
     def _ship_logs(self) -> None:
-        """Upload the worker's output. At shutdown, send the remaining output while the guard accepts it."""
+        """Upload the worker's output. At shutdown, flush the rest unless the guard stops accepting data."""
         known, pause_s, is_done = None, 0.0, False
         while not is_done:
             is_last = self._shutting_down.wait(pause_s)
@@ -444,17 +441,17 @@ class Launcher:
                 pause_s, is_done = RETRY_S_MAX, is_last
 
     def _stop_if_replaced(self, error: Conflict) -> None:
-        """Shut down if another launcher has taken this worker ID, since duplicate workers are harmful.
+        """Shut down if another launcher has taken this worker ID, so that the worker does not run twice.
 
-        The registration of a dead launcher also causes a conflict, but only until its heartbeat times out.
-        This launcher therefore shuts down only after the conflict has lasted for two heartbeat timeouts.
+        A dead launcher also holds the ID until its heartbeat times out. To rule that out, the conflict must
+        last for two heartbeat timeouts.
         """
         now = time.monotonic()
         self._replaced_since = min(self._replaced_since, now)
         timeout_s = 2 * (self._core.timeout_s or TIMEOUT_S_MAX)
         if now - self._replaced_since > timeout_s and not self._stop_requested.is_set():
             _log.error("Stopping %s because it now runs elsewhere: %s", self._worker_id, error)
-            self._exit_code = USAGE  # duplicate worker ID
+            self._exit_code = USAGE
             self.stop()
 
     def _log_error_once(self, error: ProcGuardError) -> None:
@@ -476,7 +473,7 @@ def _exit_report(exit_: Exit) -> ExitReport:
 
 
 def _trimmed_report(report: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """Drop the bulkiest fields of an oversized report, such as the stacks of thousands of threads."""
+    """Shrink an oversized failure report by dropping its bulkiest fields, such as stack traces."""
     if report is None:
         return None
     short = dict(report)
@@ -487,8 +484,5 @@ def _trimmed_report(report: Mapping[str, Any] | None) -> dict[str, Any] | None:
 
 
 def retry_delay_s(failures: int, longest_s: float) -> float:
-    """Return an exponential backoff with jitter.
-
-    The exponent is capped, because the delay would otherwise overflow during a long outage.
-    """
+    """Return a jittered exponential backoff. The exponent is capped to avoid overflow in a long outage."""
     return min(RETRY_S * 2.0 ** min(failures, DOUBLINGS_MAX), longest_s) * (1 - random.random() / 2)

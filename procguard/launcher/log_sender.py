@@ -1,6 +1,6 @@
-"""Uploads the worker's output to the guard at a bounded rate, starting after what the guard already has.
+"""Rate-limited, resumable upload of a worker's stdout and stderr to its remote supervisor, the *guard*.
 
-Output that is rotated out before it can be sent is skipped with a warning.
+If log rotation deletes output before it is uploaded, that output is skipped with a warning.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ PART_BYTES = 256 << 10
 POLL_INTERVAL_S = 0.1
 BYTES_PER_S_MAX = 16 << 20
 FULL_PAUSE_S = 1.0
-"""Retry delay when the guard accepted nothing, possibly because its disk is full."""
+"""Retry delay when the guard stored none of a chunk, for example because its disk is full."""
 
 
 class LogSender:
@@ -30,13 +30,13 @@ class LogSender:
         self._link = link
         self._followers: dict[str, LogFollower] = {}
         self.can_send_more = False
-        """Whether any stream has more output to send, and the guard accepted that stream's last chunk."""
+        """Whether the last ``send`` made progress on a stream that still has a backlog."""
 
     def registered(self, ends: Mapping[str, int]) -> None:
-        """Continue each stream at the offset where the guard's copy ends.
+        """Resume each stream's upload at ``ends[stream]``, the byte offset that the guard has reached.
 
-        A local log that ends before that offset must have been recreated. Its offsets are then shifted so
-        that it starts where the guard's copy ends.
+        A local log that is shorter than this must have been recreated, so all of it is appended to the
+        guard's copy.
         """
         for stream, end in ends.items():
             self._manager.advance_log(self._worker_id, stream, end)
@@ -45,15 +45,15 @@ class LogSender:
             self._followers[stream].offset = end
 
     def send(self, launcher_id: str) -> float:
-        """Send one chunk of each stream with new output, and return the seconds until the next call.
+        """Upload at most one chunk per stream, and return the seconds to wait before the next call.
 
-        Raises like ``GuardLink.post``.
+        Errors from ``GuardLink.post`` propagate.
         """
         pause_s, self.can_send_more = POLL_INTERVAL_S, False
         for stream, follower in self._followers.items():
             if not (content := follower.poll()):
                 continue
-            # Undo the read. The offset advances only when the guard confirms the chunk.
+            # Rewind the log offset, which may only advance once the guard acknowledges the chunk.
             offset = follower.offset = follower.offset - len(content)
             query = urlencode({"offset": offset, "launcher_id": launcher_id})
             path = f"/api/workers/{quote(self._worker_id)}/logs/{stream}?{query}"

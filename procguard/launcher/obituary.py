@@ -1,8 +1,7 @@
-"""Reports the worker's exit to the lighthouse in ``PROCGUARD_LIGHTHOUSE``, if that is set.
+"""Reports a worker's exit to the lighthouse (the quorum server), if ``PROCGUARD_LIGHTHOUSE`` is set.
 
-A trainer's listener (its monitor process) reports the exit sooner, so this module is a fallback for when the
-listener dies together with the trainer. The lighthouse looks for a member with the same host and process,
-and ignores the report if there is none.
+Normally the worker's own monitor process, the *listener*, reports the exit first. This module is a fallback
+in case the listener dies together with the worker. The lighthouse ignores reports about unknown processes.
 """
 
 from __future__ import annotations
@@ -30,7 +29,6 @@ _log = logging.getLogger(__name__)
 
 DEFAULT_JOB = "default"
 REPORT_S = 10.0
-"""How long to retry while the lighthouse does not respond."""
 REPEAT_S = 0.2
 _STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")
 
@@ -39,7 +37,7 @@ class ExitReporter:
     """Sends one worker's exit reports in the background.
 
     Args:
-        environment: the worker's environment, which specifies the lighthouse address and the key.
+        environment: the worker's environment, which specifies the lighthouse address and authentication key.
 
     Raises:
         ConfigError: an environment variable is invalid, or the key cannot be read.
@@ -56,7 +54,7 @@ class ExitReporter:
         self._jobs = JobThread("procguard-obituary")
 
     def started(self, pid: int) -> None:
-        """Record the worker's current process."""
+        """Record the identity of a newly started worker process, for use in ``report_exit``."""
         stat = proc.find_stat(pid) if self._lighthouse else None
         if stat is None:
             self._process = None
@@ -66,7 +64,6 @@ class ExitReporter:
         )
 
     def ended(self, exit_: Exit) -> None:
-        """Report the exit of the current process."""
         process, self._process = self._process, None
         if process is not None and self._lighthouse is not None:
             obituary = Obituary(self._job_id, b"", process, cause_of(exit_))
@@ -78,7 +75,7 @@ class ExitReporter:
 
 
 def cause_of(exit_: Exit) -> Cause:
-    """Classify an exit as a listener does. After exit code 0 or a stop signal, the cause is ``LEFT``."""
+    """Classify an exit. Code 0, SIGTERM, SIGINT and SIGHUP count as a graceful departure (``LEFT``)."""
     number = signal_number(exit_.signal, "signal") if exit_.signal else None
     if exit_.code == 0 or exit_.signal in _STOP_SIGNALS:
         return Cause(CauseKind.LEFT, signal=number)
@@ -94,7 +91,7 @@ def _report(address: Address, keys: MemberKeys | None, obituary: Obituary) -> No
                 transport.wait(REPEAT_S)
                 if any(_is_ack(frame) for frame in transport.receive(count_max=100)):
                     return
-                transport.reconnect()  # try the host's other address family
+                transport.reconnect()  # alternate between IPv4 and IPv6 if the host has both
     except ProcGuardError as error:
         _log.warning("Could not report the worker's exit to the lighthouse: %s", error)
         return

@@ -1,6 +1,6 @@
-"""Stores the launcher's record: the state that the launcher keeps across its own restarts.
+"""Persists the state of a launcher (the process that runs one remote worker) across its restarts.
 
-A lock prevents a second launcher for the same worker.
+A file lock prevents two launchers from running the same worker.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ _log = logging.getLogger(__name__)
 
 
 class RecordFile:
-    """The record file in ``directory``, which is created if necessary.
+    """Stores a ``LauncherRecord`` in ``directory``, which is created if necessary.
 
     Raises:
-        UsageError: another launcher of this worker runs here.
+        UsageError: another launcher has locked the directory.
         StateError: the directory cannot be used.
     """
 
@@ -46,10 +46,7 @@ class RecordFile:
             ) from None
 
     def read(self, *, wanted: bool) -> LauncherRecord:
-        """Return the previous launcher's record, or a new record if none can be read.
-
-        In a new record, ``wanted`` sets whether the worker should run.
-        """
+        """Load the saved record. If it is missing or unreadable, return a new one that uses ``autostart``."""
         record = None
         try:
             record = LauncherRecord.model_validate_json(self._path.read_bytes())
@@ -67,7 +64,7 @@ class RecordFile:
     def write(self, record: LauncherRecord) -> None:
         """Replace the record atomically.
 
-        A write error is logged once. The launcher continues, but loses the changes if it is killed.
+        A write error is logged once and not raised. Unsaved changes are lost if the launcher is killed.
         """
         try:
             replace_file(self._path, record.model_dump_json(exclude_defaults=True).encode())

@@ -1,13 +1,12 @@
-"""Admission rules: decide the result of a Hello from its sender and the current holder of its ID. No I/O.
+"""Pure functions that decide how the lighthouse (the quorum server) answers a ``Hello``.
 
-An *incarnation* lasts from when a replica joins until it fails or leaves. A member is *suspect* if the
-lighthouse has lost contact with it but has not declared it failed yet. A *listener* is the helper process or
-thread that sends a trainer's heartbeats. The *epoch* increases with every start of the lighthouse.
+Each rank sends a ``Hello`` to join a job or to reconnect. A *member* is a replica group that has joined. It
+gets a new generation ID, its *incarnation*, every time it joins. The *holder* is the member that is already
+registered under the sender's replica ID.
 
-A Hello may carry a *claim*, which names the incarnation that the sender already has. A Hello without a claim
-is a request to join, and may get a new incarnation. A Hello with a claim never gets a new one. A listener
-repeats its trainer's claim after a reconnect or a lighthouse restart. If a repeated claim could start a new
-incarnation, a hung trainer would count as alive as long as its listener runs.
+A reconnecting rank includes its incarnation in the ``Hello``, and is never assigned a new one in reply. This
+matters because the rank's heartbeat helper reconnects automatically, even if the rank is hung. A new
+incarnation would make the hung rank count as alive again.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ RANKS_MAX = 1_024
 
 
 class Admission(Enum):
-    """The result of a Hello."""
+    """The lighthouse's decision on a ``Hello``."""
 
     JOIN = auto()
     """Assign a new incarnation."""
@@ -34,31 +33,31 @@ class Admission(Enum):
     JOIN_GROUP = auto()
     """Add a rank to an existing member."""
     ADOPT = auto()
-    """Accept the claimed incarnation, which was assigned before the lighthouse restarted."""
+    """Accept the incarnation in the ``Hello``, which was assigned before the lighthouse restarted."""
     SUPERSEDE_AND_JOIN = auto()
-    """Mark the current holder of the ID as failed, and assign the sender a new incarnation.
+    """Mark the holder as failed, and assign the sender a new incarnation.
 
-    This applies if the holder is suspect. It also applies if the holder is a group that has already trained
-    and is rejoining, and the sender is a newly started process for one of the group's missing ranks.
+    Applies if the lighthouse has lost contact with the holder. Also applies if the sender is a fresh process,
+    but the holder's ranks are rejoining mid-training and so cannot form a group with it.
     """
     SUPERSEDE_AND_ADOPT = auto()
-    """Mark the holder, which is an earlier incarnation of the sender, as failed, and accept the claim.
+    """Mark the holder as failed, and accept the sender's newer incarnation as in ``ADOPT``.
 
-    The lighthouse learned of the holder from other members' claims or from a delayed Hello.
+    After a lighthouse restart, a delayed ``Hello`` or another member's record of the last quorum can register
+    a stale holder.
     """
     REJOIN = auto()
-    """Tell the sender to rejoin, because its claimed incarnation has ended."""
+    """Tell the sender to join from scratch, because its incarnation is no longer valid."""
     ID_IN_USE = auto()
     """Reject the sender, because another live process has the replica ID."""
 
 
 def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch: int) -> Admission:
-    """Decide the result of a Hello.
+    """Decide how to answer ``hello``.
 
     Args:
-        holder: the member that has this replica ID, if any.
-        last_notice: the notification for the latest incarnation of this ID that is known to have ended.
-        epoch: the lighthouse's current epoch.
+        last_notice: the latest failure or departure notification for the sender's replica ID.
+        epoch: the lighthouse's generation number, which increases each time it starts.
     """
     live = holder if holder is not None and holder.live else None
     if hello.claim is None:
@@ -66,7 +65,7 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     claimed = hello.claim.incarnation
     if live is not None and _has_its_slot(hello, live) and claimed <= live.incarnation:
         return Admission.RESUME if claimed == live.incarnation else Admission.REJOIN
-    # An incarnation from this epoch that the lighthouse no longer knows must have ended.
+    # If this lighthouse issued the sender's incarnation and no longer tracks it, the incarnation has ended.
     is_from_this_epoch = claimed.epoch >= epoch
     if is_from_this_epoch or (last_notice is not None and claimed <= last_notice.incarnation):
         return Admission.REJOIN
@@ -90,8 +89,8 @@ def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
     )  # a group requests a quorum only after all of its ranks have joined
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
-        # Ranks that have already trained must not form a group with a newly started process. ``rounds``
-        # counts a rank's quorum requests, and differs by at most one within a group.
+        # A fresh process must not join ranks that are mid-training. Ranks that were launched together differ
+        # by at most one quorum request, so a larger gap means that the sender was restarted.
         if live.rounds and not hello.rounds and (live.rounds > 1 or not is_same_run):
             return Admission.SUPERSEDE_AND_JOIN
         if is_same_run and (live.rounds or hello.rounds <= 1):
@@ -107,7 +106,7 @@ def _has_its_slot(hello: Hello, live: Member) -> bool:
 
 
 def rejection(admission: Admission, hello: Hello, holder: Member | None) -> Rejected | None:
-    """Return the rejection that results from an admission, or None."""
+    """Return the ``Rejected`` reply to send, or None if there is no reason to reject the sender."""
     if admission is Admission.ID_IN_USE:
         assert holder is not None
         return id_in_use(hello, holder)
@@ -119,10 +118,7 @@ def rejection(admission: Admission, hello: Hello, holder: Member | None) -> Reje
 
 
 def id_in_use(hello: Hello, holder: Member) -> Rejected:
-    """Reject a duplicate replica ID, and name the process that holds it.
-
-    If the holder has several ranks, prefer the process that has the same group rank as the sender.
-    """
+    """Build the rejection for a duplicate replica ID, with the host and PID of the conflicting process."""
     slot = holder.slots.get(hello.group_rank) or next(iter(holder.slots.values()))
     which = f"rank {slot.group_rank} of " if holder.group_world_size > 1 else ""
     text = f"{which}replica_id {holder.replica_id!r} is in use by a running process"
@@ -130,7 +126,6 @@ def id_in_use(hello: Hello, holder: Member) -> Rejected:
 
 
 def size_mismatch(hello: Hello, holder: Member) -> Rejected:
-    """Reject a rank that disagrees with its group about the group's size."""
     return _rejected(
         Rejection.UNSUPPORTED,
         f"group_world_size is {hello.group_world_size}, but other ranks of replica_id {holder.replica_id!r} "
@@ -139,7 +134,7 @@ def size_mismatch(hello: Hello, holder: Member) -> Rejected:
 
 
 def unsupported(hello: Hello) -> Rejected | None:
-    """Reject a Hello with values that are never valid. Return None for a valid one."""
+    """Return a rejection if the job ID, group rank or group size is invalid, and None otherwise."""
     if "\0" in hello.job_id:
         return _rejected(Rejection.UNSUPPORTED, "job_id must not contain a NUL character")
     if not hello.group_rank < hello.group_world_size <= RANKS_MAX:
@@ -152,17 +147,15 @@ def unsupported(hello: Hello) -> Rejected | None:
 
 
 def reported_dead(cause: Cause) -> Rejected:
-    """Reject a process whose exit report arrived before its Hello."""
+    """Build the rejection for a process that was reported dead before its ``Hello`` arrived."""
     return _rejected(Rejection.BURIED, f"this process was reported dead: {cause}")
 
 
 def full(what: str, limit: int) -> Rejected:
-    """Reject a job or member that exceeds the lighthouse's limit."""
     return _rejected(Rejection.FULL, f"the lighthouse has reached its limit of {limit} {what}")
 
 
 def min_replicas_conflict(job_id: str, requested: int, current: int) -> Rejected:
-    """Reject a member whose ``min_replicas`` differs from its job's."""
     return _rejected(
         Rejection.MIN_REPLICAS_CONFLICT,
         f"min_replicas is {requested}, but job {job_id!r} uses {current}; set the same value on all replicas",

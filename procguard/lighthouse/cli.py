@@ -1,9 +1,6 @@
-"""The ``procguard-lighthouse`` command: loads settings, stores the epoch, binds the ports and runs the loop.
+"""The ``procguard-lighthouse`` command, which runs the quorum server.
 
-The epoch is the lighthouse's generation number, which increases with each restart.
-
-It exits with code 0 on SIGINT and SIGTERM. On an error, it prints one message to stderr that names the
-setting and the fix, and exits with code 2.
+It exits with code 0 on SIGINT and SIGTERM, and with code 2 if it cannot start.
 
 Command lines for torchft's lighthouse also work: flags may use underscores, ``--bind`` may include the port,
 and torchft's two polling intervals are ignored with a log message.
@@ -53,7 +50,6 @@ logger = logging.getLogger("procguard.lighthouse")  # __name__ is "__main__" und
 
 
 _TICKS = ("quorum_tick_ms", "failure_tick_ms")
-"""torchft's polling intervals. This lighthouse is event-driven and ignores them."""
 
 
 class _CannotStart(click.ClickException):
@@ -145,7 +141,6 @@ def main(config: Path | None, **flags: object) -> None:
 
 
 def _serve(config: LighthouseConfig) -> None:
-    """Run the lighthouse until it receives a stop signal."""
     run_promptly()
     WIRE.prepare()
     # Exclude imported objects from garbage collection. Scanning them could delay replies by 5 ms.
@@ -167,8 +162,8 @@ def _serve(config: LighthouseConfig) -> None:
         )
         core = Core(options, epoch, time.monotonic())
         stay_in_memory()
-        # If the agent that started this lighthouse is killed, keep running long enough to relay the exit
-        # reports of that agent's workers.
+        # An elastic agent may have spawned this lighthouse. If the agent is killed, stay up long enough to
+        # broadcast that its workers have exited.
         linger_after_parent_exit(0.2)
         alert = None
         if config.webhook_url:
@@ -183,10 +178,10 @@ def _serve(config: LighthouseConfig) -> None:
 
 
 def _open_state(config: LighthouseConfig) -> EpochFile | None:
-    """Open the state directory. An unusable one is an error if it was configured, and a warning otherwise."""
+    """Open the state directory. Failure is fatal for an explicit ``--state-dir``, but not for the default."""
     if config.state_dir is not None:
         return _open_epoch_file(config.state_dir)
-    if config.port == 0:  # the port changes on every start, so no member can reconnect
+    if config.port == 0:  # port 0 picks a new port on each start, so replicas cannot reconnect anyway
         return None
     directory = default_directory(config.port, os.environ)
     if directory is None:
@@ -246,7 +241,7 @@ def _stop_signals(wake: Callable[[], None]) -> Iterator[list[int]]:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, receive)
-    for number in (signal.SIGUSR1, signal.SIGUSR2):  # a scheduler's preemption signals are for trainers
+    for number in (signal.SIGUSR1, signal.SIGUSR2):  # ignore preemption signals meant for trainers
         signal.signal(number, signal.SIG_IGN)
     yield received
 

@@ -1,15 +1,12 @@
-"""The lighthouse's state machine: ``step(event, now) -> effects``. No clock, socket, file or randomness.
+"""The state machine of the lighthouse (the quorum server): ``step(event, now) -> effects``.
 
-An *effect* describes I/O for the caller to perform, such as sending a message.
+It is deterministic and performs no I/O. An *effect* describes I/O for the caller to perform, such as sending
+a message.
 
-A message only updates the state of its sender. The consequences for other members are decided at the end of
-the message batch: for each job, the core publishes all failures in one notification and evaluates the quorum
-rules once, regardless of the number of requests. Deadlines are checked only at the end of a turn (one loop
-iteration), after the inbox was read, so a member whose heartbeat is still queued does not time out.
-
-``join_requests`` admits members, ``leases`` detects silent ones, ``member_list`` stores and terminates them,
-``quorum.requests`` forms quorums, ``rendezvous`` forms the rounds of elastic agents, ``health`` handles
-replicas that are alive but prevent commits, and ``outcome`` records how each job ends.
+The event loop reads messages in batches. Handling a message only updates its sender's state. On
+``BatchEnded``, the core publishes each job's failures in a single notification and tries once to form a
+quorum. Timeouts are checked only on ``TurnEnded``, after the loop has drained its inbox, so that a replica
+does not time out while its heartbeat is still queued.
 """
 
 from __future__ import annotations
@@ -69,13 +66,13 @@ class Core:
     """The state of all jobs on one lighthouse.
 
     Args:
-        epoch: a generation number, which increases each time the lighthouse starts.
+        epoch: the lighthouse's generation number, which increases each time the lighthouse starts.
         now: monotonic time in seconds. Every later ``now`` must come from the same clock.
 
     Attributes:
         members: exposed for the simulator and tests.
         timers: exposed for the simulator and tests.
-        counters: event counts since the start, by name. The service loop adds its own.
+        counters: event counts since the start, by name. The event loop also updates them.
     """
 
     def __init__(self, options: LighthouseOptions, epoch: int, now: float) -> None:
@@ -122,7 +119,6 @@ class Core:
 
     @property
     def epoch(self) -> int:
-        """The generation number of this lighthouse start."""
         return self._ids.epoch
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
@@ -149,11 +145,14 @@ class Core:
 
     @property
     def has_pending_work(self) -> bool:
-        """Whether recent messages left work pending for ``BatchEnded`` or ``TurnEnded``."""
+        """Whether there is queued work to flush with ``BatchEnded`` or ``TurnEnded``."""
         return bool(self.members.changed_jobs) or self._outbox.has_pending
 
     def next_deadline(self) -> float:
-        """Return the deadline for the next ``TurnEnded``: the earliest time at which a timer may expire."""
+        """Return the earliest time at which a timer may expire.
+
+        The caller must send ``TurnEnded`` by then.
+        """
         return self.timers.next()
 
     def snapshot(self, job_id: str, now: float) -> Snapshot:
@@ -191,7 +190,8 @@ class Core:
             return
         member = slot.member
         job = self.members.jobs[member.job_id]
-        is_complete = job.job_id not in self.members.changed_jobs  # no notification is pending
+        # No failure notification is waiting to be published
+        is_complete = job.job_id not in self.members.changed_jobs
         asked_at = resync.asked_at if is_complete else 0.0
         self._outbox.send(
             peer, job.notices.since(resync.seq, self.epoch, resync.epoch == self.epoch, asked_at)
@@ -225,7 +225,6 @@ class Core:
         self._outbox.log(text, level=logging.WARNING)
 
     def _end_turn(self, now: float) -> None:
-        """Handle expired timers, then finish the turn's last batch of messages."""
         beacon_due = False
         for timer, subject in self.timers.expired(now):
             if timer is Timer.BEACON:
@@ -265,7 +264,7 @@ class Core:
             self._leases.expire(timer, subject, now)
 
     def _end_batch(self, now: float) -> None:
-        """Publish the notifications of each changed job and decide its quorum."""
+        """For each job whose state changed, publish failure notifications and try to form a quorum."""
         for job_id in tuple(self.members.changed_jobs):
             del self.members.changed_jobs[job_id]
             job = self.members.jobs[job_id]
@@ -281,7 +280,10 @@ class Core:
         self._outbox.release_acks()
 
     def _beacon(self, now: float) -> None:
-        """Publish each job's notification sequence number, and tell waiting members why no quorum forms."""
+        """Broadcast each job's latest sequence number, so that subscribers can detect lost notifications.
+
+        Also tell replicas that are waiting for a quorum why it has not formed.
+        """
         for job in list(self.members.jobs.values()):
             self.members.forget_ended(job, now)
             if job.members:

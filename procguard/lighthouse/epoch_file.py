@@ -1,21 +1,13 @@
-"""The lighthouse's state directory, which stores the epoch so that it increases with every start.
+"""Persists the *epoch*: the generation number of the lighthouse (the quorum server), not a training epoch.
 
-The *epoch* is the lighthouse's generation number, and is unrelated to training epochs. It is part of each
-*incarnation*, the ID that a replica gets when it joins.
+The lighthouse includes its epoch in the IDs that it assigns to replicas, so an epoch must never be reused.
+Each start uses ``max(stored + 1, wall clock in ms)``, which increases even if the clock is set back or the
+file is lost. The epoch is written before any port is bound, and the directory is locked against other
+lighthouses.
 
-``epoch = max(stored + 1, wall clock in ms)``. The stored value keeps the epoch increasing if the clock is set
-back. The clock keeps it increasing if the file is lost. The epoch is on disk before the ports are bound, so
-no message carries an epoch that a crash could lose.
-
-The directory is locked while the lighthouse runs, because two lighthouses that shared it would assign the
-same incarnation to different processes.
-
-An unparsable file is renamed, never overwritten, and the start counts as a restart. A file from a newer
-version is left untouched, and the lighthouse does not start.
-
-If the disk is full on a restart, the lighthouse continues without storing its epoch, and the wall clock keeps
-the next start from reusing that epoch. The lighthouse still treats this start as a restart. Otherwise, new
-replicas could form a quorum without waiting for the previous members.
+After a restart, the lighthouse waits for the previous replicas to reconnect before it forms a quorum. Any
+existing epoch file therefore counts as evidence of a restart, even if it is corrupt or the disk is too full
+to update it. A corrupt file is renamed, never overwritten. A file from a newer ProcGuard version is an error.
 """
 
 from __future__ import annotations
@@ -58,11 +50,11 @@ class EpochFile:
 
     epoch: int
     restarted: bool
-    """Whether an earlier start stored its epoch here."""
+    """Whether an epoch file already existed."""
     set_aside: Path | None = None
-    """The new path of a file that could not be parsed."""
+    """Where the epoch file was moved if it could not be parsed."""
     unsaved: StateError | None = None
-    """The error that prevented storing the epoch on a restart."""
+    """Set if the new epoch could not be written, which is tolerated on a restart."""
 
     def __init__(self, directory: Path, wall_clock_ms: int) -> None:
         self._directory = directory
@@ -107,7 +99,7 @@ class EpochFile:
         """Return the stored epoch, or None if the file is missing or unparsable."""
         with self._as_state_error():
             try:
-                # Opening must not block if the path is a FIFO.
+                # ``opened`` uses O_NONBLOCK, so it does not hang if the path is a FIFO.
                 with opened(self.path, os.O_RDONLY) as file:
                     content = os.read(file, FILE_BYTES_MAX + 1)
             except FileNotFoundError:
@@ -131,8 +123,7 @@ class EpochFile:
                 f"{VERSION}); upgrade ProcGuard, or use a different --state-dir"
             )
         epoch = stored.get("epoch") if version == VERSION else None
-        # The maximum epoch cannot be incremented. It can only come from a corrupt file, or from a replica
-        # that falsely reported having seen a very high epoch.
+        # Treat ``EPOCH_MAX`` as corrupt, because it cannot be incremented.
         return epoch if type(epoch) is int and 0 < epoch < EPOCH_MAX else None
 
     def _renamed(self, wall_clock_ms: int) -> Path:
@@ -152,6 +143,5 @@ class EpochFile:
 
 
 def first_epoch(wall_clock_ms: int, stored: int | None = None) -> int:
-    """Return the epoch for a new start, given the stored epoch."""
     clock = wall_clock_ms if wall_clock_ms < EPOCH_MAX else 0  # ignore a clock beyond the year 2109
     return max((stored or 0) + 1, clock)

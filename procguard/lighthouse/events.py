@@ -1,7 +1,7 @@
-"""The options, input events and output effects of the lighthouse's core.
+"""Inputs (*events*) and outputs (*effects*) of ``Core``, the state machine of the lighthouse quorum server.
 
-``Core.step`` takes an event and returns effects. Both are plain values, so tests, the service and the
-simulator drive the same core. They are Structs, which are four times as fast to create as NamedTuples.
+Both are plain values, so the real server, the simulator and tests can all drive the same core. They are
+msgspec Structs, which are four times as fast to create as NamedTuples.
 """
 
 from __future__ import annotations
@@ -19,24 +19,22 @@ from procguard.wire.protocol import Message
 
 
 class LighthouseOptions(NamedTuple):
-    """The configuration of the core."""
-
     settings: Settings
     min_replicas: int
     notice_port: int
     """The port on which failure notifications are published."""
     restarted: bool
-    """Whether an earlier lighthouse used the same state directory, so that its members may reconnect."""
+    """Whether this lighthouse is a restart of an earlier one, whose replicas may reconnect."""
     health: HealthOptions = HealthOptions()
 
 
 class MessageReceived(Struct, frozen=True):
-    """A valid message. ``peer`` is the connection's address, chosen by the transport."""
+    """A valid message arrived. ``peer`` is the transport's opaque ID for the connection."""
 
     peer: bytes
     message: Message
     operator: str = ""
-    """The name of the sender if it authenticated with an operator key, otherwise empty."""
+    """The sender's name if it authenticated as an operator (administrator), otherwise empty."""
 
 
 class TopicSubscribed(Struct, frozen=True):
@@ -82,7 +80,7 @@ class SendMessage(Struct, frozen=True):
 
 
 class Publish(Struct, frozen=True):
-    """Publish to every listener of a job."""
+    """Broadcast a message to all subscribers of a job."""
 
     job_id: str
     message: NoticeBatch | Beacon
@@ -102,14 +100,14 @@ class Log(Struct, frozen=True):
     job_id: str = ""
     replica_id: str = ""
     event: dict[str, object] | None = None
-    """The incident to post to the webhook, if any."""
+    """A JSON payload to post to the alert webhook, if any."""
 
 
 Effect = SendMessage | Publish | PersistEpoch | Log
 
 
 class Outbox:
-    """The effects of the current ``Core.step`` call, and event counters since the lighthouse started."""
+    """Collects the effects of the current ``Core.step`` call. Also holds cumulative event counters."""
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
@@ -118,7 +116,7 @@ class Outbox:
         self.deferred: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
 
     def send(self, peer: bytes, message: Message) -> None:
-        """Send a message to one connection. Do nothing if the address is empty."""
+        """Send a message to one connection. Does nothing if ``peer`` is empty."""
         if peer:
             self.effects.append(SendMessage((peer,), message))
 
@@ -139,35 +137,28 @@ class Outbox:
         level: int = logging.WARNING,
         **more: str,
     ) -> None:
-        """Log an incident and post it to the webhook. ``more`` adds fields to the webhook's payload."""
+        """Log ``text`` and post it to the alert webhook."""
         fields = {"event": event, "job_id": job_id, "replica_id": replica_id, "step": step, "text": text}
         self.effects.append(Log(level, text, job_id, replica_id, {**fields, **more}))
 
     def defer(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Defer work until the next call of ``Core.step``, so that it delays no reply to a member.
-
-        If the next call publishes the results of a message batch, the work is deferred by one more call.
-        """
+        """Run ``work`` in a later ``Core.step`` call, so that it does not delay replies or notifications."""
         self.deferred.append((work, arguments))
 
     def run_deferred(self) -> None:
-        """Run the deferred work in order."""
         while self.deferred:
             work, arguments = self.deferred.pop(0)
             work(*arguments)
 
     @property
     def has_pending(self) -> bool:
-        """Whether any acknowledgments or deferred work are pending."""
         return bool(self._acks or self.deferred)
 
     def release_acks(self) -> None:
-        """Append the pending acknowledgments to the effects."""
         self.effects += self._acks
         self._acks.clear()
 
     def take(self) -> tuple[Effect, ...]:
-        """Remove and return the effects."""
         effects = tuple(self.effects)
         self.effects.clear()
         return effects

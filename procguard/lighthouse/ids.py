@@ -1,8 +1,7 @@
-"""Generates incarnations and quorum IDs, which are unique ``(epoch, number)`` pairs.
+"""Generates unique ``(epoch, number)`` IDs for quorums and for each join of a replica.
 
-An incarnation identifies one membership of a replica, so a replica that rejoins gets a new one. The epoch is
-a counter that increases each time the lighthouse starts. The numbers restart at 1 when the lighthouse starts
-or runs out of numbers.
+The *epoch* is the generation number of the lighthouse (the quorum server). It increases on every start, and
+whenever ``number`` would overflow.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ from procguard.lighthouse.events import Outbox, PersistEpoch
 from procguard.wire.messages import EPOCH_MAX, QUORUM_NUMBER_BITS
 
 EPOCHS_RESERVED = 1 << 32
-"""An epoch that a member reports is ignored if fewer than this many epochs remain up to ``EPOCH_MAX``."""
+"""Epochs this close to ``EPOCH_MAX`` are ignored if a replica reports one, so that epochs cannot run out."""
 NUMBER_MAX = (1 << QUORUM_NUMBER_BITS) - 1
 
 
 class IdSequence:
-    """Generates IDs, and raises the epoch when the next ID might not be unique."""
+    """Generates increasing IDs."""
 
     def __init__(self, epoch: int, outbox: Outbox) -> None:
         assert 0 < epoch <= EPOCH_MAX
@@ -27,7 +26,6 @@ class IdSequence:
         self._last_number = 0
 
     def next(self) -> tuple[int, int]:
-        """Return a new ``(epoch, number)``."""
         if self._last_number >= NUMBER_MAX:
             self._raise_epoch(self.epoch + 1, "its ID range is exhausted")
             self._last_number = 0
@@ -35,7 +33,7 @@ class IdSequence:
         return self.epoch, self._last_number
 
     def observe(self, epoch: int, replica_id: str) -> None:
-        """If a member has seen a later epoch than this lighthouse's, raise the epoch above that one."""
+        """Advance past ``epoch``, which a replica has seen, if it is newer than the current epoch."""
         if epoch <= self.epoch:
             return
         if epoch > EPOCH_MAX - EPOCHS_RESERVED:
