@@ -1,21 +1,17 @@
-"""Executes a recovery from worker failures step by step, and records each completed step in a journal.
+"""The steps by which the *guard* (the process supervisor) recovers from worker failures.
 
-A full recovery has five steps: checkpoint, stop the workers, restart them, await readiness, and resume.
+A recovery has up to five steps: checkpoint, stop the workers, restart them, wait until they are ready, and
+call the ``after_restart`` hook. Its progress is saved in a *journal*, so that a restarted guard can continue.
 
-The journal holds the recovery's progress, so another guard can continue it. An error fails the current
-**attempt**, and the next attempt resumes at the appropriate step. A recovery makes up to
-``max_recovery_attempts`` attempts, each limited by ``recovery_timeout``. If the last attempt fails and
-``stop_all_on_failure`` is set, all workers stay stopped, because the job cannot run partially. Without that
-setting, the unrecoverable worker is *left out* (it stays stopped) and the others continue.
+Failed steps are retried, up to ``max_recovery_attempts`` attempts in total. After that, the affected worker
+stays stopped, or the whole job if ``stop_all_on_failure`` is set.
 
-A worker may have to wait for the workers in its ``depends_on`` before it restarts. If another failure or an
-operator's command is pending, the recovery continues without the waiting worker, which is then **deferred**.
-After a deferred worker has started, a follow-up recovery runs the remaining steps for it. No worker is
-deferred if all workers restart together.
+A worker cannot restart until the workers in its ``depends_on`` are ready. If that wait would block another
+recovery or an operator command, the recovery *defers* the worker and finishes without it. A follow-up
+recovery later runs the worker's remaining steps. Workers are never deferred with ``stop_all_on_failure``.
 
-A recovery can reassign a failed worker's *tasks* (units of work) to other workers. If the disk is full, the
-recovery continues in memory, but the failed worker keeps its tasks. If a reassignment were not saved and the
-guard were killed, a task could end up on two workers.
+A failed worker's *tasks* (units of work) can be reassigned, but only if the reassignment can be saved.
+Otherwise a guard crash could leave a task on two workers. The rest of a recovery works even on a full disk.
 """
 
 from __future__ import annotations
@@ -47,7 +43,7 @@ ATTEMPT_DELAY_MAX_S = 30.0
 
 
 class Chain:
-    """Runs a recovery's steps. ``begin`` creates a journal, and ``run`` executes the stored journal."""
+    """Runs the steps of one recovery at a time. Call ``begin``, then ``run``."""
 
     def __init__(
         self,
@@ -61,7 +57,6 @@ class Chain:
         others_waiting: Callable[[], bool],
     ) -> None:
         self._others_waiting = others_waiting
-        """Returns whether another thread is waiting for this recovery to end."""
         self._deferred: dict[str, Journal] = {}
         self._state = state
         self._workers = workers
@@ -71,7 +66,7 @@ class Chain:
         self._settings = settings
         self._clock = clock
         self._failed: Mapping[str, Stop] = {}
-        """Failed workers that have not been stopped yet, with the stop reason for each."""
+        """Why each failed worker is being stopped. Cleared after the stop."""
         self._began = self._deadline = 0.0
         self._perform = {
             Step.CHECKPOINT: self._save,
@@ -84,8 +79,8 @@ class Chain:
     def begin(self) -> bool:
         """Create the journal of the next recovery. Returns False if there is nothing to recover.
 
-        Failed workers are recovered first. Next are workers that exited successfully and must be restarted,
-        and then deferred workers.
+        In order of priority: failed workers, ``restart: always`` workers that exited cleanly, deferred
+        workers.
         """
         failed = self._failures.take()
         if finished := not failed:
@@ -109,22 +104,22 @@ class Chain:
                 rules,
                 started_at=self._clock.unix_now(),
                 saves=saves,
-                # After a clean exit, waiting for readiness would delay the recovery of real failures.
+                # When restarting after a clean exit, skip the readiness wait: it would delay real recoveries.
                 ready=self._hooks.reports_readiness and not finished,
                 context=context,
                 finished=finished,
             )
             return _with_new_chain(document, journal, views)
 
-        # If no running worker has to be stopped, the journal is not saved until the restart times are
-        # decided. If this guard is killed before that write, the next guard detects the same failures again.
+        # If there is nothing to checkpoint or stop, postpone this disk write. Losing the journal is then
+        # harmless, because a restarted guard would detect the same failures.
         concerned = states if rules.stop_all or rules.reassign else failed
         idle = not saves and not any(states[worker_id] in plan.LIVING for worker_id in concerned)
         self._state.update_anyway(change, later=idle)
         return True
 
     def _begin_follow_up(self) -> bool:
-        """Begin a follow-up recovery for a deferred worker that no longer waits to start. False if none."""
+        """Begin a follow-up recovery if a deferred worker is no longer waiting for its dependencies."""
         for worker_id in [w for w in self._deferred if w not in self._desired.start_queue]:
             journal, view = self._deferred.pop(worker_id), self._workers.views().get(worker_id)
             if view is not None and view.to_run:
@@ -139,8 +134,8 @@ class Chain:
         self._deadline = self._began + self._settings.recovery_timeout
         journal = self._journal()
         if journal.step in (Step.READY, Step.RESUME):
-            # An earlier guard wrote this journal. The workers that it restarted may have exited when that
-            # guard did.
+            # The journal is from a previous guard, whose workers may have exited with it, so repeat the
+            # restart step.
             self._set_journal(replace(journal, at=journal.steps.index(Step.RESTART)))
         while True:
             journal = self._journal()
@@ -154,8 +149,7 @@ class Chain:
                 self._stop_again(journal)
                 continue
             if error := self._perform[journal.step](journal):
-                # If the workers did not become ready, the next attempt stops and restarts them. After any
-                # other error, the next attempt repeats the failed step.
+                # A readiness timeout is retried from the stop step. Any other error retries the same step.
                 self._next_attempt(error, from_stop_step=journal.step is Step.READY)
             elif self._clock.now() > self._deadline:
                 self._next_attempt(self._timeout_text("took longer than"), from_stop_step=False)
@@ -169,12 +163,12 @@ class Chain:
 
     def _stop(self, journal: Journal) -> str:
         unkillable: set[str] = set()
-        to_stop = self._take_more_failures() or journal.stop  # include newly reported hangs
+        to_stop = self._take_more_failures() or journal.stop
         while to_stop:
             unkillable = self._workers.stop(to_stop, failed=self._failed)
-            self._failed = {}  # these stop reasons do not apply to processes that start later
+            self._failed = {}  # the stop reasons must not carry over to new processes
             to_stop = self._take_more_failures()
-        # Unreachable workers restart when their launchers reconnect.
+        # Unreachable remote workers are not an error: they restart when their node reconnects.
         unkillable -= self._workers.unreachable()
         journal = self._journal()
         if unkillable and (journal.stop_all or not self._is_last_attempt(journal)):
@@ -184,7 +178,7 @@ class Chain:
 
     def _restart(self, journal: Journal) -> str:
         records = self._state.document.workers
-        # A worker may have finished, or be gone from the configuration, since the journal was written.
+        # Skip workers that have finished or were removed from the configuration in the meantime.
         known = {w for w in self._workers.states() if w in records and not records[w].left_out}
         due = {w: records[w].start_due or 0.0 for w in journal.start if w in known}
         self._deferred = {w: earlier for w, earlier in self._deferred.items() if w not in due}
@@ -212,7 +206,7 @@ class Chain:
         while True:
             if may_restart_finished:
                 may_restart_finished = self._restart_finished_workers(journal)
-            # Start the workers in the start queue, because a quorum may not form without them.
+            # Start workers whose dependencies are now ready, because a training quorum may need them.
             self._desired.start_queue.advance()
             awaited = self._restarted(journal)
             if not awaited or self._hooks.ready(awaited, self._deadline):
@@ -225,9 +219,10 @@ class Chain:
         return ""
 
     def _restart_finished_workers(self, journal: Journal) -> bool:
-        """Restart ``restart: always`` workers that exited cleanly, since a quorum may be waiting for them.
+        """Restart ``restart: always`` workers that exit cleanly during the readiness wait.
 
-        No other worker is stopped. Returns False if a start failed, which the next recovery then handles.
+        A training quorum may not form without them. Returns False if one fails to start; the next recovery
+        then retries it.
         """
         ended = self._failures.take(finished=True)
         if not ended:
@@ -263,15 +258,14 @@ class Chain:
         self._complete_step()
         return ""
 
-    # --- step helpers
+    # --- helpers
 
     def _decide_restarts(self, unkillable: set[str]) -> None:
-        """Record when each worker will restart and which tasks are reassigned. Completes the stop step."""
+        """Complete the stop step by recording each worker's restart time and any task reassignments."""
         document, states, stop = self._state.document, self._workers.states(), self._journal().stop
         dead = [w for w, state in states.items() if w in stop and state not in plan.LIVING]
 
         def change(document: Document, moves: bool) -> Document:
-            """Apply the decision to the state document. Tasks are reassigned only if ``moves`` is set."""
             journal = document.recovery
             assert journal is not None
             decision = plan.decide_restarts(
@@ -298,7 +292,7 @@ class Chain:
             _log.warning("Worker %s will not be restarted: %s", worker_id, why)
 
     def _complete_restart_step(self, errors: Mapping[str, str]) -> None:
-        """Complete the restart step. Workers that failed to start in the final attempt are left out."""
+        """Complete the restart step. The workers in ``errors`` have no attempts left, and stay stopped."""
         now = self._clock.now()
 
         def change(document: Document) -> Document:
@@ -318,11 +312,11 @@ class Chain:
             return replace(with_workers(document, changed), recovery=journal)
 
         last = self._journal().steps[-1] is Step.RESTART
-        # If this is the last step, do not save yet, because the state is saved when the recovery ends.
+        # After the last step, skip the disk write, because ``_finish`` is about to save the state.
         self._state.update_anyway(change, later=last)
 
     def _take_more_failures(self) -> tuple[str, ...]:
-        """Add new failures to the journal and return all workers to stop. Returns () if no failure is new."""
+        """Add newly reported failures to the journal. Return the workers to stop, or () if none are new."""
         journal = self._journal()
         failed = {} if journal.finished else self._failures.take()
         if not failed:
@@ -334,7 +328,7 @@ class Chain:
         return journal.stop
 
     def _must_stop_again(self, journal: Journal) -> bool:
-        """Return whether all workers must be stopped again because a worker failed after the stop step."""
+        """With ``stop_all_on_failure``, a new failure sends the recovery back to the stop step."""
         return journal.restarts_decided and journal.stop_all and self._failures.has_more()
 
     def _stop_again(self, journal: Journal) -> None:
@@ -344,12 +338,9 @@ class Chain:
             self._set_journal(plan.back_to_stop(journal, failed, self._workers.views(), table))
 
     def _restarted(self, journal: Journal) -> tuple[str, ...]:
-        """Return the restarted workers, except those that are now stopped, finished or unreachable."""
         gone = (WorkerState.UNREACHABLE, WorkerState.FINISHED)
         active = {w for w, view in self._workers.views().items() if view.to_run and view.state not in gone}
         return tuple([worker_id for worker_id in journal.start if worker_id in active])
-
-    # --- attempts
 
     def _next_attempt(self, error: str, *, from_stop_step: bool) -> None:
         journal = self._journal()
@@ -375,13 +366,10 @@ class Chain:
     def _timeout_text(self, what: str) -> str:
         return f"{what} recovery_timeout ({self._settings.recovery_timeout:g} s)"
 
-    # --- completion
-
     def _give_up(self, journal: Journal, reason: str) -> RecoveryOutcome:
         """Abandon the recovery and stop all workers.
 
-        The permanent failure is saved first, so that the next guard does not resume the recovery if this
-        guard crashes during the stop.
+        The failure is saved first, so that the recovery is not resumed if the guard crashes during the stop.
         """
         outcome = self._outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
         _log.error("Recovery failed: %s", reason)
@@ -411,7 +399,7 @@ class Chain:
         return outcome
 
     def _delays(self, worker_ids: Collection[str]) -> dict[str, float]:
-        """Return the remaining restart delay in seconds, by worker. Workers without a delay are omitted."""
+        """Return the seconds until each delayed worker restarts."""
         records, now = self._state.document.workers, self._clock.now()
         due = {w: records[w].start_due or now for w in sorted(worker_ids) if w in records}
         return {worker_id: at - now for worker_id, at in due.items() if at > now}
@@ -432,8 +420,6 @@ class Chain:
             exit_code=exit_code,
         )
 
-    # --- the journal
-
     def _journal(self) -> Journal:
         journal = self._state.document.recovery
         assert journal is not None, "a recovery without a journal"
@@ -447,7 +433,7 @@ class Chain:
 
 
 def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
-    """Return the state document with a new journal and a record of which workers should be running."""
+    """Return ``document`` with the new journal, and with the workers that should run marked as such."""
     changed = {}
     for worker_id, view in views.items():
         if view.to_run or (worker_id in journal.failed and view.wanted is None):
@@ -457,7 +443,6 @@ def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, pl
 
 
 def _with_decision(document: Document, decision: Decision) -> Document:
-    """Return the state document with the restart times and task moves of ``decision`` applied."""
     changed = {}
     for worker_id in {*decision.due, *decision.restarts, *decision.left_out}:
         record = document.workers.get(worker_id, WorkerRecord())

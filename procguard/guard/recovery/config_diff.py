@@ -1,4 +1,4 @@
-"""Compares two configurations without I/O, to find added, changed and removed workers and keys."""
+"""Compares two configurations, to decide what a configuration reload has to start, restart or stop."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ class Change(NamedTuple):
 
     @property
     def to_start(self) -> tuple[str, ...]:
-        """The workers to start or restart."""
         return (*self.restarted, *self.started)
 
 
@@ -31,11 +30,10 @@ def change_between(
     running: Collection[str],
     outdated: Collection[str] = (),
 ) -> Change:
-    """Compare the current and the new settings of each worker.
+    """Compare two mappings from worker ID to settings.
 
     Args:
-        running: the workers that have a live process.
-        outdated: the running workers that were started with settings other than ``before``.
+        outdated: workers that count as changed in any case, because they still use an older configuration.
     """
     changed = [w for w in after if w not in before or before[w] != after[w] or w in outdated]
     return Change(
@@ -49,7 +47,7 @@ def change_between(
 def keys_that_differ(
     before: Mapping[str, object], after: Mapping[str, object], above: str = ""
 ) -> Iterator[str]:
-    """Yield the path of each changed key, such as ``monitoring.interval``, prefixed with ``above``."""
+    """Yield the dotted path of each key whose value differs, such as ``monitoring.interval``."""
     for key in dict.fromkeys([*before, *after]):
         old, new = before.get(key), after.get(key)
         if isinstance(old, Mapping) and isinstance(new, Mapping):

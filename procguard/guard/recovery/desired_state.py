@@ -1,17 +1,14 @@
-"""The desired state: records which workers should run, and starts and stops them to match.
+"""Records which workers should run (are *wanted*), and starts and stops workers to match.
 
-The *guard* is the process supervisor, and the *next guard* is the one that starts after it exits or crashes.
-A *task* is a unit of work that is assigned to one worker at a time.
+The record is persistent, so it survives a restart of the *guard* (the process supervisor). The new guard
+*adopts* the workers that are still running, and completes any interrupted start or stop request.
 
-A worker that should run is called *wanted*. An operator's start or stop request is saved before it is
-executed, so the next guard completes it after a crash. The request takes effect immediately: a running
-recovery checks the desired state before each start, and no worker starts while a request is being saved. A
-stop request therefore does not have to wait for a recovery to finish.
+A stop request does not have to wait for a running failure recovery, because every start first checks, under a
+lock, that the worker is still wanted.
 
-A worker's initial tasks come from its configuration. An existing task is never recreated, even if it has
-moved to another worker. A task is *orphaned* if a recovery found no worker for it, or if its worker was
-removed from the configuration. Orphaned tasks go to the next worker that starts. For a removed worker's task,
-a worker whose configuration now lists the task has priority.
+A *task* is a unit of work that belongs to one worker at a time, initially as configured. It is *orphaned* if
+its worker was removed from the configuration, or failed with no other worker to take over. Orphaned tasks go
+to the next worker that starts (see ``tasks.assign_orphans``).
 """
 
 from __future__ import annotations
@@ -36,9 +33,8 @@ _log = logging.getLogger(__name__)
 
 
 _ENDED = (WorkerState.FINISHED, WorkerState.FAILED)
-"""The states of a worker that has ended. ``STOPPED`` is not one, because an operator may restart it."""
+"""Excludes ``STOPPED``, because an operator may start such a worker again."""
 _INACTIVE = (WorkerState.STOPPED, *_ENDED)
-"""States with no running process and no scheduled start."""
 
 
 class DesiredState:
@@ -46,9 +42,9 @@ class DesiredState:
 
     Args:
         dependency_timeout_s: how long a worker waits for its dependencies before it starts anyway.
-        recovers: whether failed workers are restarted.
-        on_skip: called when a worker is not started because a dependency failed. It receives the worker's ID,
-            the dependency's ID, and a message.
+        recovers: whether failed workers are restarted automatically.
+        on_skip: called as ``on_skip(worker_id, dependency_id, message)`` when a worker is not started because
+            its dependency failed.
     """
 
     def __init__(
@@ -67,10 +63,9 @@ class DesiredState:
         self._clock = clock
         self._dependency_timeout_s = dependency_timeout_s
         self._starting = threading.RLock()
-        """Held during each start, and while recording that a worker is stopped or has finished."""
+        """Keeps a start from racing with ``stop`` or ``record_finished``."""
         self.start_queue = StartQueue(workers, clock, self._start_if_wanted, self._skip, recovers=recovers)
         self._is_shutting_down = False
-        """Whether this guard has begun to stop its workers for shutdown."""
 
     # --- operator requests
 
@@ -95,7 +90,7 @@ class DesiredState:
         return record is None or record.wanted is not False
 
     def reset_failures(self, worker_ids: Collection[str]) -> None:
-        """Clear these workers' failure history and backoff, and any permanent recovery failure."""
+        """Reset these workers' restart counts and backoff, and re-enable recovery if it had given up."""
         now = self._clock.now()
 
         def fresh(record: WorkerRecord) -> WorkerRecord:
@@ -107,16 +102,15 @@ class DesiredState:
         self._state.update_anyway(lambda document: replace(document, gave_up=None))
 
     def stop_for_reload(self, removed: Collection[str], changed: Collection[str]) -> set[str]:
-        """Stop removed and changed workers, dependents first. Returns those that could not be stopped.
+        """Stop the workers that a configuration reload removes or changes, dependents first.
 
-        The desired state is saved first, so that the next guard can continue after a crash. Call ``start`` to
-        start the changed workers.
+        Returns those that could not be stopped. Call ``start`` afterward for the changed workers.
         """
         self.record_reload(removed, changed)
         return self._workers.stop_in_order({*removed, *changed}, StopReason.RELOAD)
 
     def record_reload(self, removed: Collection[str], changed: Collection[str]) -> None:
-        """Record that the removed workers are to stop and the changed ones are to restart."""
+        """Persist the stops and restarts of a configuration reload, so that they survive a guard crash."""
         now = self._clock.now()
 
         def change(document: Document) -> Document:
@@ -159,7 +153,7 @@ class DesiredState:
         return dict(errors)
 
     def create_tasks(self, worker_ids: Iterable[str]) -> None:
-        """Create these workers' configured tasks, unless they already exist."""
+        """Create these workers' configured tasks. Existing tasks stay with their current workers."""
         configured = {w: config.tasks for w in worker_ids if (config := self._workers.config_of(w))}
 
         def change(document: Document) -> Document:
@@ -172,7 +166,7 @@ class DesiredState:
         self._state.update_anyway(change, durable=True)
 
     def with_orphans(self, document: Document, starting: Collection[str]) -> Document:
-        """Assign orphaned tasks to the starting workers. Returns the same document if nothing changes."""
+        """Assign orphaned tasks to the starting workers. Returns ``document`` itself if nothing changes."""
         configs = {worker_id: self._workers.config_of(worker_id) for worker_id in starting}
         takers = [worker_id for worker_id, config in configs.items() if config is None or config.takes_tasks]
         configured = {name: w for w, config in configs.items() if config for name in config.tasks}
@@ -188,16 +182,14 @@ class DesiredState:
         interrupted: Callable[[], bool] = lambda: False,
         should_yield: Callable[[], bool] = lambda: False,
     ) -> dict[str, str]:
-        """Start each wanted worker in ``due``, and return the start errors by worker.
-
-        Each worker starts once its dependencies are running.
+        """Start each worker once its dependencies are ready. Blocks, and returns the errors by worker.
 
         Args:
             due: the earliest start time of each worker, in monotonic seconds.
             deadline: after this time, workers start without waiting for their dependencies.
-            interrupted: polled while waiting; True cancels the remaining starts.
-            should_yield: polled while waiting; if it returns True, this method returns early, and workers
-                that have not started stay in ``start_queue``.
+            interrupted: polled; return True to cancel the remaining starts.
+            should_yield: polled; return True to stop blocking and leave the remaining starts in
+                ``start_queue``.
         """
         errors: dict[str, str] = {}
         self.start_queue.add(due, deadline, errors.__setitem__)
@@ -215,7 +207,7 @@ class DesiredState:
     # --- worker events
 
     def clear_start_due(self, worker_ids: Collection[str]) -> None:
-        """Clear the pending starts of workers that have started or failed permanently."""
+        """Clear these workers' pending starts."""
         self._change(worker_ids, lambda record: replace(record, start_due=None))
 
     def record_finished(self, worker_ids: Collection[str]) -> None:
@@ -226,13 +218,13 @@ class DesiredState:
             self._change(still, lambda record: replace(record, left_out=LEFT_OUT_FINISHED, start_due=None))
 
     def close(self) -> None:
-        """Prepare for a graceful shutdown, after which the next guard starts the workers again.
+        """Prepare for a graceful shutdown, before the workers are stopped.
 
-        The next guard also restarts finished workers. Each worker is recorded as due to start, so that the
-        next guard does not mistake its exit for a failure.
+        A pending start is recorded for each wanted worker, including finished ones. The next guard then
+        starts them normally, instead of treating their exits as crashes.
         """
         now = self._clock.now()
-        # A guard that exits before adopting workers does not stop them, so it marks no start as due.
+        # Record no pending starts if there are no workers to stop, such as before any are adopted.
         stops = any(view.living for view in self._workers.views().values())
 
         def change(record: WorkerRecord) -> WorkerRecord:
@@ -247,10 +239,9 @@ class DesiredState:
             self._state.update_anyway(lambda document: replace(document, ending=True))
 
     def closed(self) -> None:
-        """Record that shutdown has stopped all workers.
+        """Record that the shutdown begun by ``close`` is complete.
 
-        Nothing is recorded if a worker is still running, or if this guard never adopted the workers. The next
-        guard then stops the remaining workers.
+        Does nothing if a local worker is still running, so that the next guard stops it.
         """
         if self._is_shutting_down and not self._workers.running_locally():
             self._state.update_anyway(lambda document: replace(document, ending=False))
@@ -258,9 +249,9 @@ class DesiredState:
     # --- after the guard was killed
 
     def finish_end(self) -> None:
-        """Stop the workers that are still running if the previous guard was killed during its shutdown.
+        """If the previous guard was killed during its shutdown, stop the workers that it left running.
 
-        The normal startup then starts them again, together with the workers that had already stopped.
+        The normal startup then starts all workers together.
         """
         if self._state.document.ending:
             if left := sorted(self._workers.running_locally()):
@@ -269,10 +260,9 @@ class DesiredState:
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
     def reconcile(self, among: Collection[str] | None = None) -> None:
-        """Reconcile the saved state with the running workers.
+        """Stop the workers that are running but not wanted.
 
-        A running worker is stopped if an operator has requested its stop. For every other running worker,
-        three saved marks are cleared: "due to start", "excluded from restarts" and "restart limit reached".
+        For the other running workers, any recorded failure or pending start is stale, and is cleared.
 
         Args:
             among: the workers to check, or None for all workers.
@@ -290,7 +280,7 @@ class DesiredState:
     def missing(self, configured: Collection[str]) -> list[str]:
         """Return the workers that should be running but are not.
 
-        A worker in ``configured`` should be running unless its saved record specifies otherwise.
+        Workers in ``configured`` count as wanted if nothing has been recorded about them.
         """
         return [
             worker_id
@@ -304,8 +294,8 @@ class DesiredState:
     def died_unseen(self, missing: Iterable[str]) -> list[str]:
         """Return the workers in ``missing`` that crashed while no guard was running.
 
-        The result is empty if no worker at all is still running. Workers that are configured to exit with
-        their guard are excluded.
+        Two cases are not treated as crashes: workers with ``on_supervisor_death: kill``, and a job with no
+        surviving workers, which is simply started again.
         """
         views = self._workers.views()
         if not any(view.living for view in views.values()):
@@ -319,7 +309,7 @@ class DesiredState:
     # --- completion
 
     def completion(self, *, recovers: bool) -> Completion | None:
-        """Return the workers' final result. None if a worker runs or will run, or if there are no workers."""
+        """Return the job's final result, or None if a worker may still run or there are no workers."""
         states = self._workers.states()
         if not states:
             return None
@@ -338,7 +328,7 @@ class DesiredState:
         self._on_skip(worker_id, dependency, reason)
 
     def _may_start(self, worker_id: str) -> bool:
-        """Return whether the worker may start now. If so, it is no longer recorded as finished."""
+        """Return whether the worker is wanted. If it is, also clear any record that it has finished."""
         if not self.is_wanted(worker_id):
             return False
         record = self._state.document.workers.get(worker_id)
@@ -359,7 +349,7 @@ class DesiredState:
                 _log.error("Tasks stay in the queue because the state could not be saved: %s", error)
 
     def _change(self, worker_ids: Collection[str], change: Callable[[WorkerRecord], WorkerRecord]) -> None:
-        """Update these workers' records in one write. Nothing is written if nothing changes."""
+        """Apply ``change`` to these workers' records, with at most one disk write."""
 
         def changed(document: Document) -> Document:
             records = {w: document.workers.get(w, WorkerRecord()) for w in worker_ids}
@@ -387,10 +377,10 @@ def completion_of(
     *,
     recovers: bool,
 ) -> Completion | None:
-    """Return the final result, or None while a worker runs or will run. Call between recoveries.
+    """Return the job's final result, or None if a worker may still run. Do not call during a recovery.
 
     Args:
-        recovers: whether failed workers and workers with ``restart: always`` are restarted.
+        recovers: whether automatic restarts are enabled.
     """
     failed = []
     for worker_id, state in states.items():

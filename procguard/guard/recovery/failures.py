@@ -1,11 +1,10 @@
-"""The queue of reported failures, and the outcome of a recovery.
+"""The queue of reported worker failures, and the outcome of a recovery.
 
-A *recovery* is the sequence in which the supervisor stops and restarts workers after a failure. It handles
-all queued failure reports, including those that arrive while it runs, and all of these reports receive the
-same outcome. A report is ignored once the worker's process has been replaced.
+In a *recovery*, the supervisor stops and restarts workers after a failure. One recovery can handle several
+failure reports, which then all receive the same outcome.
 
-Workers that restart after a clean exit get separate recoveries, which stop no other workers. Failures are
-never added to such a recovery.
+Clean exits of ``restart: always`` workers use the same queue. They are handled separately from failures, and
+never cause other workers to be stopped.
 """
 
 from __future__ import annotations
@@ -35,9 +34,9 @@ class OutcomeKind(str, Enum):
     """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """The failure was reported from a hook of the running recovery, and was added to that recovery."""
+    """The failure was reported from a callback of a running recovery, so it was queued without waiting."""
     INTERRUPTED = "interrupted"
-    """The guard (the supervisor) is shutting down. It finishes the recovery when it is restarted."""
+    """The supervisor is shutting down. It finishes the recovery when it is restarted."""
     DISABLED = "disabled"
     """``enable_auto_recovery`` is off."""
 
@@ -52,7 +51,7 @@ class RecoveryOutcome(NamedTuple):
     left_out: tuple[tuple[str, str], ...] = ()
     """The workers that were not restarted, with the reason for each."""
     moves: tuple[Move, ...] = ()
-    """The tasks that were reassigned to another worker or returned to the queue."""
+    """The tasks (units of work) that were reassigned to another worker or left unassigned."""
     attempts: int = 0
     started_at: float = 0.0
     """Unix seconds."""
@@ -73,7 +72,7 @@ class RecoveryOutcome(NamedTuple):
 
     @property
     def later(self) -> list[str]:
-        """Describe each worker whose restart still waits for a delay or for its dependencies."""
+        """One message per worker that has not restarted yet, such as "w0 restarts in 5.0 s"."""
         delayed = [f"{worker_id} restarts in {span(delay_s)}" for worker_id, delay_s in self.delays_s]
         return delayed + [f"{w} restarts when its dependencies are ready" for w in self.deferred]
 
@@ -83,14 +82,14 @@ class RecoveryOutcome(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class FailureReport:
-    """Workers that have failed."""
+    """A report that one or more workers have failed or exited."""
 
     pids: Mapping[str, int | None]
-    """The failed PID of each worker, or None if the process had already exited."""
+    """Maps each worker's ID to the PID of its failed process, or to None if that has already exited."""
     hung: Mapping[str, str] = field(default_factory=dict)
-    """The failure reason of each worker whose process is still running."""
+    """For each hung worker, a description such as "no heartbeat for 10.0 s"."""
     finished: bool = False
-    """Whether the workers exited successfully. If so, they restart without stopping any other worker."""
+    """True if the workers exited cleanly instead of failing."""
     outcome: RecoveryOutcome | None = None
     """None until the recovery has completed."""
 
@@ -105,18 +104,21 @@ class FailureQueue:
         self._waiting: list[FailureReport] = []
         self._taken: list[FailureReport] = []
         self.replacing: Counter[str] = Counter()
-        """The workers that a restart or reload is stopping. Failure reports about them are ignored.
+        """The workers that are being stopped on purpose, for a restart or a configuration reload.
 
-        Hold the recovery lock to change this counter.
+        Failure reports about them are ignored. Change this only while holding ``FailureHandler``'s recovery
+        lock.
         """
 
     def put(self, report: FailureReport) -> None:
-        """Queue a report for the running recovery or, if that is too late, for the next recovery."""
         with self._lock:
             self._waiting.append(report)
 
     def take(self, *, finished: bool = False) -> dict[str, Stop]:
-        """Take the queued failures, or the clean exits if ``finished``. Returns each worker's stop reason."""
+        """Dequeue all failure reports, and return the stop reason for each worker to recover.
+
+        With ``finished``, dequeue the reports of clean exits instead.
+        """
         with self._lock:
             reports = [report for report in self._waiting if report.finished is finished]
             self._waiting = [report for report in self._waiting if report.finished is not finished]
@@ -124,20 +126,20 @@ class FailureQueue:
         return self._current(reports)
 
     def has_more(self) -> bool:
-        """Whether ``take`` would return any worker that has failed."""
+        """Return whether a failure is waiting to be recovered."""
         with self._lock:
             reports = [report for report in self._waiting if not report.finished]
         return bool(self._current(reports))
 
     def answer(self, outcome: RecoveryOutcome) -> None:
-        """Set the outcome of all reports that have been taken."""
+        """Set ``outcome`` on all reports that ``take`` has dequeued."""
         with self._lock:
             taken, self._taken = self._taken, []
         for report in taken:
             report.outcome = outcome
 
     def _current(self, reports: Collection[FailureReport]) -> dict[str, Stop]:
-        """Return the workers in ``reports``, except those that were stopped or replaced after the report."""
+        """A report is stale, and is ignored, if its worker has since been stopped or restarted."""
         if not reports:
             return {}
         views, now_pids = self._workers.views(), self._workers.pids()
@@ -149,7 +151,7 @@ class FailureQueue:
                     continue
                 if (
                     worker_id in self._start_queue or self.replacing[worker_id]
-                ):  # its restart is already decided
+                ):  # the worker is already being restarted
                     continue
                 if not view.living or now_pids.get(worker_id) == pid:
                     why = report.hung.get(worker_id)

@@ -1,22 +1,16 @@
-"""Recovers failed workers and executes operator commands, one at a time.
+"""The entry point for failure recovery and operator commands in the *guard* (the process supervisor).
 
-Callers wait for the recovery lock and receive the outcome. Simultaneous failures share one recovery. A new
-failure is added to the running recovery if workers are still being stopped. If ``stop_all_on_failure`` is
-set, the failure is also added at any later point of the recovery. In all other cases, the next recovery
-handles the failure, unless the failed process has been replaced by then. A clean exit with ``restart:
-always`` is not added to a running recovery: that worker restarts alongside the recovering workers, or after
-the recovery.
+A *recovery* stops and restarts workers after a failure. Recoveries, starts and restarts are serialized by the
+*recovery lock*. A stop command takes effect immediately, even during a recovery.
 
-An operator's stop is recorded and executed immediately, so the running recovery does not restart that worker.
-A restart or reload releases the recovery lock while its workers exit, so other workers can recover in the
-meantime.
+A running recovery also handles new failures until it has finished stopping workers. Later failures wait for
+the next recovery. With ``stop_all_on_failure``, they instead send the running recovery back to stopping
+workers.
 
-After a guard (the supervisor process) is killed, the next guard calls ``resume``. That call completes the
-interrupted recovery, starts the workers that should be running, and treats unobserved exits as failures.
+If a guard is killed, its workers can keep running. The next guard *adopts* them and calls ``resume``.
 
-Start all workers through this module, because starting a worker assigns its tasks (units of work). Do not
-call blocking methods from a ``ProcessManager`` callback. User code that a recovery calls, such as an adapter,
-may report further failures.
+Start all workers through this module, because it assigns their tasks (units of work). Do not call blocking
+methods from a ``ProcessManager`` callback. Adapters may report further failures from within a recovery.
 """
 
 from __future__ import annotations
@@ -134,11 +128,10 @@ class FailureHandler:
             others_waiting=lambda: bool(self._waiting_threads),
         )
         self._recovery_lock = threading.Lock()
-        """The recovery lock. Held while workers are recovered, started or restarted."""
         self._lock = threading.Lock()  # protects the following fields; held only briefly
         self._background: list[threading.Thread] = []
         self._returned: set[str] = set()
-        """Remote workers that have reconnected and have not been reconciled yet."""
+        """Remote workers that have reconnected and are waiting for ``bring_back``."""
         self._history: deque[RecoveryOutcome] = deque(maxlen=HISTORY_COUNT_MAX)
         self._subscribers: list[Callable[[RecoveryOutcome], object]] = []
 
@@ -157,13 +150,13 @@ class FailureHandler:
 
     @property
     def gave_up(self) -> PermanentFailure | None:
-        """The permanent failure that stopped recovery, or None. Cleared by :meth:`start`."""
+        """Why automatic recovery has given up, or None if it has not. Cleared by :meth:`start`."""
         return self._state.document.gave_up
 
     def completion(self) -> Completion | None:
-        """Return the final result, or None until all workers have exited and none will restart.
+        """Return the job's final result once all workers have exited and none will restart, or else None.
 
-        The result is also None during a recovery or reload, and after a permanent recovery failure.
+        The result is also None during a recovery or a configuration reload, and while ``gave_up`` is set.
         """
         completion = self._desired.completion(recovers=self.settings.enable_auto_recovery)
         document = self._state.document
@@ -193,8 +186,9 @@ class FailureHandler:
 
         Args:
             failed_workers: IDs of the failed workers.
-            pids: The failed PID per worker, if known. A report about a replaced process is ignored.
-            hung: The failure reason per worker that is still running, such as "no heartbeat for 10.0 s".
+            pids: The PID of each failed process, if known. A worker that has since been restarted with
+                another PID is ignored.
+            hung: For each hung worker, a description such as "no heartbeat for 10.0 s".
 
         Raises:
             UsageError: None of the workers is registered.
@@ -243,9 +237,9 @@ class FailureHandler:
         *,
         finished: bool = False,
     ) -> FailureReport:
-        """Create a failure report, and either queue it or set its outcome immediately.
+        """Queue a failure report. If no recovery can run, return the report with its outcome already set.
 
-        ``finished`` means that the workers exited successfully instead of failing.
+        ``finished`` means that the workers exited cleanly instead of failing.
         """
         now_pids = self._workers.pids()
         requested = _unique(worker_ids)
@@ -289,14 +283,15 @@ class FailureHandler:
     def resume(
         self, also: Iterable[str] = (), *, first: Callable[[DesiredState], object] = lambda desired: None
     ) -> RecoveryOutcome:
-        """Finish a previous guard's interrupted work, and start the workers that should be running.
+        """Finish a previous guard's interrupted recovery, and start the workers that should be running.
 
-        Call this after adopting running workers.
+        Call this after adopting running workers. Workers that crashed while no guard was running are
+        recovered.
 
         Args:
             also: Additional workers to start, unless they are recorded as stopped, failed, or finished. A
                 failed start is handled like a crash.
-            first: Called before any interrupted work is resumed, with the recovery lock held.
+            first: A callback to run before anything else, with the recovery lock held.
         """
         configured, recovers = set(also), self.settings.enable_auto_recovery
         errors: dict[str, str] = {}
@@ -308,7 +303,7 @@ class FailureHandler:
 
         with self._locked():
             first(self._desired)
-            self._desired.finish_end()  # does nothing if ``first`` has already called it
+            self._desired.finish_end()
             if self.gave_up is not None:
                 _log.warning(
                     "Recovery failed under the previous guard: %s; resetting restart counts",
@@ -333,12 +328,12 @@ class FailureHandler:
             self._publish(outcome)
         elif outcome and self.gave_up is not None:
             outcome = self._rejected_outcome()
-        if self._state.unsaved:  # without auto_save, the file still holds the previous guard's state
-            with suppress(StateError):  # already logged
+        if self._state.unsaved:  # with auto_save off, the state file has not been updated yet
+            with suppress(StateError):  # save() logs the error
                 self._state.save()
         return outcome
 
-    # --- operator commands: accepted even during a recovery
+    # --- operator commands
 
     def start(self, worker_ids: Iterable[str]) -> dict[str, bool]:
         """Start workers and reset their failure history. Returns success by worker ID.
@@ -360,11 +355,11 @@ class FailureHandler:
         return {worker_id: worker_id not in unkillable for worker_id in requested}
 
     def restart(self, worker_ids: Iterable[str]) -> dict[str, bool]:
-        """Restart workers. The return value and the exceptions are the same as for :meth:`start`."""
+        """Restart workers. Returns success by worker ID, and raises like :meth:`start`."""
         return self._start(self._checked(worker_ids), stop_first=True)
 
     def _start(self, requested: list[str], *, stop_first: bool) -> dict[str, bool]:
-        self._raise_if_closing()  # check first, because the next guard would execute a saved request
+        self._raise_if_closing()  # reject the request before saving it, or the next guard would run it
         self._desired.mark_wanted(requested)
         errors: dict[str, str] = {}
 
@@ -375,8 +370,7 @@ class FailureHandler:
         def start(desired: DesiredState, unkillable: Collection[str]) -> None:
             errors.update(dict.fromkeys(unkillable, "could not be stopped"))
             if self.gave_up is None:
-                # A recovery may have run while these workers were stopping. Do not start a worker that it
-                # marked as permanently failed.
+                # While these workers were stopping, a recovery may have marked some as permanently failed.
                 views = self._workers.views()
                 due = [
                     w for w in requested if w in views and w not in errors and not views[w].failed_permanently
@@ -400,14 +394,16 @@ class FailureHandler:
         reason: StopReason,
         start: Callable[[DesiredState, Collection[str]], object],
     ) -> None:
-        """Stop workers without delaying the recovery of others, and then start their replacements.
+        """Stop workers and then start their replacements, for a restart or a configuration reload.
+
+        The recovery lock is released while the workers exit, so that other workers can recover meanwhile.
 
         Args:
-            prepare: Returns the workers to stop. Called between recoveries, with the recovery lock held.
+            prepare: Returns the workers to stop. Called with the recovery lock held.
             reason: The stop reason to record for each worker.
-            start: Starts the replacements. Called with the workers that could not be stopped, while the
-                recovery lock is held. A running recovery may call ``start`` itself, because the recovering
-                workers may be unable to form a quorum without the replacements.
+            start: Starts the replacements. It receives the workers that could not be stopped, and is called
+                with the recovery lock held. It may run on the thread of a concurrent recovery, because the
+                recovering workers may be unable to form a quorum without the replacements.
 
         Raises:
             GuardError: The guard is shutting down.
@@ -445,8 +441,8 @@ class FailureHandler:
 
     def worker_started(self, worker_id: str) -> None:
         """Record that a worker's process has started."""
-        # If the previous guard's shutdown is unfinished, this worker was adopted only to be stopped. The
-        # adoption must not clear the worker's pending start.
+        # If the previous guard was killed during shutdown, this is an adopted worker that is about to be
+        # stopped. Keep its pending start, so that it is started again afterward.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)
@@ -456,7 +452,8 @@ class FailureHandler:
     def worker_finished(self, worker_id: str) -> None:
         """Record that a worker exited successfully, and restart it if it has ``restart: always``.
 
-        A finished worker stays finished after a guard crash, but runs again after a graceful guard restart.
+        If the guard crashes, the next guard does not rerun finished workers. After a graceful shutdown, it
+        does.
         """
         config = self._workers.config_of(worker_id)
         if config is not None and config.restart == "always":
@@ -465,7 +462,7 @@ class FailureHandler:
             self._in_background(lambda: self._desired.record_finished([worker_id]))
 
     def worker_returned(self, worker_id: str) -> None:
-        """Record that a remote worker's launcher has connected. Reconciliation runs in the background."""
+        """Record that a remote worker has reconnected, and run :meth:`bring_back` in the background."""
         with self._lock:
             is_first = not self._returned
             self._returned.add(worker_id)
@@ -473,11 +470,11 @@ class FailureHandler:
             self._in_background(self.bring_back)
 
     def bring_back(self, *worker_ids: str) -> None:
-        """Start or stop reconnected workers to match the desired state, after any running recovery."""
+        """Start or stop reconnected remote workers to match the desired state. Waits for any recovery."""
         with self._locked():
             with self._lock:
                 back, self._returned = {*worker_ids, *self._returned}, set()
-            if self.gave_up is not None:  # all other workers were stopped when recovery failed
+            if self.gave_up is not None:  # recovery has given up, so no worker may run
                 self._workers.stop(back, StopReason.GAVE_UP)
             elif not self._closing.is_set():
                 self._desired.reconcile(back)
@@ -515,10 +512,11 @@ class FailureHandler:
     # --- internals
 
     def _recover(self, dead: Iterable[str] = ()) -> RecoveryOutcome:
-        """Run recoveries until no failures remain, and return the last outcome. Requires the recovery lock.
+        """Run recoveries until no failures remain, and return the last outcome.
 
-        Args:
-            dead: additional failed workers whose processes have exited.
+        Requires the recovery lock.
+
+        ``dead`` lists crashed workers that have not been reported yet.
         """
         if pids := dict.fromkeys(dead):
             self._failures.put(FailureReport(pids))
@@ -560,7 +558,6 @@ class FailureHandler:
                 _log.exception("A recovery subscriber raised an exception")
 
     def _checked(self, worker_ids: Iterable[str]) -> list[str]:
-        """Return the unique worker IDs. Raises ``UsageError`` for an unknown worker."""
         requested = _unique(worker_ids)
         known = self._workers.states()
         for worker_id in requested:
@@ -590,8 +587,8 @@ class FailureHandler:
             self._waiting_threads.discard(threading.get_ident())
             yield
             queued = queue.take_added()
-        # Workers in the start queue wait for their dependencies. Release the recovery lock between polls, so
-        # that other workers can recover in the meantime.
+        # Wait for workers whose start is blocked by their dependencies. Release the recovery lock between
+        # polls, so that other workers can recover meanwhile.
         while queued:
             self._clock.sleep(POLL_S)
             with self._recovery_lock:
@@ -612,7 +609,6 @@ def _unique(worker_ids: Iterable[str]) -> list[str]:
 
 
 def _settings_of(config: Mapping[str, Any] | None) -> RecoveryConfig:
-    """Validate the settings. Raises ``UsageError`` that names the invalid key or value."""
     try:
         return RecoveryConfig.model_validate(dict(config or {}))
     except ValidationError as error:

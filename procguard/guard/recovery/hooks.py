@@ -1,4 +1,8 @@
-"""Calls the user's adapters during a recovery. Exceptions and timeouts are logged, and recovery continues."""
+"""Calls the user's adapters while the supervisor recovers from a worker failure.
+
+Checkpoint and readiness hooks run with a timeout. If one raises or hangs, the recovery logs this and
+continues.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,11 @@ from procguard.guard.recovery.workers import Clock, EnvironmentOf
 _log = logging.getLogger(__name__)
 
 HOOK_TIME_FRACTION = 0.5
-"""A hook's timeout, as a fraction of the time that remains until the recovery's deadline."""
+"""A checkpoint hook may use this fraction of the time left until the recovery times out."""
 READY_CHECK_S = 1.0
-"""Timeout of one readiness check, so that new failures are noticed between checks."""
+"""Readiness is checked in short calls, so that new worker failures are noticed in between."""
 READY_GRACE_S = 5.0
-"""Seconds by which a readiness check may exceed ``READY_CHECK_S`` before it counts as hung."""
+"""A readiness check counts as hung if it overruns its timeout by this long."""
 READY_POLL_S = 0.05
 
 
@@ -24,7 +28,7 @@ class Checkpoints(Protocol):
     """The ``CheckpointAdapter`` methods that a recovery calls."""
 
     def before_stop(self, worker_ids: Sequence[str], /) -> object:
-        """Called before these workers are stopped."""
+        """Called before these workers are stopped, to save their state."""
 
     def after_restart(self, worker_ids: Sequence[str], /) -> object:
         """Called after these workers have restarted."""
@@ -59,12 +63,10 @@ class Hooks:
         return environment
 
     def before_stop(self, worker_ids: Sequence[str], deadline: float) -> None:
-        """Let the checkpoint adapter save these workers' state."""
         if self._checkpoint is not None:
             self._call("before_stop", self._checkpoint.before_stop, worker_ids, deadline)
 
     def after_restart(self, worker_ids: Sequence[str], deadline: float) -> None:
-        """Notify the checkpoint adapter that these workers have restarted."""
         if self._checkpoint is not None:
             self._call("after_restart", self._checkpoint.after_restart, worker_ids, deadline)
 
@@ -103,19 +105,18 @@ _thread = threading.local()
 
 
 def in_hook() -> bool:
-    """Return whether the current thread runs a hook that a recovery is waiting for."""
+    """Return whether the caller is running inside a hook."""
     return getattr(_thread, "runs_hook", False)
 
 
 class HookTimeout(Exception):
-    """A hook has not returned in time."""
+    """A hook did not return in time."""
 
 
 def call_with_timeout(hook: Callable[[], Any], timeout_s: float) -> Any:
-    """Run a hook and return its result. If it hangs, its thread is abandoned.
+    """Run a hook on a new thread, and return its result or re-raise its exception.
 
-    Raises:
-        HookTimeout: the hook did not return in time. The hook's own exceptions propagate.
+    Raises ``HookTimeout`` if the hook hangs. Its thread is then abandoned.
     """
     results: list[Any] = []
     errors: list[BaseException] = []
