@@ -30,7 +30,7 @@ from benchmarks.loops.journal import Event, Reader
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, DEFAULT, SETTINGS, TUNED
 from benchmarks.trials import POLL_S, Trial, run_trials
-from procguard.system.servers import HeldPort
+from procguard.system.servers import ReservedPort
 
 PROCGUARD, TORCHRUN, TORCHRUN_ON_PROCGUARD = "procguard-run", "torchrun", "torchrun on ProcGuard"
 LAUNCHERS = {
@@ -144,7 +144,7 @@ def start_job(stack: ExitStack, scenario: Scenario, size: int) -> list[Node]:
     """Start all nodes and wait for their first all-reduce."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     if scenario.launcher == TORCHRUN:
-        with closing(HeldPort()) as held:
+        with closing(ReservedPort()) as held:
             endpoint = f"127.0.0.1:{held.port}"
     else:
         endpoint = stack.enter_context(lighthouse())

@@ -27,7 +27,7 @@ from procguard.client.membership.robust_mutex import RobustMutex, map_shared
 memfd = os.open(f"/proc/{sys.argv[1]}/fd/{sys.argv[2]}", os.O_RDWR)
 mutex = RobustMutex(map_shared(memfd, 4096))
 print("waiting", flush=True)
-mutex.wait_for_owner()
+mutex.wait_for_owner_exit()
 print(time.monotonic(), flush=True)
 """
 _CONNECTED = """

@@ -38,7 +38,7 @@ def main(*, as_json: bool, mib: int, checks: int) -> None:
     floor, times = [], []
     for _ in range(checks):
         floor.append(took_ms(lambda: [array.sum() for array in state.values()]))
-        times.append(took_ms(lambda: check.sum_at(EVERY, lambda: state)))
+        times.append(took_ms(lambda: check.checksum_if_due(EVERY, lambda: state)))
     report = new_report("state_check")
     report.cases.append(Case.of("floor: add it up", 1, floor, f"{mib} MiB"))
     per_step = f"{median(times) / EVERY:.2f} ms per step if checked every {EVERY} steps"

@@ -21,7 +21,7 @@ def emit(what: str) -> None:
 def timed(params: Any) -> Any:
     """Return a rendezvous handler that prints when a round is canceled and when the next has formed."""
     handler = create(params)
-    handler._rendezvous.on_called_off(lambda: emit(CANCELED))
+    handler._rendezvous.on_canceled(lambda: emit(CANCELED))
     next_rendezvous = handler.next_rendezvous
 
     def next_and_emit() -> Any:

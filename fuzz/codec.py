@@ -42,7 +42,7 @@ from procguard.client.checkpoint import stream as state_stream
 from procguard.client.membership.link import LENGTH, Link, link_pair
 from procguard.errors import CheckpointError, ProtocolError
 from procguard.wire.codec import WIRE, Codec
-from procguard.wire.divergence import MARK, StateSum, split_checksum, with_sum
+from procguard.wire.divergence import CHECKSUM_MARKER, StateChecksum, append_checksum, split_checksum
 from procguard.wire.group_messages import GROUP, FromRank, FromServer
 from procguard.wire.guard_messages import GUARD, FromGuard, FromWorker
 from procguard.wire.listener_messages import LINK, FromListener, FromTrainer
@@ -198,18 +198,20 @@ def decoded_state(stream: bytes) -> Any:
 
 def hostile_sum(rng: Random) -> bytes:
     """Return a participant's ``data`` with a state checksum in which some bytes are changed or missing."""
-    reported = StateSum(rng.random() < 0.5, tuple([rng.getrandbits(64) for _ in range(rng.randint(1, 3))]))
+    reported = StateChecksum(
+        rng.random() < 0.5, tuple([rng.getrandbits(64) for _ in range(rng.randint(1, 3))])
+    )
     text = rng.randbytes(rng.randint(0, 20))
-    payload = bytearray(with_sum(text, reported))
+    payload = bytearray(append_checksum(text, reported))
     for _ in range(rng.randint(0, 5)):
         at = rng.randrange(len(text), len(payload))
-        payload[at : at + 1] = rng.choice([b"", b" ", b"\n", b"G", b"0", MARK])
+        payload[at : at + 1] = rng.choice([b"", b" ", b"\n", b"G", b"0", CHECKSUM_MARKER])
     return bytes(payload)
 
 
 def judge_sum(payload: bytes) -> bool:
     text, reported = split_checksum(payload)
-    if with_sum(text, reported) != payload:
+    if append_checksum(text, reported) != payload:
         raise ContractViolation(f"{text!r} and {reported} do not reproduce the input")
     return reported is not None
 

@@ -14,12 +14,12 @@ from random import Random
 from typing import Any
 
 from procguard.errors import GuardError, ProtocolError, UsageError
-from procguard.guard.control.api import VERBS, perform
+from procguard.guard.control.api import VERBS, dispatch_request
 from procguard.guard.control.protocol import (
+    error_line,
     lines,
-    read_answer,
     read_request,
-    refusal_line,
+    read_response,
     request_line,
     result_line,
 )
@@ -103,7 +103,7 @@ def _request(rng: Random) -> bytes:
 def _answer(rng: Random) -> bytes:
     makers: tuple[Callable[[], bytes], ...] = (
         lambda: result_line(rng.choice(EDGE_VALUES)),
-        lambda: refusal_line(str(rng.choice(EDGE_VALUES)), rng.random() < 0.5),
+        lambda: error_line(str(rng.choice(EDGE_VALUES)), rng.random() < 0.5),
         lambda: (
             json.dumps(
                 {"ok": rng.choice(EDGE_VALUES), "result": 1, "error": rng.choice(EDGE_VALUES)}
@@ -134,18 +134,18 @@ def judge(payload: bytes) -> bool:
         for line in lines(io.BytesIO(payload).read, LINE_BYTES_MAX):
             done |= _is_done(line)
             with contextlib.suppress(UsageError, GuardError, ProtocolError):
-                read_answer(line)
+                read_response(line)
     return done
 
 
 def _is_done(line: bytes) -> bool:
     try:
         request = read_request(line)
-        result = perform(StubGuard(), request)
+        result = dispatch_request(StubGuard(), request)
     except UsageError as error:
         assert len(str(error)) <= ERROR_CHARACTERS_MAX, "the error text is too long"
         return False
     assert read_request(request_line(*request)) == request, "the request changed in a round trip"
     answer = result_line(result)
-    assert result_line(read_answer(answer)) == answer, "the answer changed in a round trip"
+    assert result_line(read_response(answer)) == answer, "the answer changed in a round trip"
     return True

@@ -24,10 +24,10 @@ T = TypeVar("T")
 
 LIGHTHOUSE_PORT = 29510
 PORT_MAX = 65_535
-SERVICE_PREFIX = "tcp://"  # Kubernetes sets values such as PROCGUARD_MANAGER_PORT=tcp://10.0.0.1:5000
+K8S_SERVICE_URL_PREFIX = "tcp://"  # Kubernetes sets values such as PROCGUARD_MANAGER_PORT=tcp://10.0.0.1:5000
 HOST_CHARS_MAX = 253  # RFC 1035
 NAME_BYTES_MAX = 255
-SHOWN_CHARS_MAX = 80
+REPR_CHARS_MAX = 80
 TIMEOUT_S_MIN = 0.001  # poll() has millisecond resolution
 TIMEOUT_S_MAX = 1_000_000_000  # about 30 years, which still fits in a timedelta
 
@@ -65,8 +65,8 @@ class Address:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def _shown(text: str) -> str:
-    return repr(text if len(text) <= SHOWN_CHARS_MAX else text[:SHOWN_CHARS_MAX] + "...")
+def _repr(text: str) -> str:
+    return repr(text if len(text) <= REPR_CHARS_MAX else text[:REPR_CHARS_MAX] + "...")
 
 
 def parse_address(text: str) -> Address:
@@ -75,7 +75,7 @@ def parse_address(text: str) -> Address:
         address = Address(match["v6"] or match["host"], int(match["port"] or LIGHTHOUSE_PORT))
         if 1 <= address.port <= PORT_MAX and _is_host(address.host):
             return address
-    raise UsageError(f"{_shown(text)} is not an address; expected {ADDRESS_FORMS}")
+    raise UsageError(f"{_repr(text)} is not an address; expected {ADDRESS_FORMS}")
 
 
 def _is_host(host: str) -> bool:
@@ -95,7 +95,7 @@ def parse_flag(text: str) -> bool:
         return _FLAGS[text.lower()]
     except KeyError:
         raise UsageError(
-            f"{_shown(text)} is not a boolean; expected 1, true, yes, on, 0, false, no, or off"
+            f"{_repr(text)} is not a boolean; expected 1, true, yes, on, 0, false, no, or off"
         ) from None
 
 
@@ -104,10 +104,10 @@ def parse_name(text: str) -> str:
     try:
         bytes_count = len(text.encode())
     except UnicodeEncodeError:
-        raise UsageError(f"{_shown(text)} is not UTF-8 text; encode the name as UTF-8") from None
+        raise UsageError(f"{_repr(text)} is not UTF-8 text; encode the name as UTF-8") from None
     if "\0" in text or not 1 <= bytes_count <= NAME_BYTES_MAX:
         raise UsageError(
-            f"{_shown(text)} is not a valid name; expected 1 to {NAME_BYTES_MAX} bytes of UTF-8 without NUL "
+            f"{_repr(text)} is not a valid name; expected 1 to {NAME_BYTES_MAX} bytes of UTF-8 without NUL "
             "characters"
         )
     return text
@@ -116,7 +116,7 @@ def parse_name(text: str) -> str:
 def parse_path(text: str) -> Path:
     """Parse a path, expanding a leading ``~``."""
     if "\0" in text:
-        raise UsageError(f"{_shown(text)} is not a path")
+        raise UsageError(f"{_repr(text)} is not a path")
     return Path(os.path.expanduser(text))
 
 
@@ -128,7 +128,7 @@ def parse_seconds(text: str) -> timedelta:
         seconds = -1.0
     if not TIMEOUT_S_MIN <= seconds <= TIMEOUT_S_MAX:  # also rejects NaN
         raise UsageError(
-            f"{_shown(text)} is not a valid duration; expected seconds, such as 60 or 0.5, from "
+            f"{_repr(text)} is not a valid duration; expected seconds, such as 60 or 0.5, from "
             f"{TIMEOUT_S_MIN} to {TIMEOUT_S_MAX}"
         )
     return timedelta(seconds=seconds)
@@ -145,7 +145,7 @@ OnNonfinite = Literal["ignore", "warn", "exclude"]
 def parse_on_nonfinite(text: str) -> OnNonfinite:
     """Parse the policy for non-finite gradients."""
     if text not in ("ignore", "warn", "exclude"):
-        raise UsageError(f"{_shown(str(text))} is not a valid policy; expected ignore, warn, or exclude")
+        raise UsageError(f"{_repr(str(text))} is not a valid policy; expected ignore, warn, or exclude")
     return cast(OnNonfinite, text)
 
 
@@ -159,7 +159,7 @@ def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], 
             number = minimum - 1
         if number < minimum or (maximum is not None and number > maximum):
             span = f"of {minimum} or more" if maximum is None else f"from {minimum} to {maximum}"
-            raise UsageError(f"{_shown(text)} is not an integer {span}")
+            raise UsageError(f"{_repr(text)} is not an integer {span}")
         return number
 
     return parse
@@ -167,7 +167,7 @@ def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], 
 
 def parse_port(text: str) -> int | None:
     """Parse a TCP port. Return None for the ``tcp://`` URL that Kubernetes puts in ``<SERVICE>_PORT``."""
-    return None if text.startswith(SERVICE_PREFIX) else integer_parser(0, PORT_MAX)(text)
+    return None if text.startswith(K8S_SERVICE_URL_PREFIX) else integer_parser(0, PORT_MAX)(text)
 
 
 class Found(NamedTuple):
@@ -324,4 +324,8 @@ def find_lighthouse_variables(
     procguard-lighthouse, as in ``PROCGUARD_LIGHTHOUSE_PORT=tcp://10.0.0.1:29510``.
     """
     found = {key: _find(f"PROCGUARD_LIGHTHOUSE_{key.upper()}", environ) for key in keys}
-    return {key: entry for key, entry in found.items() if entry and not entry.text.startswith(SERVICE_PREFIX)}
+    return {
+        key: entry
+        for key, entry in found.items()
+        if entry and not entry.text.startswith(K8S_SERVICE_URL_PREFIX)
+    }

@@ -34,7 +34,7 @@ STOPPED = SIGNAL_BASE + 15
 LOST_PEERS = 200
 """The lighthouse (quorum server), another node, or another rank died or was unreachable. Retryable."""
 
-_PEERS_LOST = (LighthouseUnreachable, QuorumTimeout, RendezvousTimeout, ReplicaGroupLost)
+_LOST_PEER_ERRORS = (LighthouseUnreachable, QuorumTimeout, RendezvousTimeout, ReplicaGroupLost)
 
 
 def code_for(error: BaseException) -> int:
@@ -45,4 +45,4 @@ def code_for(error: BaseException) -> int:
         return DO_NOT_RETRY
     if isinstance(error, (NodeUnfit, ReplicaQuarantined)):
         return UNFIT_NODE
-    return LOST_PEERS if isinstance(error, _PEERS_LOST) else FAILED
+    return LOST_PEERS if isinstance(error, _LOST_PEER_ERRORS) else FAILED

@@ -114,7 +114,7 @@ def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
         if config is None:
             click.echo(ctx.get_help())
             return
-        _hold_standard_streams()
+        _ensure_standard_streams_open()
         from procguard.guard.guard import ProcGuard
 
         ctx.exit(ProcGuard(config, web=web).run())
@@ -125,7 +125,7 @@ def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
         )
 
 
-def _hold_standard_streams() -> None:
+def _ensure_standard_streams_open() -> None:
     """Open /dev/null in place of stdin, stdout or stderr if it is closed.
 
     Otherwise, after ``2>&-``, the next file opened would become stderr and be corrupted by log output.

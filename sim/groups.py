@@ -85,18 +85,18 @@ class GroupEnd:
         self._is_woken = False
         self.client = GroupClient(name, rank, lookup, self._connect, self._clock, _sleep, member)
 
-    def evicted(self, incarnation: Incarnation, cause: Cause) -> None:
-        self.client.evicted(incarnation, cause)
+    def on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
+        self.client.on_evicted(incarnation, cause)
 
-    def left(self, error: Exception) -> None:
+    def on_rank_left(self, error: Exception) -> None:
         self._is_woken = True
-        self.client.left(error)
+        self.client.on_rank_left(error)
         self._wake()
 
-    def lost(self, error: Exception) -> None:
+    def abort(self, error: Exception) -> None:
         """Report that the group has failed."""
         self._is_woken = True
-        self.client.lost(error)
+        self.client.abort(error)
         self._wake()
 
     def close(self) -> None:

@@ -554,7 +554,7 @@ class NeverFailed:
             CauseKind.STOPPED: settings.heartbeat_timeout_s,
             CauseKind.CONNECTION_LOST: settings.disconnect_grace_s,
             CauseKind.SUPERSEDED: settings.disconnect_grace_s,
-            CauseKind.LOST_IN_RESTART: timers.return_timeout_s(settings),
+            CauseKind.LOST_IN_RESTART: timers.reconnect_timeout_s(settings),
         }
         self.false = 0
 
@@ -628,7 +628,7 @@ class Answered:
         for name, (member, round_) in self._asking.items():
             waited_s = now - before.get((name, member.request_peer), now)
             is_answered = member.answered_round >= round_ or waited_s > EXPIRES_S
-            may_withdraw = member.stops is not StopScope.NONE
+            may_withdraw = member.stop_scope is not StopScope.NONE
             if member.live and member.request is None and not (is_answered or may_withdraw):
                 self._findings.report("answered", f"the request of {name} vanished without an answer")
         self._asking = {
@@ -639,11 +639,11 @@ class Answered:
             heard_at = self._sent_at.get(member.request_peer, 0.0)
             since = self._since[name, member.request_peer]
             held_s = BEACON_INTERVAL_S if member.health.quarantine else 0.0  # until its next trial step
-            if now - max(heard_at, since, self.excused_until, job.health.form_at) > limit_s + held_s:
+            if now - max(heard_at, since, self.excused_until, job.health.backoff_until) > limit_s + held_s:
                 self._findings.report("answered", f"{name} waits without receiving a reason")
         live = [member for member in live if member.health.quarantine is None]
         asking = sum(member.request is not None for member in live)
-        if now < job.health.form_at or not self._should_form(core, job, live, asking):
+        if now < job.health.backoff_until or not self._should_form(core, job, live, asking):
             self._held_since = None
         elif self._held_since is None:
             self._held_since = now
@@ -657,7 +657,7 @@ class Answered:
             return False
         was_in = set(job.previous.members) if job.previous else set()
         incumbents = [m for m in live if (m.replica_id, m.incarnation) in was_in]
-        if not incumbents and (job.claimed or core.timers.runs(Timer.SETTLE)):
+        if not incumbents and (job.is_quorum_restored or core.timers.is_running(Timer.SETTLE)):
             return False
         if any(m.request.shrink_only for m in incumbents if m.request):  # then no new member can join
             live, asking = incumbents, sum(m.request is not None for m in incumbents)
@@ -669,9 +669,7 @@ class Answered:
         if any(job.members[name].health.quarantine for name in missing if name in job.members):
             return False  # a quarantined member holds the newest state
         newest = max(m.request.step for m in live if m.request)
-        suspected = [
-            m for m in job.members.values() if m.is_regathering or (m.cause and m.cause.is_suspicion)
-        ]
+        suspected = [m for m in job.members.values() if m.is_rejoining or (m.cause and m.cause.is_suspicion)]
         if any(m.replica_id in missing and m.step > newest for m in suspected):
             return False  # an evicted or rejoining member holds a newer state; "stuck" bounds the wait
         if asking == len(live):
@@ -689,8 +687,8 @@ class Bounded:
     def check(self, core: Core) -> None:
         members, joins = core.members, core._joins
         self._limit("jobs", len(members.jobs), admission.JOBS_MAX)
-        self._limit("subscribed topics", len(joins._subscribed), join_requests.TOPICS_MAX)
-        self._limit("awaited topics", len(joins._welcomes), join_requests.TOPICS_MAX)
+        self._limit("subscribed topics", len(joins._subscribed_topics), join_requests.TOPICS_MAX)
+        self._limit("awaited topics", len(joins._deferred_welcomes), join_requests.TOPICS_MAX)
         self._limit("dead tokens", len(members.dead_tokens), member_list.DEAD_TOKENS_MAX)
         known = 0
         for job in members.jobs.values():
@@ -703,16 +701,16 @@ class Bounded:
         self._limit("tokens", len(members.by_token), known)
         self._limit("topics", len(members.by_topic), known)
         for name, deadlines in (("leases", core.timers.leases), ("timers", core.timers.others)):
-            self._limit(f"heap of {name}", len(deadlines._heap), 2 * len(deadlines._ends) + STALE_MAX)
-        self._limit("leases", len(core.timers.leases._ends), known)
+            self._limit(f"heap of {name}", len(deadlines._heap), 2 * len(deadlines._deadlines) + STALE_MAX)
+        self._limit("leases", len(core.timers.leases._deadlines), known)
 
     def check_trainer(self, process: TrainerProcess) -> None:
         replica = process.replica
         if replica is None:
             return
         fence = replica._abort._fence
-        self._limit("notified incarnations", len(fence._told), fence_rules.ENDED_INCARNATIONS_MAX)
-        self._limit("ended incarnations", len(fence._ends), fence_rules.ENDED_INCARNATIONS_MAX)
+        self._limit("notified incarnations", len(fence._seen_notices), fence_rules.ENDED_INCARNATIONS_MAX)
+        self._limit("ended incarnations", len(fence._last_ended), fence_rules.ENDED_INCARNATIONS_MAX)
         self._limit("failures kept", len(replica.failures()), abort_rules.FAILURES_KEPT_MAX)
 
     def _limit(self, what: str, count: int, limit: int) -> None:
@@ -769,7 +767,7 @@ class JobChecker:
             self._over_here, self._before = {}, ()
             self.notified_once.started()
             self.answered.started()
-            if not core.timers.runs(Timer.SETTLE):
+            if not core.timers.is_running(Timer.SETTLE):
                 self.one_quorum.stateless_start_at = now
         for effect in effects:
             if isinstance(effect, Publish):
@@ -840,7 +838,7 @@ class JobChecker:
             self.findings.line(f"lighthouse: quorum {quorum.quorum_id} of {names}")
         if isinstance(event, (TurnEnded, BatchEnded)):
             job = core.members.jobs[quorum.job_id]
-            self.standing.formed(quorum, job.formations, now)
+            self.standing.formed(quorum, job.standing_quorum_count, now)
             self.right_members.formed(job, members, self._before, effects, self._over_here, now)
             self.fair_quarantine.formed(job, quorum, len(self._before))
             self._before = members

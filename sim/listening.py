@@ -90,7 +90,7 @@ class Status:
     """The trainer's status, normally kept in shared memory."""
 
     def __init__(self) -> None:
-        self.phase, self.progress, self.step, self.stops = Phase.STARTING, 0, 0, StopScope.NONE
+        self.phase, self.progress, self.step, self.stop_scope = Phase.STARTING, 0, 0, StopScope.NONE
         self.vitals = 0, 0
 
     def write(
@@ -99,9 +99,9 @@ class Status:
         phase: Phase | None = None,
         progress: int | None = None,
         step: int | None = None,
-        stops: StopScope | None = None,
+        stop_scope: StopScope | None = None,
     ) -> None:
-        self.stops = self.stops if stops is None else stops
+        self.stop_scope = self.stop_scope if stop_scope is None else stop_scope
         self.phase = self.phase if phase is None else phase
         self.progress = self.progress if progress is None else progress
         self.step = self.step if step is None else step
@@ -126,10 +126,10 @@ class _ThreadWatch:
     def fds(self) -> Sequence[int]:
         return ()
 
-    def look(self) -> tuple[TrainerStatus, Cause | None]:
+    def poll(self) -> tuple[TrainerStatus, Cause | None]:
         status = self._trainer.status
         return TrainerStatus(
-            status.phase, status.progress, status.step, False, status.stops, *status.vitals
+            status.phase, status.progress, status.step, False, status.stop_scope, *status.vitals
         ), None
 
 
@@ -147,11 +147,11 @@ class _ProcessWatch:
     def fds(self) -> Sequence[int]:
         return (self.number,)
 
-    def look(self) -> tuple[TrainerStatus, Cause | None]:
+    def poll(self) -> tuple[TrainerStatus, Cause | None]:
         status = self._trainer.status
         is_stopped = self._trainer.is_stopped
         seen = TrainerStatus(
-            status.phase, status.progress, status.step, is_stopped, status.stops, *status.vitals
+            status.phase, status.progress, status.step, is_stopped, status.stop_scope, *status.vitals
         )
         return seen, self._trainer.cause
 
@@ -179,7 +179,7 @@ class SimListener:
         clock = network.clock
         self.os_process = trainer.os_process if threaded else OsProcess(clock)
         self.pid = None if threaded else numbers()
-        self.end_fd: int | None = None  # closing the link signals the exit
+        self.pidfd: int | None = None  # closing the link signals the exit
         self.is_over = False
         ours, self._theirs = Link(clock, numbers(), on_readable), Link(clock, numbers(), self.wake)
         ours.other, self._theirs.other = self._theirs, ours
@@ -335,9 +335,9 @@ class SimListenerSupervisor(ListenerSupervisor):
         """From a task: wait until the first listener process is ready, as ``await_listener`` does."""
         task = Task.current
         assert task is not None
-        while not self._settled.is_set() and self._clock() < until:
+        while not self._startup_finished.is_set() and self._clock() < until:
             task.sleep(BOOT_FIRST_S)
-        self._settled.set()
+        self._startup_finished.set()
 
     def close(self) -> None:
         if self._closing:

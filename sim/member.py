@@ -15,7 +15,7 @@ from typing import Any, Protocol, cast
 
 from procguard.client.departure import DepartureFile
 from procguard.client.group.client import VoteWait
-from procguard.client.membership.diagnosis import ATTEMPT_INTERVAL_S, ATTEMPTS, Diagnostics
+from procguard.client.membership.diagnosis import ATTEMPT_INTERVAL_S, CONNECT_ATTEMPTS, Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import LEAVE_TIMEOUT_S, LISTENER_TIMEOUT_S, Membership
@@ -222,7 +222,7 @@ class SimMembership:
         self.replica_id = process.name
         self.group_rank = process.group_rank
         self.group_world_size = process.plan.ranks
-        self.can_stand = process.plan.can_stand(process.name)
+        self.can_reuse_quorum = process.plan.can_stand(process.name)
         self._group: GroupEnd | None = None
         self._group_loss: ReplicaGroupLost | None = None
         self._process = process
@@ -270,7 +270,7 @@ class SimMembership:
                 asks,
                 timeout_s,
                 lambda: supervisor.incarnation_end,
-                stops=lambda: self._process.status.stops,
+                get_stop_scope=lambda: self._process.status.stop_scope,
             )
             epoch = self._client.epoch
         if not quorum.is_trial:
@@ -302,9 +302,9 @@ class SimMembership:
         phase: Phase | None = None,
         progress: int | None = None,
         step: int | None = None,
-        stops: StopScope | None = None,
+        stop_scope: StopScope | None = None,
     ) -> None:
-        self._process.status.write(phase=phase, progress=progress, step=step, stops=stops)
+        self._process.status.write(phase=phase, progress=progress, step=step, stop_scope=stop_scope)
 
     def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
         self._process.status.vitals = compute_us, nonfinite_steps
@@ -319,7 +319,9 @@ class SimMembership:
 
     def _run_probe(self, probe: Callable[[], None]) -> None:
         if self._probe(self._probed):
-            self._process.world.clock.after(ATTEMPTS * ATTEMPT_INTERVAL_S, self._process.os_process.do, probe)
+            self._process.world.clock.after(
+                CONNECT_ATTEMPTS * ATTEMPT_INTERVAL_S, self._process.os_process.do, probe
+            )
         else:
             probe()
 
@@ -331,11 +333,11 @@ class SimMembership:
     def report_uncaught(self, error: BaseException) -> None:
         self._supervisor.send(UncaughtError(type(error).__name__))
 
-    def announce(self, reason: LeaveReason, step: int) -> None:
-        self._process.departure.state(reason, step)
+    def record_leave_reason(self, reason: LeaveReason, step: int) -> None:
+        self._process.departure.record(reason, step)
 
     def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
-        self.announce(reason, step)
+        self.record_leave_reason(reason, step)
         if self._group is not None:
             self._group.close()
         self._client.leave(step, LEAVE_TIMEOUT_S, reason)
@@ -367,9 +369,9 @@ class SimMembership:
 
     def on_new_incarnation(self, welcome: Welcome) -> None:
         self._process.checker.joined(self._process, welcome.incarnation)
-        self._supervisor.joined(self._joined_as(welcome))
+        self._supervisor.joined(self._make_joined_message(welcome))
 
-    def _joined_as(self, welcome: Welcome) -> Joined:
+    def _make_joined_message(self, welcome: Welcome) -> Joined:
         hello = self._process.hello._replace(claim=Claim(welcome.incarnation, None), epoch=welcome.epoch)
         serves = self.group_world_size > 1 and self.group_rank == 0
         return Joined(hello, welcome.notice_port, welcome.seq, welcome.settings, HOST if serves else "")
@@ -594,7 +596,7 @@ class TrainerProcess:
         replica = Replica(
             rules, self.name, "host", cast("Any", self.pg), cast("Any", self._checkpoints),
             self._load, self._save, self._join, lambda name: TaskWorker(self.os_process),
-            StateCheck(self.plan.check_state_every, heals=True), self.world.clock,
+            StateCheck(self.plan.check_state_every, heal_on_divergence=True), self.world.clock,
         )  # fmt: skip
         self.replica = replica
         replica.on_failure(lambda notice: self.checker.notified(self, notice))

@@ -293,7 +293,7 @@ MUTANTS = (
     ),
     Mutant(
         "nodes do not report their round to a restarted lighthouse",
-        "client.rendezvous.session:NodeSession._status",
+        "client.rendezvous.session:NodeSession._on_run_status",
         "claim = self.round if is_forgotten else None",
         "claim = None",
         _rounds,
@@ -301,7 +301,7 @@ MUTANTS = (
     Mutant(
         "a restarted lighthouse does not wait for its nodes",
         "lighthouse.rendezvous.requests:RendezvousRequests.decide",
-        "settling |= self._timers.runs(Timer.NODES_RETURN, job)",
+        "settling |= self._timers.is_running(Timer.NODES_RECONNECT, job)",
         "settling = False",
         _rounds,
     ),
@@ -314,13 +314,13 @@ MUTANTS = (
     ),
     Mutant(
         "min_replicas is not checked",
-        "lighthouse.quorum.rules:_too_few",
+        "lighthouse.quorum.rules:_check_quorum_size",
         "if have < min_replicas:",
         "if False:",
     ),
     Mutant(
         "a minority may form a quorum",
-        "lighthouse.quorum.rules:_too_few",
+        "lighthouse.quorum.rules:_check_quorum_size",
         "if 2 * candidates_counted <= counted:",
         "if False:",
     ),
@@ -367,7 +367,7 @@ MUTANTS = (
         "    if member.incarnation != heartbeat.incarnation or member.state > _SUSPECT:\n",
         "    if member.state > _SUSPECT:\n"
         "        member.state = MemberState.ALIVE\n"
-        "        self._start(slot, now)\n"
+        "        self._start_lease(slot, now)\n"
         "    if member.incarnation != heartbeat.incarnation:\n",
     ),
     Mutant(
@@ -433,8 +433,8 @@ MUTANTS = (
     ),
     Mutant(
         "members get no time to reconnect after a lighthouse restart",
-        "lighthouse.timers:return_timeout_s",
-        "RETURN_TIMEOUTS * settings.heartbeat_timeout_s",
+        "lighthouse.timers:reconnect_timeout_s",
+        "RECONNECT_TIMEOUT_FACTOR * settings.heartbeat_timeout_s",
         "0.0",
     ),
     Mutant(
@@ -453,7 +453,7 @@ MUTANTS = (
     ),
     Mutant(
         "any notification aborts the quorum",
-        "client.step.fence:_ends_quorum",
+        "client.step.fence:_affects_quorum",
         "return epoch >= quorum.quorum_id.epoch and any(",
         "return bool(quorum) or any(",
     ),
@@ -467,18 +467,18 @@ MUTANTS = (
     Mutant(
         "a notification that arrives after its quorum is ignored",
         "client.step.fence:Fence.receive",
-        "if self.current is None or not _ends_quorum(notice, epoch, self.current):",
+        "if self.current is None or not _affects_quorum(notice, epoch, self.current):",
         "if True:",
     ),
     Mutant(
         "a duplicate notification is delivered twice",
         "client.step.fence:Fence.receive",
-        "news = (notice.replica_id, notice.incarnation) not in self._told",
+        "news = (notice.replica_id, notice.incarnation) not in self._seen_notices",
         "news = True",
     ),
     Mutant(
         "a late abort hits the next quorum",
-        "client.step.abort:FencedAbort.end",
+        "client.step.abort:FencedAbort.abort_quorum",
         "if current is None or current.quorum_id != quorum_id:",
         "if False:",
         _leaves_between_steps,
@@ -498,7 +498,7 @@ MUTANTS = (
     Mutant(
         "a listener that exited is not replaced",
         "client.membership.listener_supervisor:ListenerSupervisor._fill_slots",
-        "elif slot.listener is None and not slot.is_starting and slot.due_at <= now:",
+        "elif slot.listener is None and not slot.is_starting and slot.restart_at <= now:",
         "elif False:",
     ),
     Mutant(
@@ -523,7 +523,7 @@ MUTANTS = (
     ),
     Mutant(
         "replicas at the same step count as having the same state",
-        "client.step.heal_plan:_state_of",
+        "client.step.heal_plan:_state_version",
         "return participant.step, participant.committed_in",
         "return participant.step, 0",
         _split_commit,
@@ -557,7 +557,7 @@ MUTANTS = (
     Mutant(
         "a member's standing lease never expires",
         "client.membership.listener_supervisor:ListenerSupervisor.is_lease_valid",
-        "self._clock() < self._heard_at + last.quorum.lease_s",
+        "self._clock() < self._synced_at + last.quorum.lease_s",
         "True",
         _partitioned,
     ),
@@ -571,20 +571,20 @@ MUTANTS = (
     Mutant(
         "all members of an unreachable standing quorum are marked as failed",
         "lighthouse.leases:Leases._is_quorum_unreachable",
-        "if standing is None or standing.is_end_published",
-        "if True or standing.is_end_published",
+        "if standing is None or standing.is_departure_published",
+        "if True or standing.is_departure_published",
         _gentle,
     ),
     Mutant(
         "a rank stops without the rest of its group",
-        "client.step.stop:StopAgreement.step_over",
-        "and is_alone",
+        "client.step.stop:StopAgreement.on_step_end",
+        "and can_stop_alone",
         "",
         _groups_stop,
     ),
     Mutant(
         "a quorum with a stopping member is reused",
-        "lighthouse.quorum.requests:_can_stand",
+        "lighthouse.quorum.requests:_is_reusable",
         " or each.stops",
         "",
         _groups_stop,
@@ -606,13 +606,13 @@ MUTANTS = (
     Mutant(
         "a joining replica does not end a standing quorum",
         "lighthouse.quorum.requests:QuorumRequests.invalidate_standing",
-        "standing.schedule_regroup(_step_of(job, standing), now)",
+        "standing.schedule_regroup(_max_reported_step(job, standing), now)",
         "None",
         _gentle,
     ),
     Mutant(
         "the announced regroup step is ignored",
-        "client.step.fence:_ends",
+        "client.step.fence:_invalidates",
         "step >= regroup.at_step",
         "False",
         _gentle,
@@ -620,7 +620,7 @@ MUTANTS = (
     Mutant(
         "frequent join requests prevent estimating the step time",
         "lighthouse.quorum.standing:StandingQuorum.observe_step",
-        " and now - self._steps[1][0] >= OBSERVED_S_MIN",
+        " and now - self._steps[1][0] >= OBSERVATION_WINDOW_S",
         "",
         _frequent_joins,
     ),
@@ -639,13 +639,13 @@ MUTANTS = (
     ),
     Mutant(
         "a quorum with a healing member is reused",
-        "lighthouse.quorum.requests:_can_stand",
+        "lighthouse.quorum.requests:_is_reusable",
         " or each.step != step or each.committed_in != committed_in",
         "",
     ),
     Mutant(
         "a restarted lighthouse does not restore the standing quorum",
-        "lighthouse.join_requests:JoinRequests._learn_standing",
+        "lighthouse.join_requests:JoinRequests._set_last_quorum",
         "if quorum.formation:",
         "if False:",
         _gentle,
@@ -660,13 +660,13 @@ MUTANTS = (
     Mutant(
         "a step is not restarted after a peer has left",
         "client.step.abort:FencedAbort.on_peers_failed",
-        "outcome.abort is not None and self._asks_instead_of(outcome.abort)",
+        "outcome.abort is not None and self._try_replace_quorum(outcome.abort)",
         "False",
         _gentle,
     ),
     Mutant(
         "a replica that fails every step is never quarantined",
-        "lighthouse.health.review:Review._failed_step",
+        "lighthouse.health.review:Review._score_failed_step",
         "record.errors += 1",
         "pass",
         partial(_gray, GrayKind.ERROR),
@@ -674,20 +674,20 @@ MUTANTS = (
     Mutant(
         "a late replica is not recognized",
         "lighthouse.health.attribution:attribute",
-        "or late(reports)",
+        "or blame_late(reports)",
         "",
         partial(_gray, GrayKind.LATE),
     ),
     Mutant(
         "failed probes are ignored",
         "lighthouse.health.attribution:attribute",
-        "_unreachable(failed_probes,",
-        "_unreachable((),",
+        "_blame_unreachable(failed_probes,",
+        "_blame_unreachable((),",
         partial(_gray, GrayKind.CUT),
     ),
     Mutant(
         "a replica is blamed for a collective that its peer broke",
-        "client.step.recorder:failure_of",
+        "client.step.recorder:classify_error",
         "is_reported and not isinstance(error, CollectiveError)",
         "not is_reported",
         partial(_gray, GrayKind.ERROR),
@@ -701,7 +701,7 @@ MUTANTS = (
     ),
     Mutant(
         "a silent node is evicted with the only state",
-        "lighthouse.rendezvous.requests:RendezvousRequests._postpones_node_eviction",
+        "lighthouse.rendezvous.requests:RendezvousRequests._should_keep_waiting",
         "holder.launch.depends_on(holder)",
         "False",
         _only_replica_is_cut_off,

@@ -171,7 +171,7 @@ class SimNode:
     def _read_listener(self) -> None:
         for message in self.listener.link.receive() or ():
             if isinstance(message, IncarnationEnded) and self._session is not None:
-                self._session.is_over(message.incarnation, message.cause)
+                self._session.record_eviction(message.incarnation, message.cause)
         self.wake()
 
     def _turn(self) -> None:
@@ -193,17 +193,17 @@ class SimNode:
         self._alarm = self._clock.at(due_at, self.wake) if due_at < inf else None
 
     def _act(self, session: NodeSession, now: float) -> None:
-        if self.state is NodeState.WAITING and session.place is not None:
-            self.place = session.place
+        if self.state is NodeState.WAITING and session.assignment is not None:
+            self.place = session.assignment
             self.state = NodeState.WORKING
-            self._checker.works(self, session.place)
-        if self.state in (NodeState.WORKING, NodeState.FINISHED) and session.called_off:
-            self._stop_workers(session.called_off)
+            self._checker.works(self, session.assignment)
+        if self.state in (NodeState.WORKING, NodeState.FINISHED) and session.cancel_reason:
+            self._stop_workers(session.cancel_reason)
         if self.state is NodeState.STOPPING and now >= self._restarts_at:
             self._restarts_at = inf
             self.state = NodeState.WAITING
             session.request_round(self._offer, now)
-        if session.gone is not None and self.state is NodeState.WAITING:
+        if session.eviction_cause is not None and self.state is NodeState.WAITING:
             self.listener.close()
             self._become_member()
         if session.end is not RunEnd.OPEN and self.state in (NodeState.WAITING, NodeState.FINISHED):

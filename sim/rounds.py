@@ -15,7 +15,7 @@ from random import Random
 import click
 
 from procguard.lighthouse.events import Effect, Event, SendMessage
-from procguard.lighthouse.rendezvous.formation import STOP_S
+from procguard.lighthouse.rendezvous.formation import WORKER_STOP_TIMEOUT_S
 from procguard.wire.messages import Settings
 from procguard.wire.rendezvous_messages import NodeOffer, RoundAssignment, RoundFormed, RoundId, RunLimits
 from procguard.wire.snapshot_messages import MemberState
@@ -36,7 +36,7 @@ ANY = (
 LAST_FAULT_S = 15.0
 LAST_CALL_S = 2.0
 KEEP_ALIVE_S = 15.0
-SETTLE_S = STOP_S + 15.0
+SETTLE_S = WORKER_STOP_TIMEOUT_S + 15.0
 """The time after the last fault by which every wait for a missing node has timed out."""
 
 

@@ -65,7 +65,7 @@ class World:
                 self.names[rank],
                 step=self.replicas[rank].current_step(),
                 committed_in=self.replicas[rank].state_dict()["committed_in"],
-                data=self.replicas[rank]._formation.description(self.replicas[rank]._alike),
+                data=self.replicas[rank]._formation.description(self.replicas[rank]._required_settings),
                 ranks=(Rank(self.groups[rank].handle(), self.transports[rank].metadata()),),
             )
             for rank in present

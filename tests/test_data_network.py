@@ -26,7 +26,7 @@ from procguard.adapters.collective.links import GreetingReader, Kind, RingPlace,
 from procguard.client import Manager
 from procguard.client.checkpoint.transport import HTTPTransport
 from procguard.client.membership.lighthouse_client import local_address_toward
-from procguard.client.step.description import Description, secret_of
+from procguard.client.step.description import Description, quorum_secret
 from procguard.errors import CollectiveError, ConfigError, UsageError
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
@@ -104,8 +104,8 @@ def test_a_ring_neighbor_without_the_secret_is_rejected():
 
 def test_a_quorum_with_a_member_of_an_older_release_has_no_secret():
     current = participant("a", data=Description(["model"], True, "ab").encode())
-    assert Description.of(current) == (["model"], True, "ab", False)
-    assert secret_of(quorum(1, current), 0) and not secret_of(quorum(1, current, participant("b")), 0)
+    assert Description.from_participant(current) == (["model"], True, "ab", False)
+    assert quorum_secret(quorum(1, current), 0) and not quorum_secret(quorum(1, current, participant("b")), 0)
 
 
 def test_a_job_with_keys_uses_a_new_secret_per_quorum_and_binds_the_advertised_loopback(

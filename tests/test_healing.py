@@ -23,7 +23,7 @@ import numpy as np
 import pytest
 
 from procguard.adapters.collective import RingProcessGroup
-from procguard.client.checkpoint.stream import SENT_BYTES
+from procguard.client.checkpoint.stream import SEND_CHUNK_BYTES
 from procguard.client.checkpoint.transport import HTTPTransport
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.errors import UnsupportedState
@@ -33,8 +33,8 @@ from tests.client.fakes import DEADLINE_S, FakeMembership, quorum
 LONG = timedelta(seconds=60)  # expires only if something is broken
 ENDLESS = timedelta(hours=1)  # longer than the deadline of any test
 SHORT = timedelta(seconds=6)  # the stalled-transfer test waits for half of this timeout
-STATE_BYTES = 3 * SENT_BYTES
-FAULT_AT_BYTES = SENT_BYTES + (SENT_BYTES >> 1)
+STATE_BYTES = 3 * SEND_CHUNK_BYTES
+FAULT_AT_BYTES = SEND_CHUNK_BYTES + (SEND_CHUNK_BYTES >> 1)
 """The fault is injected after this many bytes."""
 CHUNK_BYTES = 1 << 16
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)

@@ -19,7 +19,7 @@ from click.testing import CliRunner, Result
 from procguard.exit_codes import LOST_PEERS
 from procguard.main import main
 from procguard.transport.zmq.key_files import add_key, revoke_key
-from procguard.transport.zmq.keys import MEMBER, Listed
+from procguard.transport.zmq.keys import MEMBER, KeyIdentity
 from procguard.wire.snapshot_messages import MemberState
 from tests.job import Job, Trainer
 from tests.keys import Keys
@@ -137,7 +137,7 @@ def test_an_operator_drains_a_replica_without_losing_a_step(job: Job, duo: list[
 def test_a_member_key_is_added_and_revoked_while_the_job_trains(
     job: Job, duo: list[Trainer], keys: Keys
 ) -> None:
-    path = add_key(keys.directory, Listed(MEMBER, "c"))
+    path = add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     joiner = job.start("c", PROCGUARD_KEYS=str(path))
     job.await_training(*duo, joiner)
     job.until(lambda: joiner.is_watched, "the new trainer has a listener")

@@ -225,8 +225,8 @@ def test_a_replica_id_in_use_becomes_available_when_its_holder_exits(trio: Virtu
     trio.trainers["twin"] = twin
     twin.join()
     trio.advance(1.0)
-    assert twin.requests.refusal is not None
-    assert twin.requests.refusal.reason is Rejection.ID_IN_USE
+    assert twin.requests.rejection is not None
+    assert twin.requests.rejection.reason is Rejection.ID_IN_USE
     holder.crash()
     trio.advance(1.0)
     assert twin.requests.done

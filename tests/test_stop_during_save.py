@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from procguard.adapters.collective import RingProcessGroup
-from procguard.admin.commands import command
+from procguard.admin.commands import send_command
 from procguard.admin.query import find
 from procguard.client import Manager
 from procguard.wire.messages import Drain, StopScope
@@ -47,13 +47,13 @@ def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, i
 
         saver, stopper = (list(pool.map(join, [name] * ranks, range(ranks))) for name in "ab")
         try:
-            while not all(each._round and each._round.reuses for each in saver + stopper):
+            while not all(each._round and each._round.can_reuse for each in saver + stopper):
                 list(steps(saver + stopper))
             saved = stopper[0].current_step()
             waiting = steps(stopper)  # the saver does not join the step until its peer has stopped
             if is_drained:
                 drain = Drain("default", "b", stopper[0]._membership.incarnation, StopScope.GROUP, "")
-                command(find(lighthouse.address), drain, DEADLINE_S)
+                send_command(find(lighthouse.address), drain, DEADLINE_S)
             else:
                 deadline = time.monotonic() + DEADLINE_S
                 while not all(each._round.pending for each in stopper):

@@ -30,7 +30,7 @@ import numpy as np
 
 from procguard.adapters.collective import RingProcessGroup
 from procguard.client import Manager
-from procguard.client.checkpoint.stream import SENT_BYTES, Encoded
+from procguard.client.checkpoint.stream import SEND_CHUNK_BYTES, Encoded
 from procguard.errors import UsageError
 from procguard.wire.messages import Notice
 
@@ -171,7 +171,7 @@ def pause_first_transfer(mark: str) -> None:
         for part in parts(self):
             yield part
             sent_bytes += len(part)
-            if sent_bytes >= SENT_BYTES and is_first(mark):
+            if sent_bytes >= SEND_CHUNK_BYTES and is_first(mark):
                 emit("transfer_paused")
                 while not Path(f"{mark}.go").exists():
                     wait(0.01)

@@ -95,7 +95,7 @@ class Listener:
         self.trainer = trainer
         self.wire = Connection(trainer.cluster.network)
         topic = listener_topic(f"{trainer.name} {number}".encode())
-        self.session = Session(threaded=False, topic=topic, pass_notices=proactive)
+        self.session = Session(threaded=False, topic=topic, forward_notices=proactive)
         self.is_ready = False
 
     def perform(self, effects: Iterable[Effect]) -> None:
@@ -186,7 +186,7 @@ class Trainer:
         request = participant(
             self.replica_id, 0, round=self.round, step=self.status.step, commit_failures=commit_failures
         )
-        self._perform(self.requests.ask(request, QUORUM_TIMEOUT_S, self.cluster.clock()))
+        self._perform(self.requests.request_quorum(request, QUORUM_TIMEOUT_S, self.cluster.clock()))
 
     def commit(self) -> None:
         self.status = self.status._replace(step=self.status.step + 1)
@@ -221,11 +221,11 @@ class Trainer:
 
     def suspend(self) -> None:
         self.is_running = False
-        self.status = self.status._replace(stopped=True)
+        self.status = self.status._replace(is_suspended=True)
 
     def resume(self) -> None:
         self.is_running = True
-        self.status = self.status._replace(stopped=False)
+        self.status = self.status._replace(is_suspended=False)
 
     def start_listener(self) -> Listener:
         """Start a listener, replacing the current one if there is one."""

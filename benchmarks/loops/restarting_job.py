@@ -17,7 +17,7 @@ from benchmarks.loops.failures import LIGHTHOUSE, STOP, WEDGE, Failure
 from benchmarks.loops.job import POLL_S, REPOSITORY, Trainer, TrainingStopped
 from benchmarks.loops.journal import stuck_path
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, PROGRESS_TIMEOUT, lighthouse_flags
-from procguard.system.servers import HeldPort
+from procguard.system.servers import ReservedPort
 
 RESTART_AFTER_S = 0.5
 STUCK_S = 10.0
@@ -109,7 +109,7 @@ class RestartingJob:
     def __init__(self, library: str, settings: str, directory: Path, groups: int, step_time_s: float) -> None:
         self._trainers = [Trainer(directory, group, 0) for group in range(groups)]
         self._directory = directory
-        with closing(HeldPort()) as held:
+        with closing(ReservedPort()) as held:
             port = held.port
         command = LIGHTHOUSES[library](port, directory / "lighthouse", settings)
         self._lighthouse = RestartedProcess(

@@ -17,19 +17,19 @@ from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot
 
 POLL_INTERVAL_S = 0.5
-RECONNECT_TIMEOUTS = 2
+RECONNECT_GRACE_FACTOR = 2
 """How long to wait for replicas to reconnect after a lighthouse restart.
 
 The value is a multiple of the heartbeat timeout. The wait restarts whenever a replica reconnects.
 """
 NAMES_SHOWN_MAX = 20
-KEYS_NEEDED = (
+OPERATOR_KEY_HINT = (
     "requires an operator key: create one with `procguard keys add DIR NAME --operator`, where DIR "
     f"is the lighthouse's --keys directory, and pass its file with --keys or {VARIABLE}"
 )
 
 
-def choose(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, MemberView]:
+def find_live_replica(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, MemberView]:
     """Return the job ID and status of the live replica named ``replica_id``.
 
     Raises:
@@ -52,10 +52,12 @@ def choose(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, Membe
         state = member.state.name.lower()
         raise UsageError(f"replica {replica_id} of job {job} has already {state}: {member.cause}")
     where = f"in job {job_id}" if job_id else "in any job"
-    raise UsageError(f"no replica {replica_id} {where}; known replicas: {_names(snapshot.jobs, job_id)}")
+    raise UsageError(
+        f"no replica {replica_id} {where}; known replicas: {_format_live_replicas(snapshot.jobs, job_id)}"
+    )
 
 
-def look_up(
+def fetch_replica(
     target: Target,
     replica_id: str,
     job_id: str,
@@ -68,9 +70,11 @@ def look_up(
     """
     while True:
         snapshot = ask(target, job_id, timeout_s)
-        all_reconnected = idle_s(snapshot) > RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+        all_reconnected = (
+            seconds_since_reconnect(snapshot) > RECONNECT_GRACE_FACTOR * snapshot.settings.heartbeat_timeout_s
+        )
         try:
-            job, member = choose(snapshot, replica_id, job_id)
+            job, member = find_live_replica(snapshot, replica_id, job_id)
         except UsageError:
             if all_reconnected:
                 raise
@@ -80,14 +84,14 @@ def look_up(
         pause(POLL_INTERVAL_S)
 
 
-def idle_s(snapshot: Snapshot) -> float:
+def seconds_since_reconnect(snapshot: Snapshot) -> float:
     """Return the seconds since a replica last reconnected, or the lighthouse's uptime if none has."""
     members = [member for job in snapshot.jobs for member in job.members]
     reconnected = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
     return min([each.in_state_s for each in reconnected], default=snapshot.uptime_s)
 
 
-def _names(jobs: tuple[JobView, ...], job_id: str) -> str:
+def _format_live_replicas(jobs: tuple[JobView, ...], job_id: str) -> str:
     names = [
         f"{member.replica_id} (job {job.job_id})"
         for job in jobs
@@ -98,7 +102,7 @@ def _names(jobs: tuple[JobView, ...], job_id: str) -> str:
     return ", ".join(names[:NAMES_SHOWN_MAX]) + more if names else "none"
 
 
-def command(target: Target, message: Kill | Drain, timeout_s: float) -> None:
+def send_command(target: Target, message: Kill | Drain, timeout_s: float) -> None:
     """Send a command, retrying until the lighthouse responds.
 
     Raises:
@@ -106,7 +110,7 @@ def command(target: Target, message: Kill | Drain, timeout_s: float) -> None:
         LighthouseUnreachable: There was no response in time.
     """
     try:
-        result = exchange(target, message, _result_in, timeout_s)
+        result = exchange(target, message, _decode_result, timeout_s)
     except LighthouseUnreachable as error:
         text = f"The outcome is unknown; check `procguard status` or retry. {error}"
         raise LighthouseUnreachable(text) from None
@@ -115,7 +119,7 @@ def command(target: Target, message: Kill | Drain, timeout_s: float) -> None:
         raise LighthouseRejected(
             f"the lighthouse at {target.address} rejected the request: {target.keys.role} "
             f"{target.keys.name} ({target.keys.origin}) is not an operator. {_subcommand(message)} "
-            f"{KEYS_NEEDED}"
+            f"{OPERATOR_KEY_HINT}"
         )
     if result is OperatorResult.UNKNOWN:
         raise LighthouseRejected(
@@ -127,7 +131,7 @@ def _subcommand(message: Kill | Drain) -> str:
     return f"procguard {type(message).__name__.lower()}"
 
 
-def _result_in(frame: bytes) -> OperatorResult | None:
+def _decode_result(frame: bytes) -> OperatorResult | None:
     try:
         answer = decode(frame)
     except ProtocolError:
@@ -144,7 +148,7 @@ def kill_replica(target: Target, name: str, job: str, timeout_s: float) -> tuple
         LighthouseUnreachable: There was no response in time.
     """
     if target.keys is None:
-        raise UsageError(f"procguard kill {KEYS_NEEDED}")
-    job_id, member = choose(ask(target, job, timeout_s), name, job)
-    command(target, Kill(job_id, name, member.incarnation), timeout_s)
+        raise UsageError(f"procguard kill {OPERATOR_KEY_HINT}")
+    job_id, member = find_live_replica(ask(target, job, timeout_s), name, job)
+    send_command(target, Kill(job_id, name, member.incarnation), timeout_s)
     return job_id, member

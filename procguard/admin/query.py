@@ -109,7 +109,7 @@ def find(flag: str | None, keys: str | None = None) -> Target:
     ``flag`` and ``keys`` are the values of ``--lighthouse`` and ``--keys``. Raises ``UsageError`` if a value
     is invalid.
     """
-    member_keys = _keys(keys)
+    member_keys = _load_keys(keys)
     if flag:
         return Target(parsed("--lighthouse", parse_address, flag), "from --lighthouse", member_keys)
     configured = Variable(VARIABLE, parse_address).read(os.environ)
@@ -119,7 +119,7 @@ def find(flag: str | None, keys: str | None = None) -> Target:
     return Target(default, f"the default, as {VARIABLE} is not set", member_keys)
 
 
-def _keys(flag: str | None) -> MemberKeys | None:
+def _load_keys(flag: str | None) -> MemberKeys | None:
     origin = "--keys" if flag else KEYS_VARIABLE
     path = parsed(origin, parse_path, flag) if flag else Variable(KEYS_VARIABLE, parse_path).read(os.environ)
     if not isinstance(path, Path):
@@ -137,7 +137,7 @@ def ask(target: Target, job_id: str, timeout_s: float) -> Snapshot:
         LighthouseUnreachable: There was no response in time.
         LighthouseError: This ProcGuard version cannot decode the response.
     """
-    return exchange(target, SnapshotRequest(job_id), partial(_snapshot_in, target.address), timeout_s)
+    return exchange(target, SnapshotRequest(job_id), partial(_decode_snapshot, target.address), timeout_s)
 
 
 def exchange(target: Target, question: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T:
@@ -157,7 +157,7 @@ def exchange(target: Target, question: Message, read: Callable[[bytes], T | None
     )
 
 
-def _snapshot_in(address: Address, frame: bytes) -> Snapshot:
+def _decode_snapshot(address: Address, frame: bytes) -> Snapshot:
     try:
         answer = decode(frame)
     except ProtocolError as error:

@@ -26,7 +26,7 @@ from typing import Literal, Protocol
 from uuid import uuid4
 
 from procguard.agent import core
-from procguard.agent.core import AgentCore, Ending, Outcome, Phase
+from procguard.agent.core import AgentCore, Outcome, OutcomeKind, Phase
 from procguard.agent.diagnosis.investigator import Stall
 from procguard.agent.environment import assign_ranks
 from procguard.agent.files.event_lines import EventLines
@@ -67,7 +67,7 @@ _log = logging.getLogger(__name__)
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAIT_LOG_DELAY_S, WAIT_LOG_INTERVAL_S = 3.0, 60.0
-_STATES = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
+_STATUS_BY_EXIT_KIND = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
 
 
 class HealthCheckServer(Protocol):
@@ -137,17 +137,17 @@ class LocalElasticAgent:
             shutdown_timeout_s=shutdown_timeout,
             restart_timeout_s=shutdown_timeout if restart_timeout is None else restart_timeout,
             stuck_timeout_s=uninterruptible_state_timeout,
-            prefix=log_line_prefix_template,
+            log_line_prefix_template=log_line_prefix_template,
             on_agent_death="kill" if callable(spec.entrypoint) else on_agent_death,
             signal_names=",".join(signals_to_handle),
-            diagnoses=diagnosis,
+            diagnosis_enabled=diagnosis,
             preload=preload if warm_restart else None,
         )
         self.diagnosis = Diagnosis()
         """The root cause across all nodes, after a failed run."""
-        self._supervisor = SupervisorLink.take(os.environ)
+        self._supervisor = SupervisorLink.from_environment(os.environ)
         self._logs, self._health_check_server = logs_specs or DefaultLogsSpecs(), health_check_server
-        has_log_dir = _run_logs(self._logs).log_dir not in (None, os.devnull)
+        has_log_dir = _run_directory_specs(self._logs).log_dir not in (None, os.devnull)
         if self._options.on_agent_death == "keep" and not (run_id and has_log_dir):
             raise UsageError(
                 "--on-agent-death keep requires --rdzv-id and --log-dir to find the workers again"
@@ -159,8 +159,8 @@ class LocalElasticAgent:
         self._is_forwarded = {signal_number(name, "signals_to_handle"): False for name in signals_to_handle}
         self._is_forwarded |= {signal_number(name, "forward_signals"): True for name in forward_signals}
         """Maps each handled signal to True if it is forwarded to the workers without stopping the agent."""
-        self._steps = StepWatch(
-            progress_timeout, stalled_restarts, follows_rollbacks=self._supervisor.is_present
+        self._step_watch = StepWatch(
+            progress_timeout, stalled_restarts, allow_rollback=self._supervisor.is_present
         )
         self._readiness = Readiness(node_check, node_check_timeout, os.environ)
         self._state, self._core = RoundState(WorkerGroup(spec)), AgentCore()
@@ -208,8 +208,8 @@ class LocalElasticAgent:
                 self._begin(record)
                 while self._outcome is None:
                     self._monitor.check(is_round_active=self._core.phase in (Phase.RUNNING, Phase.FINISHED))
-                    self._supervisor.report(self._state.round.number, self._steps.last_step)
-                    timeout_s = min(self._steps.interval_s, self._log_wait())
+                    self._supervisor.report(self._state.round.number, self._step_watch.last_step)
+                    timeout_s = min(self._step_watch.interval_s, self._log_long_wait())
                     with contextlib.suppress(Empty):
                         self._handle(self._inbox.get(timeout=timeout_s))
                 self._finish(self._outcome)
@@ -222,15 +222,17 @@ class LocalElasticAgent:
         options, state, spec, post = self._options, self._state, self._state.group.spec, self._inbox.put
         self._directory, record = stack.enter_context(
             open_run_directory(
-                _run_logs(self._logs), self._run_id, lambda: self._core.state is WorkerState.FAILED
+                _run_directory_specs(self._logs), self._run_id, lambda: self._core.state is WorkerState.FAILED
             )
         )
         directory = self._directory.path if self._directory else None
         common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
         events = self._events = EventLines(directory, spec.event_log_handler, common)
         stack.callback(events.close)
-        share = getattr(self._rendezvous, "share", None)
-        self._monitor = WorkerMonitor(options, state, self._steps, directory, share, events, post, stack)
+        exchange_values = getattr(self._rendezvous, "exchange_values", None)
+        self._monitor = WorkerMonitor(
+            options, state, self._step_watch, directory, exchange_values, events, post, stack
+        )
         preparation = Preparation(spec, self._logs, directory, self._run_id, self._monitor.hook, stack)
         self._runner = WorkerRunner(options, state, preparation, events, post, stack)
         if self._health_check_server:
@@ -258,11 +260,13 @@ class LocalElasticAgent:
         self._step(event)
 
     def _finish(self, outcome: Outcome) -> None:
-        is_interrupted = outcome.ending is Ending.SIGNALED and not self._runner.snapshots.stop_requested
-        has_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
-        self._supervisor.report(self._state.round.number, self._steps.last_step, has_result=has_result)
-        if outcome.ending is Ending.FAILED:
-            is_known_to_all = bool(self._rendezvous and self._rendezvous.called_off())
+        is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._runner.snapshots.stop_requested
+        has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
+        self._supervisor.report(
+            self._state.round.number, self._step_watch.last_step, has_final_result=has_final_result
+        )
+        if outcome.ending is OutcomeKind.FAILED:
+            is_known_to_all = bool(self._rendezvous and self._rendezvous.cancel_reason())
             self.diagnosis = self._monitor.investigator.conclude(wait=is_known_to_all)
         self._events.status(self._core.state.name, reason=outcome.text)
         self._calls.end(outcome)
@@ -271,9 +275,9 @@ class LocalElasticAgent:
     def _result(self, outcome: Outcome) -> RunResult:
         if outcome.signal is not None:
             raise SignalException(f"received {signal_name(outcome.signal)}", outcome.signal)
-        if outcome.ending is Ending.NOT_STARTED:
+        if outcome.ending is OutcomeKind.NOT_STARTED:
             raise UsageError(outcome.text)
-        if outcome.ending is Ending.NO_RESOURCES:
+        if outcome.ending is OutcomeKind.NO_RESOURCES:
             raise NodeUnfit(f"this node is leaving the job: {outcome.text}")
         if self._calls.error is not None:
             raise self._calls.error
@@ -285,11 +289,11 @@ class LocalElasticAgent:
                 result.return_values[worker.global_rank] = self._runner.preparation.result(worker.local_rank)
         return result
 
-    def _log_wait(self) -> float:
+    def _log_long_wait(self) -> float:
         """Periodically log what the agent is blocked on. Return the seconds until the next check is due."""
-        now, awaited = time.monotonic(), self._runner.waits_for()
+        now, awaited = time.monotonic(), self._runner.describe_pending_stop()
         if self._core.phase is Phase.JOINING and self._calls.is_joining:
-            awaited = f"a round of run {self._run_id!r} ({self._calls.waits_for()})"
+            awaited = f"a round of run {self._run_id!r} ({self._calls.wait_reason()})"
         if not awaited:
             self._log_wait_at = now + WAIT_LOG_DELAY_S
         elif now >= self._log_wait_at:
@@ -318,8 +322,8 @@ class LocalElasticAgent:
                 self._events.status("START", worker)
             case WorkerEnded():
                 worker, exit_ = self._state.group.workers[local_rank_of(event.worker_id)], event.exit
-                self._state.ended(worker.local_rank, exit_, event.at)
-                status = _STATES.get(exit_.kind, "FAILED")
+                self._state.record_exit(worker.local_rank, exit_, event.at)
+                status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
                 self._events.status(
                     status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text
                 )
@@ -331,7 +335,7 @@ class LocalElasticAgent:
                 self._handle(self._monitor.on_stall(event))
             case core.Joined():
                 reason = self._no_restart_reason = self._check_restart(event.round)
-                self._step(core.NotJoined(reason, Ending.FAILED) if reason else event)
+                self._step(core.NotJoined(reason, OutcomeKind.FAILED) if reason else event)
             case core.WorkersStopped():
                 self._monitor.record_exits()
                 self._step(event)
@@ -340,11 +344,11 @@ class LocalElasticAgent:
 
     def _check_restart(self, round_: Round) -> str:
         """Reset the hang timers for a new round. Return why its workers must not start, or "" if they may."""
-        group, has_stepped = self._state.group, self._steps.last_step is not None
+        group, has_stepped = self._state.group, self._step_watch.last_step is not None
         ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]
         self._monitor.liveness.begin_round()
-        reason = self._steps.begin_round(round_.restart_count, ranks, next_ranks)
+        reason = self._step_watch.begin_round(round_.restart_count, ranks, next_ranks)
         if reason or not self._state.round.number:
             return reason
         has_failed = round_.restart_count > self.restart_count
@@ -377,7 +381,7 @@ class LocalElasticAgent:
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
-            case core.CountFailure():
+            case core.ReportFailure():
                 self._calls.count_failure(effect.text)
             case core.Leave():
                 self._calls.leave()
@@ -393,7 +397,7 @@ class LocalElasticAgent:
         previous, max_restarts = self._state.round, self._state.group.spec.max_restarts
         self._runner.begin_round(round_)
         self._monitor.begin_round()
-        self._supervisor.interrupt(None)
+        self._supervisor.set_stop_reason(None)
         self._write_record()
         if round_.restart_count > previous.restart_count:
             limit = "" if self._supervisor.limits_restarts else f" of {max_restarts}"
@@ -406,14 +410,16 @@ class LocalElasticAgent:
         began_at = time.time()
         if stop.signal is None:
             has_failed = self._core.state in (WorkerState.FAILED, WorkerState.UNHEALTHY)
-            self._monitor.investigator.stop_begins(self._state.pids, stop.because, has_failed=has_failed)
-        self._state.stop_begins(time.time())
-        self._supervisor.interrupt(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
+            self._monitor.investigator.capture_before_stop(
+                self._state.pids, stop.reason, has_failed=has_failed
+            )
+        self._state.record_stop_time(time.time())
+        self._supervisor.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
         self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
         self._runner.stop(stop, began_at)
 
 
-def _run_logs(logs: DefaultLogsSpecs) -> DefaultLogsSpecs:
+def _run_directory_specs(logs: DefaultLogsSpecs) -> DefaultLogsSpecs:
     """Return the ``DefaultLogsSpecs`` that determine the run directory.
 
     torch's ``LogsSpecs`` has no notion of a run directory, so the defaults are used in its place.

@@ -30,7 +30,7 @@ class Phase(Enum):
     """The terminal state, in which all events are ignored."""
 
 
-class Ending(Enum):
+class OutcomeKind(Enum):
     SUCCEEDED = auto()
     FAILED = auto()
     """Workers failed and will not be restarted."""
@@ -41,14 +41,14 @@ class Ending(Enum):
     """The workers cannot be started, and a restart would not help."""
     NO_RESOURCES = auto()
     """The workers cannot be started because of a problem on this node, such as a full disk."""
-    NO_ROUND = auto()
+    RENDEZVOUS_FAILED = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """The result of a run. ``signal`` is the signal that stopped the agent, if any."""
 
-    ending: Ending
+    ending: OutcomeKind
     text: str = ""
     signal: int | None = None
 
@@ -81,7 +81,7 @@ class NotJoined:
     """The result of a failed ``Join``. If the job had already ended, ``ending`` is the job's outcome."""
 
     why: str
-    ending: Ending = Ending.NO_ROUND
+    ending: OutcomeKind = OutcomeKind.RENDEZVOUS_FAILED
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class NotStarted:
     """A worker could not be started."""
 
     why: str
-    ending: Ending = Ending.NOT_STARTED
+    ending: OutcomeKind = OutcomeKind.NOT_STARTED
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,11 +109,11 @@ class WorkerHangs:
 
     local_rank: int
     why: str
-    is_stuck: bool = False
+    is_uninterruptible: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class FailureCounted:
+class FailureReported:
     """The result of ``ReportFailure``."""
 
     may_restart: bool
@@ -137,7 +137,7 @@ class RoundCanceled:
 class OthersFinished:
     """The result of ``AwaitOthers``."""
 
-    ending: Ending = Ending.SUCCEEDED
+    ending: OutcomeKind = OutcomeKind.SUCCEEDED
     why: str = ""
 
 
@@ -156,7 +156,7 @@ Event = (
     | NotStarted
     | WorkerExited
     | WorkerHangs
-    | FailureCounted
+    | FailureReported
     | WorkersStopped
     | RoundCanceled
     | OthersFinished
@@ -186,7 +186,7 @@ class StopWorkers:
     ``signal`` is sent instead of SIGTERM. ``is_final`` means that no restart follows.
     """
 
-    because: str
+    reason: str
     signal: int | None = None
     is_final: bool = False
 
@@ -197,7 +197,7 @@ class KillWorkers:
 
 
 @dataclass(frozen=True, slots=True)
-class CountFailure:
+class ReportFailure:
     """Report a worker failure to all nodes, and respond with ``FailureReported``."""
 
     text: str
@@ -227,7 +227,7 @@ class End:
     outcome: Outcome
 
 
-Effect = Join | StartWorkers | StopWorkers | KillWorkers | CountFailure | Leave | AwaitOthers | Log | End
+Effect = Join | StartWorkers | StopWorkers | KillWorkers | ReportFailure | Leave | AwaitOthers | Log | End
 
 
 class AgentCore:
@@ -260,22 +260,24 @@ class AgentCore:
                 yield from self._worker_exited(event)
             case WorkerHangs():
                 if self.phase is Phase.RUNNING:
-                    yield from self._failed(event.why, WorkerState.UNHEALTHY, may_restart=not event.is_stuck)
+                    yield from self._failed(
+                        event.why, WorkerState.UNHEALTHY, may_restart=not event.is_uninterruptible
+                    )
             case RoundCanceled():
                 yield from self._round_canceled(event.why)
             case Signaled():
                 yield from self._signaled(event.number)
             case _:
-                yield from self._answered(event)
+                yield from self._on_effect_result(event)
 
-    def _answered(
-        self, answer: NotJoined | FailureCounted | WorkersStopped | OthersFinished
+    def _on_effect_result(
+        self, answer: NotJoined | FailureReported | WorkersStopped | OthersFinished
     ) -> Iterator[Effect]:
         match answer:
             case NotJoined():
                 if self.phase is Phase.JOINING:
                     yield self._end(Outcome(answer.ending, answer.why))
-            case FailureCounted():
+            case FailureReported():
                 self._may_restart = answer.may_restart
                 yield from self._restart_or_end()
             case WorkersStopped():
@@ -302,7 +304,7 @@ class AgentCore:
         if event.exit.code == UNFIT_NODE:
             self.phase, self.state = Phase.STOPPING, WorkerState.FAILED
             text = f"local rank {event.local_rank} reported that it cannot run on this node"
-            self._outcome = Outcome(Ending.UNFIT, text)
+            self._outcome = Outcome(OutcomeKind.UNFIT, text)
             yield Log(f"This node is leaving the job: {text}")
             yield Leave()
             yield StopWorkers(text, is_final=True)
@@ -336,9 +338,9 @@ class AgentCore:
             self._may_restart = None
             # Report the failure before stopping the workers, because workers on other nodes are blocked in a
             # collective until the round is canceled.
-            yield CountFailure(text)
+            yield ReportFailure(text)
         else:
-            self._outcome = Outcome(Ending.FAILED, text)
+            self._outcome = Outcome(OutcomeKind.FAILED, text)
         yield StopWorkers(text, is_final=not may_restart)
 
     def _not_started(self, event: NotStarted) -> Iterator[Effect]:
@@ -351,7 +353,7 @@ class AgentCore:
         if event.unkillable:
             ranks = ", ".join(map(str, event.unkillable))
             why = f"local rank {ranks} is still running after SIGKILL (blocked in a system call)"
-            self._outcome = self._outcome or Outcome(Ending.FAILED, why)
+            self._outcome = self._outcome or Outcome(OutcomeKind.FAILED, why)
         yield from self._restart_or_end()
 
     def _restart_or_end(self) -> Iterator[Effect]:
@@ -366,15 +368,15 @@ class AgentCore:
             self.phase, self.state, self._failure = Phase.JOINING, WorkerState.STOPPED, ""
             yield Join()
         elif self._may_restart is not None:
-            yield self._end(Outcome(Ending.FAILED, self._failure))
+            yield self._end(Outcome(OutcomeKind.FAILED, self._failure))
 
     # --- shutdown ---
 
     def _signaled(self, number: int) -> Iterator[Effect]:
-        if self._outcome is not None and self._outcome.ending is Ending.SIGNALED:
+        if self._outcome is not None and self._outcome.ending is OutcomeKind.SIGNALED:
             yield KillWorkers()  # a second stop signal skips the grace period
             return
-        self._outcome = Outcome(Ending.SIGNALED, signal=number)
+        self._outcome = Outcome(OutcomeKind.SIGNALED, signal=number)
         if self._is_stopped or self.phase is Phase.FINISHED:
             yield self._end(self._outcome)
         else:
@@ -384,7 +386,7 @@ class AgentCore:
 
     def _end(self, outcome: Outcome) -> Effect:
         self.phase = Phase.ENDED
-        if outcome.ending is Ending.SUCCEEDED:
+        if outcome.ending is OutcomeKind.SUCCEEDED:
             self.state = WorkerState.SUCCEEDED
         else:
             self.state = WorkerState.STOPPED if outcome.signal else WorkerState.FAILED

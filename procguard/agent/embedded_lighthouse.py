@@ -63,12 +63,12 @@ class EmbeddedLighthouse:
     def __enter__(self) -> EmbeddedLighthouse:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
+    def __exit__(self, exc_type: type[BaseException] | None, *error: object) -> None:
         """Stop the lighthouse once the other nodes have left, or immediately after a stop signal."""
-        is_interrupted = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
+        is_interrupted = exc_type is not None and issubclass(exc_type, (SignalException, KeyboardInterrupt))
         with closing(self):
             # Keep the lighthouse up until the other nodes have received the job's result.
-            while kind is None and self._has_running_nodes():
+            while exc_type is None and self._has_running_nodes():
                 time.sleep(10 * POLL_S)
             until = time.monotonic() + (0.0 if is_interrupted else LEAVE_TIMEOUT_S)
             while time.monotonic() < until and self._has_members():

@@ -17,7 +17,7 @@ LOOPBACK = "127.0.0.1"
 MASTER_PORT, C10D_PORT, LIGHTHOUSE_PORT = 29500, 29400, 29510
 PORT_OFFSET = 10
 PORT_MAX = 65_535
-NO_ID = "none"
+DEFAULT_RUN_ID = "none"
 
 
 class Mode(Enum):
@@ -61,7 +61,7 @@ class Plan(NamedTuple):
     port: int = 0
 
 
-def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
+def resolve(job: RendezvousOptions, *, has_credentials: bool = False) -> Plan:
     """Choose the plan from the options alone, without probing the endpoint. Follows torchrun's precedence.
 
     Configured lighthouse credentials (``has_credentials``) are a hint that the lighthouse is external.
@@ -89,8 +89,8 @@ def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
         has_no_rank = most > 1 and job.node_rank is None
         if (
             port
-            and may_be_shared(job)
-            and (has_keys or has_no_rank or least < most or port == LIGHTHOUSE_PORT)
+            and may_use_external_lighthouse(job)
+            and (has_credentials or has_no_rank or least < most or port == LIGHTHOUSE_PORT)
         ):
             return Plan(Mode.EXTERNAL)
         if most == 1:
@@ -104,8 +104,8 @@ def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
     return plan
 
 
-def may_be_shared(job: RendezvousOptions) -> bool:
-    return bool(job.endpoint) and job.run_id not in ("", NO_ID) and "is_host" not in job.conf
+def may_use_external_lighthouse(job: RendezvousOptions) -> bool:
+    return bool(job.endpoint) and job.run_id not in ("", DEFAULT_RUN_ID) and "is_host" not in job.conf
 
 
 def split(endpoint: str, default_port: int) -> tuple[str, int]:

@@ -14,9 +14,9 @@ from procguard.errors import UsageError
 
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 NCCL_ERRORS = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-THREADS = "OMP_NUM_THREADS"
+OMP_THREADS_VARIABLE = "OMP_NUM_THREADS"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
-SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"
+SIGNALS_VARIABLE = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 
 
 def assign_ranks(round_: Round, local_world_size: int) -> list[Worker]:
@@ -50,14 +50,16 @@ def worker_environment(
         "TORCHELASTIC_USE_AGENT_STORE": False,
         NCCL_ERRORS: inherited.get(NCCL_ERRORS, "1"),
     }
-    if spec.local_world_size > 1 and THREADS not in inherited:
-        environment[THREADS] = 1  # by default, every worker would start one OpenMP thread per core
+    if spec.local_world_size > 1 and OMP_THREADS_VARIABLE not in inherited:
+        environment[OMP_THREADS_VARIABLE] = (
+            1  # by default, every worker would start one OpenMP thread per core
+        )
     if spec.virtual_local_rank:
         environment |= {"LOCAL_RANK": 0, VISIBLE_DEVICES: _device(worker.local_rank, inherited)}
     return {name: str(value) for name, value in environment.items()}
 
 
-def arguments_of(spec: WorkerSpec, local_rank: int) -> tuple[Any, ...]:
+def worker_arguments(spec: WorkerSpec, local_rank: int) -> tuple[Any, ...]:
     """Return a worker's arguments, with the ``${local_rank}`` macro expanded."""
     rank = str(local_rank)
     return tuple(

@@ -18,8 +18,8 @@ from procguard.exit_codes import FAILED, SIGNAL_BASE
 from procguard.process.exits import Exit
 from procguard.system.signals import signal_number
 
-OTHERS_SHOWN_MAX = 8
-RULE = "=" * 80
+LISTED_FAILURES_MAX = 8
+SEPARATOR = "=" * 80
 
 
 def exit_code_of(exit_: Exit) -> int:
@@ -34,7 +34,7 @@ def root_cause(failures: Sequence[ProcessFailure]) -> ProcessFailure:
     return min(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
 
 
-def status_of(failure: ProcessFailure) -> int:
+def launcher_exit_code(failure: ProcessFailure) -> int:
     """Return the exit code with which the launcher reports ``failure`` to the shell."""
     if failure.ended_by_agent or failure.exitcode == 0:
         return FAILED
@@ -44,7 +44,7 @@ def status_of(failure: ProcessFailure) -> int:
 def report(
     name: str,
     failures: Sequence[ProcessFailure],
-    stopped: Sequence[int],
+    terminated_ranks: Sequence[int],
     restarts: int,
     job_status: str = "",
     diagnosis: Diagnosis | None = None,
@@ -54,22 +54,22 @@ def report(
     ``failures`` covers only this node, while ``job_status`` is the failure reason of the whole job.
     """
     after = f" after {restarts} restart{'s' if restarts > 1 else ''}" if restarts else ""
-    lines = [*_lines(f"{name} FAILED{after}.", failures, diagnosis or Diagnosis())]
-    if stopped:
-        lines += ["", f"Terminated by the agent: rank {', '.join(map(str, sorted(stopped)))}"]
+    lines = [*_report_lines(f"{name} FAILED{after}.", failures, diagnosis or Diagnosis())]
+    if terminated_ranks:
+        lines += ["", f"Terminated by the agent: rank {', '.join(map(str, sorted(terminated_ranks)))}"]
     if job_status:
         lines += ["", f"Job status: {job_status}"]
-    return "\n".join([RULE, *lines, RULE])
+    return "\n".join([SEPARATOR, *lines, SEPARATOR])
 
 
-def _lines(title: str, failures: Sequence[ProcessFailure], diagnosis: Diagnosis) -> Iterator[str]:
+def _report_lines(title: str, failures: Sequence[ProcessFailure], diagnosis: Diagnosis) -> Iterator[str]:
     ordered = sorted(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
     has_culprit = bool(diagnosis.culprits)
     if ordered and (not diagnosis.summary or (has_culprit and not ordered[0].is_secondary)):
         first, *ordered = ordered
         yield f"{title} First observed failure on rank {first.rank}:"
         yield ""
-        yield from _full(first, diagnosis)
+        yield from _failure_details(first, diagnosis)
         heading = "Later failures, possibly caused by the first:"
     else:
         yield f"{title} {'Root cause' if has_culprit else 'No rank can be blamed'}: {diagnosis.summary}"
@@ -78,14 +78,14 @@ def _lines(title: str, failures: Sequence[ProcessFailure], diagnosis: Diagnosis)
     if ordered:
         yield ""
         yield heading
-        for failure in ordered[:OTHERS_SHOWN_MAX]:
+        for failure in ordered[:LISTED_FAILURES_MAX]:
             message = f": {failure.message.splitlines()[0]}" if failure.message else ""
             yield f"  rank {failure.rank} on {failure.hostname}, {_time(failure)}: {failure.text}{message}"
-        if len(ordered) > OTHERS_SHOWN_MAX:
-            yield f"  and {len(ordered) - OTHERS_SHOWN_MAX} more"
+        if len(ordered) > LISTED_FAILURES_MAX:
+            yield f"  and {len(ordered) - LISTED_FAILURES_MAX} more"
 
 
-def _full(failure: ProcessFailure, diagnosis: Diagnosis) -> Iterator[str]:
+def _failure_details(failure: ProcessFailure, diagnosis: Diagnosis) -> Iterator[str]:
     yield f"  reason:     {failure.text}"
     if diagnosis.summary:
         yield f"  root cause: {diagnosis.summary}"

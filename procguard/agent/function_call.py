@@ -22,7 +22,7 @@ from procguard.agent.files.error_files import record
 from procguard.errors import UsageError
 from procguard.system.files import replace_file
 
-PROGRAM = (
+BOOTSTRAP_CODE = (
     "import json, sys; from multiprocessing import spawn; folder, rank = sys.argv[1:]; "
     "setup = json.load(open(folder + '/prepare.json')); "
     "spawn.prepare({**setup, 'authkey': bytes.fromhex(setup['authkey'])}); "
@@ -30,7 +30,7 @@ PROGRAM = (
 )
 """Restores the parent's ``sys.path`` before importing ProcGuard, which may not be importable otherwise."""
 
-_SPAWNING: Any = SimpleNamespace(duplicate_for_child=lambda fd: fd, DupFd=resource_sharer.DupFd)
+_FAKE_POPEN: Any = SimpleNamespace(duplicate_for_child=lambda fd: fd, DupFd=resource_sharer.DupFd)
 """``multiprocessing`` refuses to pickle queues and locks unless a ``Popen`` is spawning a process.
 
 This object stands in for that ``Popen``. The worker fetches any file descriptors from the launcher through
@@ -51,7 +51,7 @@ class FunctionCall:
 
     def command(self, local_rank: int) -> list[str]:
         """Pickle the call and return the worker's command line. Raises ``UsageError`` if pickling fails."""
-        context.set_spawning_popen(_SPAWNING)
+        context.set_spawning_popen(_FAKE_POPEN)
         try:
             content = reduction.ForkingPickler.dumps((self._function, tuple(self._arguments[local_rank])))
         except Exception as error:  # noqa: BLE001 - __reduce__ can raise anything
@@ -63,15 +63,15 @@ class FunctionCall:
         finally:
             context.set_spawning_popen(None)
         (self._directory / f"call_{local_rank}").write_bytes(content)
-        self._result(local_rank).unlink(missing_ok=True)
-        return [sys.executable, "-u", "-c", PROGRAM, str(self._directory), str(local_rank)]
+        self._result_path(local_rank).unlink(missing_ok=True)
+        return [sys.executable, "-u", "-c", BOOTSTRAP_CODE, str(self._directory), str(local_rank)]
 
     def result(self, local_rank: int) -> Any:
         """Return the worker's return value, or None if it exited before the function returned."""
-        path = self._result(local_rank)
+        path = self._result_path(local_rank)
         return pickle.loads(path.read_bytes()) if path.exists() else None
 
-    def _result(self, local_rank: int) -> Path:
+    def _result_path(self, local_rank: int) -> Path:
         return self._directory / f"result_{local_rank}"
 
 

@@ -19,7 +19,7 @@ from procguard.agent.agent import STOP_SIGNALS, LocalElasticAgent
 from procguard.agent.endpoints import Mode, Plan, RendezvousOptions
 from procguard.agent.failures import report
 from procguard.agent.files.logs import DefaultLogsSpecs
-from procguard.agent.nodes import choose_plan, joined
+from procguard.agent.nodes import choose_plan, join_job
 from procguard.agent.spec import Entrypoint, OnAgentDeath, RunResult, WorkerSpec
 from procguard.agent.torch_compat import plugins
 from procguard.agent.watch.health_port import report_healthy
@@ -117,7 +117,7 @@ class elastic_launch:
                 if plan.mode is Mode.TORCH:
                     rendezvous = plugins.rendezvous_backend(job)
                 elif plan.mode is not Mode.SINGLE:
-                    rendezvous = stack.enter_context(joined(job, plan, os.environ))
+                    rendezvous = stack.enter_context(join_job(job, plan, os.environ))
             values = _run(config, self._entrypoint, arguments, rendezvous, plan)
             if plan.mode is Mode.TORCH and rendezvous is not None:
                 rendezvous.shutdown()
@@ -156,8 +156,8 @@ def _run(
         restart_timeout=config.restart_timeout,
         run_id=config.run_id or None,
         on_agent_death=config.on_agent_death,
-        signals_to_handle=_names(config.signals_to_handle),
-        forward_signals=_names(config.forward_signals),
+        signals_to_handle=_split_names(config.signals_to_handle),
+        forward_signals=_split_names(config.forward_signals),
         progress_timeout=config.progress_timeout,
         stalled_restarts=config.stalled_restarts,
         node_check=config.node_check,
@@ -192,7 +192,7 @@ def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
     raise error
 
 
-def _names(text: str) -> list[str]:
+def _split_names(text: str) -> list[str]:
     return [name.strip() for name in text.split(",") if name.strip()]
 
 

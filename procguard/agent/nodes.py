@@ -22,7 +22,7 @@ from procguard.adapters.torchelastic.parameters import (
 )
 from procguard.agent import endpoints
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, accepts_nodes
-from procguard.agent.endpoints import NO_ID, PORT_MAX, Mode, Plan, RendezvousOptions
+from procguard.agent.endpoints import DEFAULT_RUN_ID, PORT_MAX, Mode, Plan, RendezvousOptions
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.env import Address, Variable, parse_flag
@@ -49,7 +49,7 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
       it takes the endpoint to be rank 0's address.
     - The other nodes poll until they find either an external lighthouse or node 0's embedded one.
     """
-    plan = endpoints.resolve(job, has_keys=bool(environment.get(KEYS_VARIABLE)))
+    plan = endpoints.resolve(job, has_credentials=bool(environment.get(KEYS_VARIABLE)))
     if plan.mode is Mode.EXTERNAL or not job.endpoint:
         return plan
     host, port = endpoints.split(job.endpoint, plan.port)
@@ -57,7 +57,7 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
         return plan
     if _is_lighthouse(host, port):
         return Plan(Mode.EXTERNAL)
-    if job.backend != "static" or not endpoints.may_be_shared(job):
+    if job.backend != "static" or not endpoints.may_use_external_lighthouse(job):
         return plan
     found = _parameters(job, job.endpoint, plan, environment)
     timeout_s = found.join_timeout_s if job.node_rank else found.connect_timeout_s
@@ -65,7 +65,7 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
         if _is_lighthouse(host, port):
             return Plan(Mode.EXTERNAL)
         if job.node_rank:
-            if _find(job, host, _ports(job, plan)):
+            if _find_lighthouse_port(job, host, _ports(job, plan)):
                 break
         elif waited_s >= STARTUP_GRACE_S and _can_bind(host, port):
             break
@@ -73,7 +73,7 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
 
 
 @contextmanager
-def joined(
+def join_job(
     job: RendezvousOptions, plan: Plan, environment: Mapping[str, str]
 ) -> Iterator[LighthouseRendezvous]:
     """Connect to the job's lighthouse, starting it first if this node is its host. Leave the job on exit.
@@ -89,17 +89,19 @@ def joined(
         address = job.local_addr
         if not is_shared:
             port = find_or_host(job, plan, found.join_timeout_s, stack)
-            where_set = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
-            found = found._replace(lighthouse=str(Address(plan.host, port)), where_set=where_set)
+            lighthouse_source = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
+            found = found._replace(
+                lighthouse=str(Address(plan.host, port)), lighthouse_source=lighthouse_source
+            )
             # On the endpoint's host, advertise the endpoint's hostname rather than an IP address. The name
             # works from other nodes even if it resolves to loopback here.
             if not address and _can_bind(plan.host):
                 address = plan.host
         rendezvous = connect(
             found.lighthouse,
-            job.run_id or NO_ID,
+            job.run_id or DEFAULT_RUN_ID,
             found.limits._replace(max_restarts=job.max_restarts),
-            where_set=found.where_set,
+            lighthouse_source=found.lighthouse_source,
             local_world_size=job.local_world_size,
             address=address,
             node_rank=found.node_rank,
@@ -130,9 +132,9 @@ def find_or_host(job: RendezvousOptions, plan: Plan, timeout_s: float, stack: Ex
     ports = _ports(job, plan)
     target = f"the job's lighthouse on {plan.host}, port {' or '.join(map(str, ports))}"
     attempts = _attempts(target, timeout_s)
-    while not (port := _find(job, plan.host, ports)):
+    while not (port := _find_lighthouse_port(job, plan.host, ports)):
         if _should_host(job, plan) and _win_election(ports[0], stack):
-            return stack.enter_context(_host(plan.host, ports)).port
+            return stack.enter_context(_start_lighthouse(plan.host, ports)).port
         next(attempts)
     return port
 
@@ -165,8 +167,8 @@ def _ports(job: RendezvousOptions, plan: Plan) -> tuple[int, ...]:
     return (int(text),)
 
 
-def _find(job: RendezvousOptions, host: str, ports: Sequence[int]) -> int:
-    job_id = f"{JOB_PREFIX}{job.run_id or NO_ID}"
+def _find_lighthouse_port(job: RendezvousOptions, host: str, ports: Sequence[int]) -> int:
+    job_id = f"{JOB_PREFIX}{job.run_id or DEFAULT_RUN_ID}"
     return next(
         (port for port in ports if _is_lighthouse(host, port) and accepts_nodes(host, port, job_id)), 0
     )
@@ -199,7 +201,7 @@ def _win_election(port: int, stack: ExitStack) -> bool:
     return True
 
 
-def _host(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
+def _start_lighthouse(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
     bind = "::" if any(family == socket.AF_INET6 for family, _ in _addresses(host, 0)[:1]) else "0.0.0.0"
     for port in ports[:-1]:
         if _can_bind(bind, port) and _can_bind(bind, port + 1):

@@ -12,9 +12,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from procguard.agent.environment import ERROR_FILE, arguments_of, assign_ranks, worker_environment
+from procguard.agent.environment import ERROR_FILE, assign_ranks, worker_arguments, worker_environment
 from procguard.agent.files.console import STDERR_FD, STDOUT_FD
-from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, reified_files, worker_files
+from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, files_from_logs_dest, worker_files
 from procguard.agent.function_call import FunctionCall
 from procguard.agent.spec import Worker, WorkerSpec
 from procguard.agent.torch_compat.plugins import bind_numa
@@ -39,27 +39,27 @@ class Preparation:
     ) -> None:
         self.hook = hook
         self._spec, self._logs, self.directory, self._run_id = spec, logs, directory, run_id
-        self._reified: dict[int, dict[str, str]] = {}
+        self._reified_environments: dict[int, dict[str, str]] = {}
         """The environments passed to torch's ``LogsSpecs.reify``, which may modify them. By local rank."""
         self._call: FunctionCall | None = None
         if callable(function := spec.entrypoint):
             private = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_call_")))
-            arguments = {rank: arguments_of(spec, rank) for rank in range(spec.local_world_size)}
+            arguments = {rank: worker_arguments(spec, rank) for rank in range(spec.local_world_size)}
             self._call = FunctionCall(private, function, arguments)
 
     def files(self, round_: Round) -> list[WorkerFiles]:
         """Return the paths of each worker's logs and error file, by local rank."""
         attempt, ranks = round_.number - 1, range(self._spec.local_world_size)
         if reify := getattr(self._logs, "reify", None):
-            self._reified = {
+            self._reified_environments = {
                 worker.local_rank: worker_environment(self._spec, round_, worker, self._run_id, os.environ)
                 for worker in assign_ranks(round_, len(ranks))
             }
-            destinations = reify(self._reified)
-            return [reified_files(destinations, rank) for rank in ranks]
+            destinations = reify(self._reified_environments)
+            return [files_from_logs_dest(destinations, rank) for rank in ranks]
         return [worker_files(self._logs, self.directory, attempt, rank) for rank in ranks]
 
-    def starts(
+    def prepare_workers(
         self,
         round_: Round,
         workers: Sequence[Worker],
@@ -75,14 +75,15 @@ class Preparation:
             OSError: a directory cannot be created.
         """
         return [
-            self._start_of(round_, worker, own, variables) for worker, own in zip(workers, files, strict=True)
+            self._prepare_worker(round_, worker, own, variables)
+            for worker, own in zip(workers, files, strict=True)
         ]
 
     def result(self, local_rank: int) -> Any:
         """Return the worker's return value, or None if the entrypoint is a command rather than a function."""
         return self._call.result(local_rank) if self._call else None
 
-    def _start_of(
+    def _prepare_worker(
         self, round_: Round, worker: Worker, files: WorkerFiles, variables: Mapping[str, str]
     ) -> WorkerStart:
         if files.error_file:
@@ -90,7 +91,7 @@ class Preparation:
         environment = {
             **worker_environment(self._spec, round_, worker, self._run_id, os.environ),
             **variables,
-            **self._reified.get(worker.local_rank, {}),
+            **self._reified_environments.get(worker.local_rank, {}),
             ERROR_FILE: str(files.error_file or ""),
         }
         environment |= self.hook.environment(
@@ -105,4 +106,4 @@ class Preparation:
     def _command(self, local_rank: int) -> list[str]:
         if self._call is not None:
             return self._call.command(local_rank)
-        return [str(self._spec.entrypoint), *map(str, arguments_of(self._spec, local_rank))]
+        return [str(self._spec.entrypoint), *map(str, worker_arguments(self._spec, local_rank))]

@@ -23,10 +23,10 @@ _log = logging.getLogger(__name__)
 
 OUTPUT_BYTES_MAX = 2_000
 """How many bytes to keep from the end of a program's output."""
-PROGRAM = "nvidia-smi"
+NVIDIA_SMI = "nvidia-smi"
 QUERY = ("--query-gpu=index,memory.used", "--format=csv,noheader,nounits")
 QUERY_TIMEOUT_S = 10.0
-TIMEOUT_S = 30.0
+RELEASE_TIMEOUT_S = 30.0
 INTERVAL_S = 0.1
 TOLERANCE_MIB = 512
 
@@ -36,7 +36,7 @@ class Readiness:
 
     def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
         self._check, self._check_timeout_s = check, check_timeout_s
-        self._commands = Commands()
+        self._commands = CommandRunner()
         self._gpu_memory = GpuMemory(environment, self._commands)
 
     def await_ready(self) -> str:
@@ -74,33 +74,39 @@ class GpuMemory:
     def __init__(
         self,
         environment: Mapping[str, str],
-        commands: Commands,
+        commands: CommandRunner,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         visible = environment.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "")
-        program = shutil.which(PROGRAM, path=environment.get("PATH"))
+        program = shutil.which(NVIDIA_SMI, path=environment.get("PATH"))
         self._command = [program, *QUERY, *([f"--id={visible}"] if visible else [])] if program else []
         self._commands, self._clock = commands, clock
-        self._before: dict[str, int] | None = None
+        self._baseline_mib: dict[str, int] | None = None
 
     def await_free(self) -> None:
         """Wait, with a timeout, for usage to return to the baseline. The first call records the baseline."""
         if not self._command:
             return
         began_at, used = self._clock(), self._used()
-        if self._before is None:
-            self._before = used
+        if self._baseline_mib is None:
+            self._baseline_mib = used
             return
-        while late := {gpu for gpu, mib in used.items() if mib > self._before.get(gpu, mib) + TOLERANCE_MIB}:
+        while late := {
+            gpu for gpu, mib in used.items() if mib > self._baseline_mib.get(gpu, mib) + TOLERANCE_MIB
+        }:
             if self._commands.is_stopped:
                 return
-            if self._clock() - began_at >= TIMEOUT_S:
-                held = ", ".join(f"GPU {gpu} {used[gpu] - self._before[gpu]} MiB" for gpu in sorted(late))
+            if self._clock() - began_at >= RELEASE_TIMEOUT_S:
+                held = ", ".join(
+                    f"GPU {gpu} {used[gpu] - self._baseline_mib[gpu]} MiB" for gpu in sorted(late)
+                )
                 _log.warning(
-                    "GPU memory from the previous attempt is still in use after %.0f s: %s", TIMEOUT_S, held
+                    "GPU memory from the previous attempt is still in use after %.0f s: %s",
+                    RELEASE_TIMEOUT_S,
+                    held,
                 )
                 # Assume that an unrelated process holds the memory, and reset the baseline.
-                self._before = used
+                self._baseline_mib = used
                 return
             self._commands.sleep(INTERVAL_S)
             used = self._used()
@@ -118,7 +124,7 @@ class GpuMemory:
         return {gpu: int(mib) for gpu, _, mib in lines if mib.strip().isdecimal()}
 
 
-class Commands:
+class CommandRunner:
     """Runs one subprocess at a time, with a timeout. Only ``stop`` is thread-safe."""
 
     def __init__(self) -> None:
@@ -129,7 +135,7 @@ class Commands:
     def is_stopped(self) -> bool:
         return self._is_stopped.is_set()
 
-    def run(self, words: Sequence[str], timeout_s: float) -> tuple[int, str]:
+    def run(self, command: Sequence[str], timeout_s: float) -> tuple[int, str]:
         """Run a program, and return its exit code and the tail of its output.
 
         Raises ``OSError`` if it cannot be started. On timeout, kills it and raises ``TimeoutError``.
@@ -137,7 +143,7 @@ class Commands:
         with TemporaryFile() as output:  # not a pipe, which the program's children could hold open
             with fork_lock:
                 self._process = process = subprocess.Popen(
-                    words,
+                    command,
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=subprocess.STDOUT,

@@ -22,8 +22,8 @@ from procguard.client.rendezvous.rounds import Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE
 from procguard.process.exits import FAILURES, Exit, ExitKind
 
-STACKS = "stacks.txt"
-_MEANINGS = {
+STACKS_FILE = "stacks.txt"
+_EXIT_CODE_HINTS = {
     DO_NOT_RETRY: " (not retryable)",
     UNFIT_NODE: " (cannot run on this node)",
 }
@@ -32,9 +32,9 @@ _ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exi
 
 @dataclass
 class _ExitRecord:
-    hung: str = ""
+    hang_reason: str = ""
     """Empty unless the worker timed out."""
-    has_own_signal: bool = False
+    timer_expired: bool = False
     """Whether a timer that the worker set with torch's ``FileTimerClient`` has expired."""
     exit: Exit | None = None
     at: float = inf
@@ -57,14 +57,14 @@ class RoundState:
         group.master_addr, group.master_port = round_.master_addr, round_.master_port
         self._exits, self._stop_began_at = [_ExitRecord() for _ in files], inf
 
-    def ended(self, local_rank: int, exit_: Exit, at: float) -> None:
+    def record_exit(self, local_rank: int, exit_: Exit, at: float) -> None:
         end = self._exits[local_rank]
         end.exit, end.at = exit_, min(end.at, at)
 
-    def mark_hung(self, local_rank: int, why: str, *, has_own_signal: bool) -> None:
+    def mark_hung(self, local_rank: int, why: str, *, timer_expired: bool) -> None:
         """Record that a worker timed out, so that it is reported as failed when the agent terminates it."""
         end = self._exits[local_rank]
-        end.hung, end.has_own_signal, end.at = end.hung or why, has_own_signal, time.time()
+        end.hang_reason, end.timer_expired, end.at = end.hang_reason or why, timer_expired, time.time()
 
     def save_stacks(self, local_rank: int, text: str) -> Path | None:
         """Save ``text``, if any, as the worker's stack dump.
@@ -74,14 +74,14 @@ class RoundState:
         path = self.files[local_rank].error_file
         if path is None:
             return None
-        path = path.with_name(STACKS)
+        path = path.with_name(STACKS_FILE)
         with suppress(OSError):
             if text:
                 path.write_text(text, encoding="utf-8")
             return path if path.exists() else None
         return None
 
-    def stop_begins(self, at: float) -> None:
+    def record_stop_time(self, at: float) -> None:
         """Record the Unix time at which the agent began to terminate the workers."""
         self._stop_began_at = min(self._stop_began_at, at)
 
@@ -110,7 +110,7 @@ class RoundState:
     @property
     def hung_ranks(self) -> set[int]:
         """The local ranks that timed out."""
-        return {rank for rank, end in enumerate(self._exits) if end.hung}
+        return {rank for rank, end in enumerate(self._exits) if end.hang_reason}
 
     def _failure(self, worker: Worker) -> ProcessFailure | None:
         """Return a worker's failure, or None if it has not failed.
@@ -122,12 +122,12 @@ class RoundState:
         error = read_error(files.error_file) if files.error_file else None
         if end.exit is None:
             return None
-        by_agent = end.exit.kind is ExitKind.OPERATOR and not end.hung
+        by_agent = end.exit.kind is ExitKind.OPERATOR and not end.hang_reason
         if by_agent and (error is None or error.written_at > self._stop_began_at):
             return None
-        if not by_agent and not end.hung and end.exit.kind not in FAILURES:
+        if not by_agent and not end.hang_reason and end.exit.kind not in FAILURES:
             return None
-        meaning = _MEANINGS.get(end.exit.code or 0, "")
+        meaning = _EXIT_CODE_HINTS.get(end.exit.code or 0, "")
         return ProcessFailure(
             local_rank=worker.local_rank,
             pid=worker.id or -1,
@@ -136,11 +136,11 @@ class RoundState:
             message=error.message if error else "",
             timestamp=min(error.written_at, end.at) if error else end.at,
             rank=worker.global_rank,
-            text=_ENDED_BY_AGENT if by_agent else end.hung or f"{end.exit.text}{meaning}",
+            text=_ENDED_BY_AGENT if by_agent else end.hang_reason or f"{end.exit.text}{meaning}",
             traceback=error.traceback if error else "",
             stderr_file=str(files.stderr) if _is_nonempty(files.stderr) else "",
             hostname=self.hostname,
-            ended_by_agent=by_agent or bool(end.hung and not end.has_own_signal),
+            ended_by_agent=by_agent or bool(end.hang_reason and not end.timer_expired),
             error_file_data=error.content if error else {},
         )
 

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Mapping
 
 from procguard.agent import core
-from procguard.agent.core import Ending, Outcome
+from procguard.agent.core import Outcome, OutcomeKind
 from procguard.agent.files.event_lines import EventLines
 from procguard.agent.readiness import Readiness
 from procguard.client.rendezvous.rounds import Rendezvous
@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
 """How long ``end`` waits for the background thread to exit."""
-_JOB_WIDE_ENDINGS = (Ending.SUCCEEDED, Ending.FAILED)
+_JOB_WIDE_ENDINGS = (OutcomeKind.SUCCEEDED, OutcomeKind.FAILED)
 
 
 class RoundCalls:
@@ -41,20 +41,20 @@ class RoundCalls:
         self._thread = JobThread("procguard-rounds")
         self.is_joining = False
         """Whether this node is waiting in the rendezvous for other nodes."""
-        self._others_run = False
+        self._exit_barrier_timed_out = False
         self.error: Exception | None = None
         """The exception from a failed rendezvous or exit barrier."""
         self.failure_reason = ""
         """Why the last round was canceled. ``end`` sets this if the job failed."""
-        rendezvous.on_called_off(lambda: post(core.RoundCanceled(rendezvous.called_off())))
+        rendezvous.on_canceled(lambda: post(core.RoundCanceled(rendezvous.cancel_reason())))
 
     @property
     def worker_environment(self) -> Mapping[str, str]:
         return self._rendezvous.worker_environment
 
-    def waits_for(self) -> str:
+    def wait_reason(self) -> str:
         """Describe why the rendezvous has not completed yet."""
-        return self._rendezvous.waits_for()
+        return self._rendezvous.wait_reason()
 
     def join(self) -> None:
         """Join the next round once this node passes its readiness checks."""
@@ -62,7 +62,7 @@ class RoundCalls:
 
     def count_failure(self, text: str) -> None:
         """Report a local worker failure to all nodes."""
-        self._thread.call(lambda: self._post(core.FailureCounted(self._rendezvous.workers_failed(text))))
+        self._thread.call(lambda: self._post(core.FailureReported(self._rendezvous.workers_failed(text))))
 
     def await_others(self, timeout_s: float) -> None:
         """Report that the local workers have succeeded, and enter the exit barrier."""
@@ -78,9 +78,9 @@ class RoundCalls:
         this node leaves.
         """
         self._readiness.stop()
-        if outcome.ending is Ending.FAILED:
-            self.failure_reason = self._rendezvous.called_off()
-        if outcome.ending in _JOB_WIDE_ENDINGS and not self._others_run:
+        if outcome.ending is OutcomeKind.FAILED:
+            self.failure_reason = self._rendezvous.cancel_reason()
+        if outcome.ending in _JOB_WIDE_ENDINGS and not self._exit_barrier_timed_out:
             self._rendezvous.close(outcome.text or "all workers succeeded")
         else:  # a local problem, such as being rejected, must not end the job for the other nodes
             self._rendezvous.leave()
@@ -89,7 +89,7 @@ class RoundCalls:
     def _join(self) -> None:
         if why := self._readiness.await_ready():
             self.error = NodeUnfit(f"this node is leaving the job: {why}")
-            self._post(core.NotJoined(why, Ending.UNFIT))
+            self._post(core.NotJoined(why, OutcomeKind.UNFIT))
             return
         try:
             self.is_joining = True
@@ -97,10 +97,12 @@ class RoundCalls:
                 joined = self._rendezvous.join()
             self._post(core.Joined(joined))
             # AgentCore ignores a RoundCanceled event that arrives before Joined, so post it again.
-            if why := self._rendezvous.called_off():
+            if why := self._rendezvous.cancel_reason():
                 self._post(core.RoundCanceled(why))
         except RendezvousClosed as error:
-            self._post(core.NotJoined(str(error), Ending.SUCCEEDED if error.succeeded else Ending.FAILED))
+            self._post(
+                core.NotJoined(str(error), OutcomeKind.SUCCEEDED if error.succeeded else OutcomeKind.FAILED)
+            )
         except Exception as error:  # noqa: BLE001 - a custom rendezvous may raise anything
             self.error = error
             self._post(core.NotJoined(str(error)))
@@ -113,11 +115,11 @@ class RoundCalls:
             succeeded = self._rendezvous.all_finished(timeout_s)
         except Exception as error:  # noqa: BLE001 - re-raised by the agent's main thread
             self.error = error
-            self._post(core.OthersFinished(Ending.NO_ROUND, str(error)))
+            self._post(core.OthersFinished(OutcomeKind.RENDEZVOUS_FAILED, str(error)))
             return
         if not succeeded:
-            if self._rendezvous.called_off():
+            if self._rendezvous.cancel_reason():
                 return  # the on_called_off callback has posted RoundCanceled
-            self._others_run = True
+            self._exit_barrier_timed_out = True
             _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
         self._post(core.OthersFinished())

@@ -96,10 +96,10 @@ class AgentOptions(NamedTuple):
     """The time between SIGTERM and SIGKILL when workers are restarted."""
     stuck_timeout_s: float | None
     """How long a worker may stay in uninterruptible sleep (D state)."""
-    prefix: str | None
+    log_line_prefix_template: str | None
     on_agent_death: OnAgentDeath
     signal_names: str
-    diagnoses: bool
+    diagnosis_enabled: bool
     """Whether Python workers report their collectives, stacks and exceptions for root cause analysis."""
     preload: tuple[str, ...] | None
     """Extra packages to import ahead of time, so that workers restart faster. None disables warm restarts."""

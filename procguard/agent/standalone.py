@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from procguard.agent.endpoints import LOOPBACK
 from procguard.client.rendezvous.rounds import Node, Round
-from procguard.system.servers import HeldPort
+from procguard.system.servers import ReservedPort
 
 
 class StandaloneRendezvous:
@@ -32,26 +32,26 @@ class StandaloneRendezvous:
         self._max_restarts = max_restarts
         self._next_round = first_round
         self._restart_count = restart_count
-        self._port: HeldPort | None = None
+        self._port: ReservedPort | None = None
         self._lock = threading.Lock()
 
     def join(self) -> Round:
         """Return the next round, with a newly reserved ``MASTER_PORT``."""
         with self._lock:
             self._release_port()
-            self._port = HeldPort()
+            self._port = ReservedPort()
             number, self._next_round = self._next_round, self._next_round + 1
             return Round(number, self._restart_count, 0, (self._node,), LOOPBACK, self._port.port)
 
-    def waits_for(self) -> str:
+    def wait_reason(self) -> str:
         """Return why ``join`` is blocked. Always empty, because it never blocks."""
         return ""
 
-    def called_off(self) -> str:
+    def cancel_reason(self) -> str:
         """Return why the round was canceled. Always empty, because no other node can cancel it."""
         return ""
 
-    def on_called_off(self, callback: Callable[[], None]) -> None:
+    def on_canceled(self, callback: Callable[[], None]) -> None:
         """Ignore the callback, because rounds are never canceled."""
 
     def workers_failed(self, text: str) -> bool:

@@ -73,7 +73,7 @@ class StoreHost:
             self._kill()
             self._thread.join(0.1)
         self._listener.close()
-        self._discard()
+        self._kill_and_reap()
 
     def _serve(self) -> None:
         while not self._is_closed:
@@ -98,7 +98,7 @@ class StoreHost:
         if request["network"] != os.readlink("/proc/self/ns/net"):
             return "it runs in another network namespace"
         if self._process is None or self._process.poll() is not None:
-            self._discard()
+            self._kill_and_reap()
             try:
                 self._start(request["python"], request["environment"])
             except OSError as error:
@@ -128,14 +128,14 @@ class StoreHost:
             with self._control.makefile() as answers:
                 return str(json.loads(answers.readline()))
         except (OSError, ValueError):
-            self._discard()
+            self._kill_and_reap()
             return "the store's process exited or did not answer"
 
     def _kill(self) -> None:
         if process := self._process:
             process.kill()
 
-    def _discard(self) -> None:
+    def _kill_and_reap(self) -> None:
         self._kill()
         if self._process is not None:
             self._process.wait()

@@ -22,8 +22,8 @@ from procguard.agent.store_host import StoreHost
 
 _log = logging.getLogger(__name__)
 
-STARTUP = str(Path(hook.__file__).with_name("startup"))
-STORE = "store.sock"
+STARTUP_DIRECTORY = str(Path(hook.__file__).with_name("startup"))
+STORE_SOCKET = "store.sock"
 
 
 class WorkerHook:
@@ -40,7 +40,7 @@ class WorkerHook:
     def __init__(
         self, stack: ExitStack, *, diagnose: bool, log_imports: bool, hosts_store: bool, interval_s: float
     ) -> None:
-        self.diagnoses = diagnose
+        self.diagnosis_enabled = diagnose
         self._settings = {"diagnose": diagnose, "log_imports": log_imports, "interval_s": interval_s}
         self._directory: Path | None = None
         self._store: StoreHost | None = None
@@ -49,7 +49,7 @@ class WorkerHook:
                 directory = TemporaryDirectory(prefix="procguard_hook_", ignore_cleanup_errors=True)
                 self._directory = Path(stack.enter_context(directory))
                 if hosts_store:
-                    self._store = stack.enter_context(closing(StoreHost(self._directory / STORE)))
+                    self._store = stack.enter_context(closing(StoreHost(self._directory / STORE_SOCKET)))
             except OSError as error:
                 _log.warning("Hang diagnosis and warm restarts are unavailable: %s", error)
 
@@ -78,21 +78,23 @@ class WorkerHook:
         if self._store:
             self._store.end_round()
 
-    def environment(self, local_rank: int, inherited: Mapping[str, str], progress: str) -> dict[str, str]:
+    def environment(
+        self, local_rank: int, inherited: Mapping[str, str], progress_socket: str
+    ) -> dict[str, str]:
         """Return the environment variables that load and configure the hook in a worker."""
         if self._directory is None:
             return {}
         settings = {
             **self._settings,
-            "path": STARTUP,
+            "path": STARTUP_DIRECTORY,
             "prefix": f"{self._directory}/{local_rank}",
-            "progress": progress,
-            "store": f"{self._directory}/{STORE}" if self._store else "",
+            "progress": progress_socket,
+            "store": f"{self._directory}/{STORE_SOCKET}" if self._store else "",
         }
-        paths = [STARTUP, *([inherited["PYTHONPATH"]] if inherited.get("PYTHONPATH") else [])]
+        paths = [STARTUP_DIRECTORY, *([inherited["PYTHONPATH"]] if inherited.get("PYTHONPATH") else [])]
         return {hook.VARIABLE: json.dumps(settings), "PYTHONPATH": os.pathsep.join(paths)}
 
-    def processes(self, local_rank: int) -> dict[int, Path]:
+    def sockets_by_pid(self, local_rank: int) -> dict[int, Path]:
         """Return the hook sockets of a worker and its Python subprocesses, newest first."""
         with suppress(OSError):
             paths = self._directory.glob(f"{local_rank}-*.sock") if self._directory else ()

@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from procguard.agent import core
-from procguard.agent.diagnosis.collector import Share
+from procguard.agent.diagnosis.collector import ExchangeFn
 from procguard.agent.diagnosis.investigator import Investigator, Stall
 from procguard.agent.files.event_lines import EventLines
 from procguard.agent.results import RoundState
@@ -31,9 +31,9 @@ from procguard.system.threads import JobThread
 
 _log = logging.getLogger(__name__)
 
-NOTE = struct.Struct(">Qd?")
+IDLE_REPORT = struct.Struct(">Qd?")
 """The wire format: round number, idle time in seconds, and whether the other nodes should publish theirs."""
-INTERVALS = 2
+EXCHANGE_PERIOD = 2
 """How often the nodes exchange idle times, in multiples of ``StepWatch.interval_s``."""
 
 
@@ -53,7 +53,7 @@ class WorkerMonitor:
         state: RoundState,
         steps: StepWatch,
         directory: Path | None,
-        share: Share | None,
+        exchange_values: ExchangeFn | None,
         events: EventLines,
         post: Callable[[object], None],
         stack: ExitStack,
@@ -61,15 +61,21 @@ class WorkerMonitor:
         self._state, self._events = state, events
         self.hook = WorkerHook(
             stack,
-            diagnose=options.diagnoses,
+            diagnose=options.diagnosis_enabled,
             log_imports=options.preload is not None,
             hosts_store=options.on_agent_death == "kill",
             interval_s=steps.interval_s,
         )
-        steps.is_hooked = self.hook.is_running_in
-        self.investigator = Investigator(self.hook, steps, share, state.hostname, post, events.write)
+        steps.reports_collectives = self.hook.is_running_in
+        self.investigator = Investigator(
+            self.hook, steps, exchange_values, state.hostname, post, events.write
+        )
         stack.callback(self.investigator.close)
-        self._other_nodes = stack.enter_context(closing(OtherNodes(steps, share))) if share else None
+        self._idle_time_exchange = (
+            stack.enter_context(closing(IdleTimeExchange(steps, exchange_values)))
+            if exchange_values
+            else None
+        )
         self.liveness = Liveness(os.environ, directory, options.stuck_timeout_s, steps, post, stack)
 
     def begin_round(self) -> None:
@@ -81,8 +87,8 @@ class WorkerMonitor:
         self.hook.repair()
         if is_round_active:
             self.investigator.check(self._state.pids)
-            if self._other_nodes and len(self._state.round.nodes) > 1:
-                self._other_nodes.check(self._state.round.number)
+            if self._idle_time_exchange and len(self._state.round.nodes) > 1:
+                self._idle_time_exchange.check(self._state.round.number)
 
     def on_hang(self, hang: Hang, workers: Workers) -> core.WorkerHangs | None:
         """Handle the timeout of a single worker.
@@ -104,11 +110,11 @@ class WorkerMonitor:
             _log.warning("local rank %d %s%s", rank, hang.why, f" (stacks: {path})" if path else "")
         if hang.is_report_only:
             return None
-        self._state.mark_hung(rank, hang.why, has_own_signal=hang.timer is not None)
+        self._state.mark_hung(rank, hang.why, timer_expired=hang.timer is not None)
         if hang.timer is not None:
-            self.investigator.stop_begins(self._state.pids, hang.why, has_failed=True)
+            self.investigator.capture_before_stop(self._state.pids, hang.why, has_failed=True)
             workers.signal(hang.timer.signal, rank)
-        return core.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_stuck=hang.is_stuck)
+        return core.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_uninterruptible=hang.is_stuck)
 
     def on_stall(self, stall: Stall) -> core.WorkerHangs | None:
         """Handle an expired progress timeout: mark the blamed workers as hung, and return an event.
@@ -120,7 +126,7 @@ class WorkerMonitor:
             return None
         hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
         for rank in hung:
-            self._state.mark_hung(rank, stall.why, has_own_signal=False)
+            self._state.mark_hung(rank, stall.why, timer_expired=False)
         path = self._state.save_stacks(min(hung), "")
         text = "; ".join(part for part in (f"the workers {stall.why}", stall.diagnosis.summary) if part)
         stacks = f" (stacks: {path})" if path else ""
@@ -131,45 +137,49 @@ class WorkerMonitor:
         """Pass the workers' exits to the analysis. Skip hung workers, unless they recorded an error."""
         failures, hung = self._state.failures(), self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
-        self.investigator.stop_ends(own, self._state.finished - hung)
+        self.investigator.record_exits(own, self._state.finished - hung)
 
 
-class OtherNodes:
+class IdleTimeExchange:
     """Exchanges idle times between nodes, so that progress on any node resets the progress timeout on all.
 
     To limit traffic, the nodes publish empty messages until one of them has been idle for a quarter of the
     timeout. That node then asks all nodes to publish their idle times.
     """
 
-    def __init__(self, steps: StepWatch, share: Share) -> None:
-        self._steps, self._share = steps, share
+    def __init__(self, steps: StepWatch, exchange_values: ExchangeFn) -> None:
+        self._steps, self._exchange_values = steps, exchange_values
         self._thread = JobThread("procguard-nodes")
         self._exchanging: Future[None] | None = None
-        self._due_at = 0.0
-        self._is_requested = self._was_answered = False
+        self._next_exchange_at = 0.0
+        self._should_publish = self._has_reached_server = False
 
     def check(self, round_number: int) -> None:
         """Start an exchange in the background if it is time for one. Call this periodically."""
         now = time.monotonic()
-        if now >= self._due_at and (self._exchanging is None or self._exchanging.done()):
-            self._due_at = now + INTERVALS * self._steps.interval_s
+        if now >= self._next_exchange_at and (self._exchanging is None or self._exchanging.done()):
+            self._next_exchange_at = now + EXCHANGE_PERIOD * self._steps.interval_s
             self._exchanging = self._thread.submit(lambda: self.exchange(round_number))
 
     def exchange(self, round_number: int) -> None:
-        idle_s, is_requesting = self._steps.own_idle_s()
-        note = NOTE.pack(round_number, idle_s, is_requesting) if is_requesting or self._is_requested else b""
-        values = self._share("progress", note)
+        idle_s, is_requesting = self._steps.local_idle_s()
+        note = (
+            IDLE_REPORT.pack(round_number, idle_s, is_requesting)
+            if is_requesting or self._should_publish
+            else b""
+        )
+        values = self._exchange_values("progress", note)
         if values is None:
             # The rendezvous server is unreachable. Another node may have paused the timeout without this node
             # knowing, so reset the idle time.
-            if self._was_answered:
-                self._steps.on_other_nodes(0.0)
+            if self._has_reached_server:
+                self._steps.update_global_idle_s(0.0)
             return
-        notes = [NOTE.unpack_from(value) for value in values if len(value) >= NOTE.size]
+        notes = [IDLE_REPORT.unpack_from(value) for value in values if len(value) >= IDLE_REPORT.size]
         notes = [each for each in notes if each[0] == round_number]
-        self._is_requested, self._was_answered = any(each[2] for each in notes), True
+        self._should_publish, self._has_reached_server = any(each[2] for each in notes), True
         if notes:
-            self._steps.on_other_nodes(min(each[1] for each in notes))
+            self._steps.update_global_idle_s(min(each[1] for each in notes))
 
     def close(self) -> None:
         self._thread.close(0.0, cancel=True)

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, nullcontext
 from math import inf
 
 from procguard.agent import core
-from procguard.agent.environment import SIGNALS
+from procguard.agent.environment import SIGNALS_VARIABLE
 from procguard.agent.files.console import Console
 from procguard.agent.files.event_lines import EventLines
 from procguard.agent.files.run_record import RunRecord
@@ -58,7 +58,9 @@ class WorkerRunner:
             self._standby = stack.enter_context(
                 closing(Standby(preparation.hook, events.write, options.preload))
             )
-        self.console = stack.enter_context(closing(Console(state.group.spec, options.prefix, state.hostname)))
+        self.console = stack.enter_context(
+            closing(Console(state.group.spec, options.log_line_prefix_template, state.hostname))
+        )
         self._stop = core.StopWorkers("")
         self._kill_at = -inf
         """The monotonic time at which a stop in progress escalates to SIGKILL."""
@@ -76,7 +78,7 @@ class WorkerRunner:
         if not adopted or size != spec.local_world_size or spec.rdzv_handler is not None:
             if adopted:
                 _log.warning("Terminated %d workers left by a previous agent", len(adopted))
-            self.workers.forget_all()
+            self.workers.terminate_adopted()
             return frozenset()
         self._state.begin(round_, self.preparation.files(round_))
         self.console.show(self._state.group.workers, self._state.files, from_end=True)
@@ -93,16 +95,16 @@ class WorkerRunner:
         where = f"; logs in {self.preparation.directory}" if self.preparation.directory else ""
         _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
 
-    def start(self, from_rendezvous: Mapping[str, str], from_monitor: Mapping[str, str]) -> None:
+    def start(self, rendezvous_env: Mapping[str, str], monitor_env: Mapping[str, str]) -> None:
         """Start the workers with these extra environment variables. Post ``NotStarted`` on failure."""
         # If the user has set PROCGUARD_LIGHTHOUSE or PROCGUARD_JOB_ID, ignore ``rendezvous_env`` entirely.
-        if any(name in os.environ for name in from_rendezvous):
-            from_rendezvous = {}
-        variables = {SIGNALS: self._options.signal_names, **from_rendezvous, **from_monitor}
+        if any(name in os.environ for name in rendezvous_env):
+            rendezvous_env = {}
+        variables = {SIGNALS_VARIABLE: self._options.signal_names, **rendezvous_env, **monitor_env}
         variables |= self.snapshots.environment
         workers, files = self._state.group.workers, self._state.files
         try:
-            starts = self.preparation.starts(self._state.round, workers, files, variables)
+            starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
             with self._standby.starting(starts) if self._standby else nullcontext() as forker:
                 self.workers.start(starts, forker)
             self.console.show(workers, files)
@@ -110,7 +112,7 @@ class WorkerRunner:
             self._post(core.NotStarted(str(error)))
         # An OSError points to a faulty node, because the log directory was writable earlier.
         except (NodeUnfit, OSError) as error:
-            self._post(core.NotStarted(str(error), core.Ending.NO_RESOURCES))
+            self._post(core.NotStarted(str(error), core.OutcomeKind.NO_RESOURCES))
 
     def stop(self, stop: core.StopWorkers, began_at: float) -> None:
         """Signal the workers, and post ``WorkersStopped`` once they exit. ``began_at`` is Unix time."""
@@ -118,7 +120,7 @@ class WorkerRunner:
         def on_stopped(unkillable: list[int]) -> None:
             self._kill_at = -inf
             duration_ms = round((time.time() - began_at) * 1000, 3)
-            self._events.status("STOPPED", duration_ms=duration_ms, because=stop.because)
+            self._events.status("STOPPED", duration_ms=duration_ms, because=stop.reason)
             self._post(core.WorkersStopped(tuple(unkillable)))
 
         reason = StopReason.SHUTDOWN if stop.is_final else StopReason.RECOVERY
@@ -127,15 +129,15 @@ class WorkerRunner:
         if now >= self._kill_at:  # a repeated stop request does not postpone SIGKILL
             self._kill_at = now + timeout_s
         self.snapshots.before_workers_stop(is_final=stop.is_final)
-        self.workers.begin_stop(Stop(reason, stop.because), timeout_s, on_stopped, signal=stop.signal)
+        self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)
 
-    def waits_for(self) -> str:
+    def describe_pending_stop(self) -> str:
         """Describe the workers that have yet to exit. Return "" if no stop is in progress."""
         if (left_s := self._kill_at - time.monotonic()) <= 0:
             return ""
         ranks = ", ".join(map(str, self._state.pids))
         remaining = f"local rank {ranks}" if ranks else "child processes of the workers"
         return (
-            f"{remaining} to exit ({self._stop.because}); sending SIGKILL in {left_s:.0f} s, "
+            f"{remaining} to exit ({self._stop.reason}); sending SIGKILL in {left_s:.0f} s, "
             f"or immediately if you press Ctrl-C {'again' if self._stop.signal else 'twice'}"
         )

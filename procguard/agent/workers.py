@@ -21,8 +21,8 @@ from procguard.process.manager import Output, ProcessManager
 from procguard.process.spawn import NO_ROOM, Forker
 from procguard.system.signals import signal_name
 
-_NAME = "local-rank-"
-_ADOPTED = ("-",)
+_WORKER_ID_PREFIX = "local-rank-"
+_PLACEHOLDER_COMMAND = ("-",)
 """The placeholder command of an adopted worker, until the worker is restarted."""
 _NO_ROTATION = LogRotation(max_bytes=1 << 62, backups=0)
 """Disables log rotation, so that the job's full output is kept, as under torchrun."""
@@ -69,7 +69,7 @@ class Workers:
         """
         futures = []
         for one in starts:
-            name = f"{_NAME}{one.local_rank}"
+            name = f"{_WORKER_ID_PREFIX}{one.local_rank}"
             self._register(name, one.command)
             output = replace(one.output, forker=forker)
             futures.append(self._manager.begin_start(name, 0.0, one.environment, output))
@@ -85,17 +85,17 @@ class Workers:
     def adopt(self, local_ranks: Iterable[int]) -> set[int]:
         """Adopt the workers of a crashed agent, and return the local ranks that are still running."""
         for local_rank in local_ranks:
-            self._register(f"{_NAME}{local_rank}", _ADOPTED)
+            self._register(f"{_WORKER_ID_PREFIX}{local_rank}", _PLACEHOLDER_COMMAND)
         return {local_rank_of(name) for name in self._manager.adopt()}
 
-    def forget_all(self) -> None:
+    def terminate_adopted(self) -> None:
         self._manager.stop_all_workers(reason=StopReason.RECOVERY, because="its agent crashed")
         for name in self._configs:
             self._manager.unregister_worker(name)
         self._configs.clear()
 
     def begin_stop(
-        self, stop: Stop, timeout_s: float, stopped: Callable[[list[int]], None], signal: int | None = None
+        self, stop: Stop, timeout_s: float, on_stopped: Callable[[list[int]], None], signal: int | None = None
     ) -> None:
         """Begin terminating all workers and their descendants.
 
@@ -110,7 +110,7 @@ class Workers:
             self._manager.register_worker_config(name, config.model_copy(update=ending))
         futures = {name: self._manager.begin_stop(name, stop) for name in self._configs}
         threading.Thread(
-            target=_report_when_stopped, args=(futures, stopped), name="procguard-stop", daemon=True
+            target=_report_when_stopped, args=(futures, on_stopped), name="procguard-stop", daemon=True
         ).start()
 
     def kill(self, stop: Stop) -> None:
@@ -135,8 +135,10 @@ class Workers:
 
 
 def local_rank_of(worker_id: str) -> int:
-    return int(worker_id.removeprefix(_NAME))
+    return int(worker_id.removeprefix(_WORKER_ID_PREFIX))
 
 
-def _report_when_stopped(futures: Mapping[str, Future[bool]], stopped: Callable[[list[int]], None]) -> None:
-    stopped([local_rank_of(name) for name, future in futures.items() if not future.result()])
+def _report_when_stopped(
+    futures: Mapping[str, Future[bool]], on_stopped: Callable[[list[int]], None]
+) -> None:
+    on_stopped([local_rank_of(name) for name, future in futures.items() if not future.result()])

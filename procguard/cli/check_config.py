@@ -15,7 +15,7 @@ from procguard.config.guard import GuardConfig
 from procguard.config.problems import Problem
 from procguard.guard.config_file import checked
 
-INVALID = 2
+EXIT_CODE_INVALID = 2
 
 
 @click.command("check-config")
@@ -41,7 +41,7 @@ def check_config(ctx: click.Context, *, file: Path, json_wanted: bool, elsewhere
         for problem in problems:
             click.echo(str(problem), err=True)
     if problems:
-        ctx.exit(INVALID)
+        ctx.exit(EXIT_CODE_INVALID)
 
 
 def as_text(file: Path, config: GuardConfig) -> str:

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from procguard.admin.query import Target, ask, find, parsed, timeout_of
-from procguard.cli.find_guard import find_guard, named_guard, only_guard, state_file_in
-from procguard.cli.status_and_kill import NO_GUARD, lighthouse_is_named
+from procguard.cli.find_guard import configured_state_file, find_guard, sole_running_guard, specified_guard
+from procguard.cli.status_and_kill import NO_GUARD, lighthouse_env_is_set
 from procguard.env import parse_name, parse_path
 from procguard.errors import GuardUnreachable, LighthouseUnreachable, ProcGuardError, UsageError
 from procguard.guard.control.client import ControlClient
@@ -42,12 +42,12 @@ class RunningGuard:
         self._timeout_s = timeout_s
 
     def failures(self, count: int) -> list[dict[str, Any]]:
-        return list(self._ask("failures", count=count))
+        return list(self._request("failures", count=count))
 
     def failure(self, failure_id: str) -> dict[str, Any]:
-        return dict(self._ask("failure", failure_id=failure_id))
+        return dict(self._request("failure", failure_id=failure_id))
 
-    def _ask(self, verb: str, **arguments: object) -> Any:
+    def _request(self, verb: str, **arguments: object) -> Any:
         with ControlClient(self._socket, self._timeout_s) as client:
             return client.ask(verb, **arguments)
 
@@ -59,7 +59,7 @@ class ExitedGuard:
         self._reports = FailureReports(directory)
 
     def failures(self, count: int) -> list[dict[str, Any]]:
-        return self._reports.listed(count)
+        return self._reports.latest_summaries(count)
 
     def failure(self, failure_id: str) -> dict[str, Any]:
         report = self._reports.find(failure_id)
@@ -104,9 +104,9 @@ def find_sources(flags: Mapping[str, Any]) -> Sources:
         guard = _named_guard(flags["config"], flags["socket"], timeout_s) if of_guard else None
         target = find(flags["lighthouse"], flags["keys"]) if of_lighthouse else None
         return Sources(guard, target, job_id, timeout_s)
-    is_named = lighthouse_is_named()
+    is_named = lighthouse_env_is_set()
     try:
-        local_guard = named_guard(None, None) or only_guard()
+        local_guard = specified_guard(None, None) or sole_running_guard()
     except UsageError:  # more than one guard is running
         if not is_named:
             raise
@@ -122,7 +122,7 @@ def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> Fa
     except GuardUnreachable:
         if config is None:
             raise
-        state_file = state_file_in(parse_path(config))
+        state_file = configured_state_file(parse_path(config))
         directory = state_file.with_name(state_file.name + DIRECTORY_SUFFIX) / DIRECTORY_NAME
         if not os.path.isdir(directory):  # unlike Path.is_dir, this does not raise if access is denied
             raise
@@ -139,7 +139,7 @@ def query_sources(sources: Sources) -> FailureData:
     errors: list[ProcGuardError] = []
     if sources.lighthouse:
         try:
-            jobs = _jobs(sources.lighthouse, sources)
+            jobs = _fetch_jobs(sources.lighthouse, sources)
         except LighthouseUnreachable as error:
             errors.append(LighthouseUnreachable(f"{NO_GUARD}: {error}") if sources.is_fallback else error)
         except ProcGuardError as error:
@@ -154,7 +154,7 @@ def query_sources(sources: Sources) -> FailureData:
     return FailureData(jobs, failures, time.time(), errors)
 
 
-def _jobs(target: Target, sources: Sources) -> tuple[JobView, ...]:
+def _fetch_jobs(target: Target, sources: Sources) -> tuple[JobView, ...]:
     jobs = ask(target, sources.job_id, sources.timeout_s).jobs
     if sources.job_id and not jobs:
         raise UsageError(f"no job {sources.job_id!r} at this lighthouse; run `procguard status` to list jobs")

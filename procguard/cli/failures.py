@@ -31,7 +31,7 @@ TARGET_HELP = (
 )
 
 
-def _source_options(command: Callable[..., Any]) -> Callable[..., Any]:
+def _guard_and_lighthouse_options(command: Callable[..., Any]) -> Callable[..., Any]:
     job = click.option(
         "--job", default="", metavar="ID", callback=not_empty, help="Show only this job (lighthouse only)."
     )
@@ -61,7 +61,7 @@ def _exit_on_errors(failure_data: FailureData) -> None:
     show_default=True,
     help="Number of entries per list.",
 )
-@_source_options
+@_guard_and_lighthouse_options
 @click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object.")
 def failures(*, which: str | None, count: int, json_wanted: bool, **options: Any) -> None:
     """Show recent replica and worker failures and their cost.
@@ -77,7 +77,7 @@ def failures(*, which: str | None, count: int, json_wanted: bool, **options: Any
     if json_wanted:
         click.echo(json.dumps(_as_json(failure_data), indent=2))
     else:
-        _print(failure_data, count)
+        _print_failures(failure_data, count)
     _exit_on_errors(failure_data)
 
 
@@ -116,30 +116,32 @@ def _as_json(failure_data: FailureData) -> dict[str, Any]:
     return result
 
 
-def _print(failure_data: FailureData, count: int) -> None:
+def _print_failures(failure_data: FailureData, count: int) -> None:
     if failure_data.jobs == ():
         click.echo("No jobs at this lighthouse")
     for job in failure_data.jobs or ():
         click.echo(f"Job {printable(job.job_id)}: {incidents.summary(job)}")
         if job.health:
             click.echo(f"The job has been {printable(health.headline(job.health, job.outcome))}")
-        for line in health.outcome(job.outcome):
+        for line in health.outcome_lines(job.outcome):
             click.echo(printable(line))
         notable = incidents.notable_incidents(job.incidents)
         rows = [incidents.row(one, failure_data.at) for one in notable[-count:]]
-        _print_table(incidents.HEADINGS, rows, incidents.NUMBERS)
+        _print_table(incidents.HEADINGS, rows, incidents.RIGHT_ALIGNED_COLUMNS)
         if job.health:
             _print_table(health.HEADINGS, health.incident_rows(job.health, failure_data.at)[-count:])
     if failure_data.failures is not None:
         shown = failure_data.failures[:count]
-        kept = f"The guard recorded {incidents.counted(len(failure_data.failures), 'failure')}"
+        kept = f"The guard recorded {incidents.pluralize(len(failure_data.failures), 'failure')}"
         click.echo(f"{kept}; run `procguard failures WORKER` for a worker's latest report" if shown else kept)
         rows = [worker_failures.row(one) for one in reversed(shown)]
         _print_table(worker_failures.HEADINGS, rows)
 
 
-def _print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[int] = ()) -> None:
-    if lines := incidents.table_lines(headings, rows, right, width_of_terminal()):
+def _print_table(
+    headings: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: Sequence[int] = ()
+) -> None:
+    if lines := incidents.table_lines(headings, rows, right_aligned, width_of_terminal()):
         click.echo("\n".join([*lines, ""]))
 
 
@@ -147,7 +149,7 @@ def _print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: 
 
 
 @click.command(epilog=TARGET_HELP)
-@_source_options
+@_guard_and_lighthouse_options
 def report(**options: Any) -> None:
     """Print a failure report in Markdown.
 

@@ -26,8 +26,8 @@ from click.core import ParameterSource
 from procguard.env import GUARD_SOCKET, guard_folders, parse_path
 from procguard.errors import ConfigError, GuardUnreachable, UsageError
 from procguard.guard.control.client import user_name
-from procguard.guard.control.registry import Entry, running
-from procguard.guard.control.socket_file import listener_pid, socket_places
+from procguard.guard.control.registry import Entry, running_guards
+from procguard.guard.control.socket_file import candidate_socket_paths, listener_pid
 
 GUARDS_SHOWN_MAX = 20
 START_HINT = "Start one with `procguard --config FILE`"
@@ -47,16 +47,16 @@ def find_guard(config: str | None = None, socket: str | None = None) -> GuardLoc
         UsageError: The options conflict, or several guards are running and none is selected.
         GuardUnreachable: No guard is running.
     """
-    found = named_guard(config, socket) or only_guard()
+    found = specified_guard(config, socket) or sole_running_guard()
     if found:
         return found
     raise GuardUnreachable(
-        f"no guard is running for this user ({_user()}). {START_HINT}, or use --socket PATH or --config "
-        "FILE to select a guard that has a different user or /tmp directory"
+        f"no guard is running for this user ({_current_user()}). {START_HINT}, or use --socket PATH or "
+        "--config FILE to select a guard that has a different user or /tmp directory"
     )
 
 
-def named_guard(config: str | None, socket: str | None) -> GuardLocation | None:
+def specified_guard(config: str | None, socket: str | None) -> GuardLocation | None:
     """Return the guard given by ``--config``, ``--socket`` or ``PROCGUARD_GUARD_SOCKET``, or None."""
     if config and socket:
         raise UsageError("--config and --socket are mutually exclusive; remove one")
@@ -68,17 +68,18 @@ def named_guard(config: str | None, socket: str | None) -> GuardLocation | None:
     return GuardLocation(variable, GUARD_SOCKET.name) if isinstance(variable, Path) else None
 
 
-def only_guard() -> GuardLocation | None:
+def sole_running_guard() -> GuardLocation | None:
     """Return this user's only running guard, or None. Raises ``UsageError`` if there are several."""
-    guards = running(guard_folders())
+    guards = running_guards(guard_folders())
     if len(guards) > 1:
         raise UsageError(
-            f"{len(guards)} guards are running for this user ({_user()}); select one:\n{_listed(guards)}"
+            f"{len(guards)} guards are running for this user ({_current_user()}); select one:\n"
+            f"{_format_guard_list(guards)}"
         )
     return GuardLocation(Path(guards[0].socket), "the local guard") if guards else None
 
 
-def _listed(guards: Sequence[Entry], *, by_config: bool = True) -> str:
+def _format_guard_list(guards: Sequence[Entry], *, by_config: bool = True) -> str:
     """Format one line per guard, showing the ``--config`` or ``--socket`` option that selects it."""
     served = Counter(guard.config for guard in guards)
     lines = []
@@ -95,15 +96,17 @@ def _listed(guards: Sequence[Entry], *, by_config: bool = True) -> str:
 def _find_by_config(config: Path) -> GuardLocation:
     real_path = os.path.realpath(config)
     origin = f"--config {config}"
-    guards = [guard for guard in running(guard_folders()) if guard.config == real_path]
+    guards = [guard for guard in running_guards(guard_folders()) if guard.config == real_path]
     if guards and (guard := _select_by_state_file(guards, config)):
         return GuardLocation(Path(guard.socket), origin)
-    places = socket_places(state_file_in(config), guard_folders())
-    for place in places:
-        if _has_listener(place):
-            return GuardLocation(place, origin)
+    places = candidate_socket_paths(configured_state_file(config), guard_folders())
+    for socket_path in places:
+        if _is_listening(socket_path):
+            return GuardLocation(socket_path, origin)
     looked = f" (checked {places[0]})" if places else ""
-    others = f". Other guards that use this file:\n{_listed(guards, by_config=False)}" if guards else ""
+    others = (
+        f". Other guards that use this file:\n{_format_guard_list(guards, by_config=False)}" if guards else ""
+    )
     raise GuardUnreachable(
         f"no guard is running with {config}{looked}. Start it with `procguard --config {config}`{others}"
     )
@@ -113,11 +116,11 @@ def _select_by_state_file(guards: Sequence[Entry], config: Path) -> Entry | None
     from procguard.config.loader import ConfigLoader  # imported lazily, because only --config needs it
 
     try:
-        state_file = os.path.realpath(state_file_in(config))
+        state_file = os.path.realpath(configured_state_file(config))
     except UsageError as error:  # the config file is invalid or uses an unset environment variable
         if len(guards) == 1:
             return guards[0]
-        listed = _listed(guards, by_config=False)
+        listed = _format_guard_list(guards, by_config=False)
         raise UsageError(
             f"{error}\n{len(guards)} guards are running with this file; select one:\n{listed}"
         ) from None
@@ -127,15 +130,15 @@ def _select_by_state_file(guards: Sequence[Entry], config: Path) -> Entry | None
     return guards[0] if len(guards) == 1 and not ConfigLoader(config).state_file_varies() else None
 
 
-def _has_listener(place: Path) -> bool:
+def _is_listening(socket_path: Path) -> bool:
     try:
-        return listener_pid(place) is not None
+        return listener_pid(socket_path) is not None
     except PermissionError:
         # Assume that another user's guard owns the socket. Connecting to it will report the permission error.
         return True
 
 
-def state_file_in(config: Path) -> Path:
+def configured_state_file(config: Path) -> Path:
     """Read the ``state.state_file`` setting from ``config`` without validating the other settings."""
     from procguard.config.loader import ConfigLoader  # imported lazily, because only --config needs it
 
@@ -145,7 +148,7 @@ def state_file_in(config: Path) -> Path:
         raise UsageError(f"--config: {error}") from None
 
 
-def _user() -> str:
+def _current_user() -> str:
     return user_name(os.geteuid())
 
 

@@ -32,11 +32,11 @@ from procguard.process.output.follower import LogFollower, sequential
 from procguard.system.files import is_at_path
 
 POLL_S = 0.2
-POLLS_PER_PATH_REQUEST = 10
+POLLS_PER_LOG_PATH_REFRESH = 10
 BLOCK_BYTES = 64 << 10
 TAIL_BYTES_MAX = 16 << 20
 READ_BYTES_MAX = 4 << 20
-LOST_POLLS_MAX = 10
+BACKUP_WAIT_POLLS_MAX = 10
 """How many polls to wait for a backup to appear after the log was truncated."""
 TAIL_ATTEMPTS_MAX = 3
 BACKUPS_MAX = 100
@@ -55,7 +55,7 @@ def _last_lines(fd: int, end: int, count: int) -> list[bytes]:
 
 
 @contextlib.contextmanager
-def _opened(path: Path) -> Iterator[int | None]:
+def _open_regular_file(path: Path) -> Iterator[int | None]:
     """Yield a file descriptor, or None if the path is not a readable regular file."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -68,7 +68,7 @@ def _opened(path: Path) -> Iterator[int | None]:
         os.close(fd)
 
 
-def _identity(path: Path) -> object:
+def _fingerprint(path: Path) -> object:
     """Return a value that changes whenever the file is replaced or modified."""
     try:
         status = os.stat(path)
@@ -77,12 +77,12 @@ def _identity(path: Path) -> object:
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def _read_across(parts: Sequence[int], size: int, at: int) -> bytes:
+def _pread_concatenated(fds: Sequence[int], size: int, offset: int) -> bytes:
     found = b""
-    for fd in parts:
+    for fd in fds:
         if len(found) < size:
-            found += os.pread(fd, size - len(found), at)
-        at = max(0, at - os.fstat(fd).st_size)
+            found += os.pread(fd, size - len(found), offset)
+        offset = max(0, offset - os.fstat(fd).st_size)
     return found
 
 
@@ -99,9 +99,9 @@ class RotatingFile:
         self._fd: int | None = None
         self._position = 0
         self._last_bytes = b""
-        self._known_backup: object = None
+        self._backup_fingerprint: object = None
         """The ``_fingerprint`` of ``x.log.1`` when it was last checked. A change indicates a rotation."""
-        self._lost_polls = 0
+        self._backup_wait_polls = 0
         self._open()
 
     def close(self) -> None:
@@ -122,11 +122,11 @@ class RotatingFile:
             self._position = end = os.fstat(self._fd).st_size
             self._last_bytes = os.pread(self._fd, min(end, REMEMBERED_BYTES), max(0, end - REMEMBERED_BYTES))
             lines = _last_lines(self._fd, end, count)
-            with _opened(backup(self.path, 1)) as copy:
+            with _open_regular_file(backup(self.path, 1)) as copy:
                 if copy is not None and len(lines) < count and end <= TAIL_BYTES_MAX:
                     lines[:0] = _last_lines(copy, os.fstat(copy).st_size, count - len(lines))
-            known, self._known_backup = self._known_backup, _identity(backup(self.path, 1))
-            if self._known_backup == known:
+            known, self._backup_fingerprint = self._backup_fingerprint, _fingerprint(backup(self.path, 1))
+            if self._backup_fingerprint == known:
                 break
         return b"".join(lines)
 
@@ -141,15 +141,19 @@ class RotatingFile:
                 return new
             self.close()
             return self._read_new() if self._open() else b""
-        if _identity(backup(self.path, 1)) != self._known_backup or not self._position_is_valid():
+        if _fingerprint(backup(self.path, 1)) != self._backup_fingerprint or not self._position_is_valid():
             return self._read_after_rotation()
-        self._lost_polls = 0
+        self._backup_wait_polls = 0
         return self._read_new()
 
     def _open(self) -> bool:
-        with _opened(self.path) as fd:
+        with _open_regular_file(self.path) as fd:
             self._fd = None if fd is None else os.dup(fd)
-        self._position, self._last_bytes, self._known_backup = 0, b"", _identity(backup(self.path, 1))
+        self._position, self._last_bytes, self._backup_fingerprint = (
+            0,
+            b"",
+            _fingerprint(backup(self.path, 1)),
+        )
         return self._fd is not None
 
     def _read_new(self) -> bytes:
@@ -169,27 +173,33 @@ class RotatingFile:
 
     def _read_after_rotation(self) -> bytes:
         assert self._fd is not None
-        latest = _identity(backup(self.path, 1))
+        latest = _fingerprint(backup(self.path, 1))
         with contextlib.ExitStack() as stack:
-            opened = [stack.enter_context(_opened(path)) for path in self._new_backups()]
+            opened = [stack.enter_context(_open_regular_file(path)) for path in self._new_backups()]
             copies = [fd for fd in opened if fd is not None]
             before = self._position - len(self._last_bytes)
             if (
                 copies
-                and _read_across([*copies, self._fd], len(self._last_bytes), before) == self._last_bytes
+                and _pread_concatenated([*copies, self._fd], len(self._last_bytes), before)
+                == self._last_bytes
             ):
-                rest = _read_across(copies, TAIL_BYTES_MAX, self._position)
+                rest = _pread_concatenated(copies, TAIL_BYTES_MAX, self._position)
                 self._position = max(0, self._position - sum(os.fstat(fd).st_size for fd in copies))
                 self._last_bytes = self._last_bytes[-self._position :] if self._position else b""
-                self._known_backup, self._lost_polls = latest, 0
+                self._backup_fingerprint, self._backup_wait_polls = latest, 0
                 return rest + self._read_new()
         if self._position_is_valid():  # a backup changed, but the log itself was not truncated
-            self._known_backup = latest
+            self._backup_fingerprint = latest
             return self._read_new()
-        self._lost_polls += 1
-        if self._lost_polls < LOST_POLLS_MAX:
+        self._backup_wait_polls += 1
+        if self._backup_wait_polls < BACKUP_WAIT_POLLS_MAX:
             return b""
-        self._position, self._last_bytes, self._known_backup, self._lost_polls = 0, b"", latest, 0
+        self._position, self._last_bytes, self._backup_fingerprint, self._backup_wait_polls = (
+            0,
+            b"",
+            latest,
+            0,
+        )
         return self._read_new()
 
     def _new_backups(self) -> list[Path]:
@@ -197,8 +207,8 @@ class RotatingFile:
         found: list[Path] = []
         for number in range(1, BACKUPS_MAX + 1):
             path = backup(self.path, number)
-            identity = _identity(path)
-            if identity is None or identity == self._known_backup:
+            identity = _fingerprint(path)
+            if identity is None or identity == self._backup_fingerprint:
                 break
             found.insert(0, path)
         return found
@@ -228,18 +238,18 @@ class LogPrinter:
     def __init__(
         self, name: str, paths: dict[str, Path], count: int, *, follow: bool, json_wanted: bool
     ) -> None:
-        self._name, self._follows, self._json_wanted = name, follow, json_wanted
+        self._name, self._is_following, self._json_wanted = name, follow, json_wanted
         self._by_line = json_wanted or len(paths) > 1
         self._heading = ""
         self._files = {stream: RotatingFile(path) for stream, path in paths.items()}
         self._followers = {
-            stream: self._follow(stream, file.tail(count)) for stream, file in self._files.items()
+            stream: self._make_follower(stream, file.tail(count)) for stream, file in self._files.items()
         }
 
-    def _follow(self, stream: str, tail: bytes) -> LogFollower:
+    def _make_follower(self, stream: str, tail: bytes) -> LogFollower:
         unread = io.BytesIO(tail)
         read = sequential(
-            lambda size: unread.read(size) or (self._files[stream].read() if self._follows else b"")
+            lambda size: unread.read(size) or (self._files[stream].read() if self._is_following else b"")
         )
         return LogFollower(stream, read, READ_BYTES_MAX, hold_s=inf if self._by_line else 0.0)
 
@@ -250,15 +260,15 @@ class LogPrinter:
                 if file is not None:
                     file.close()
                 self._files[stream] = RotatingFile(path)
-                self._followers.setdefault(stream, self._follow(stream, b""))
+                self._followers.setdefault(stream, self._make_follower(stream, b""))
 
     def print_new(self) -> None:
         """Print the new output. Unless following, also flush a final line that lacks a newline."""
         for stream, follower in self._followers.items():
-            while content := follower.poll(flush=not self._follows):
+            while content := follower.poll(flush=not self._is_following):
                 sys.stdout.buffer.write(self._format(stream, content) if self._by_line else content)
                 sys.stdout.buffer.flush()
-                if self._follows:  # one chunk per call, so that stdout cannot starve stderr
+                if self._is_following:  # one chunk per call, so that stdout cannot starve stderr
                     break
 
     def close(self) -> None:
@@ -277,13 +287,13 @@ class LogPrinter:
 
 
 def follow_logs(
-    client: ControlClient, name: str, stream: str | None, printer: LogPrinter, pause: Callable[[float], None]
+    client: ControlClient, name: str, stream: str | None, printer: LogPrinter, sleep: Callable[[float], None]
 ) -> None:
     """Print new output indefinitely, switching files if a restarted guard reports different paths."""
     unreachable = False
     while True:
-        for _ in range(POLLS_PER_PATH_REQUEST):
-            pause(POLL_S)
+        for _ in range(POLLS_PER_LOG_PATH_REFRESH):
+            sleep(POLL_S)
             printer.print_new()
         try:
             printer.switch_to(log_paths(client, name, stream))

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from procguard.system.text import GAP, align, amount, display_width, printable, span
+from procguard.system.text import COLUMN_GAP, align, display_width, format_bytes, format_duration, printable
 
 Worker = Mapping[str, Any]
 Snapshot = Mapping[str, Any]
@@ -37,12 +37,12 @@ class Style(enum.Enum):
     STRONG = "1"
 
 
-class Piece(NamedTuple):
+class StyledText(NamedTuple):
     text: str
     style: Style = Style.PLAIN
 
 
-Line = tuple[Piece, ...]
+Line = tuple[StyledText, ...]
 
 _STATE_STYLES = {
     "running": Style.GOOD,
@@ -51,14 +51,14 @@ _STATE_STYLES = {
 }
 _NORMAL_HEALTH = {"healthy", "starting", "stopped", "unknown", ""}
 """A running worker with any other health value shows that value in the STATE column."""
-_UP = {"running", "starting", "stopping"}
-_ORDER = {Style.BAD: 0, Style.BUSY: 1, Style.GOOD: 2, Style.DIM: 3}
-_STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}
+_ACTIVE_STATES = {"running", "starting", "stopping"}
+_SORT_ORDER_BY_STYLE = {Style.BAD: 0, Style.BUSY: 1, Style.GOOD: 2, Style.DIM: 3}
+_STATE_LABELS = {"exhausted": "gave up", "gave_up": "gave up"}
 
 
 class _Column(NamedTuple):
     title: str
-    right: bool
+    right_aligned: bool
     drop_order: int
     """On a narrow terminal, columns with higher values are dropped first. 0 means never dropped."""
 
@@ -88,9 +88,12 @@ def guard_lines(
     """
     width = None if width is None else max(width, WIDTH_MIN)
     workers: list[Worker] = list(snapshot.get("workers", ()))
-    above = [*_heading(snapshot.get("guard", {}), workers, now, width), *_recovery(snapshot, now, width)]
+    above = [
+        *_heading(snapshot.get("guard", {}), workers, now, width),
+        *_recovery_progress_lines(snapshot, now, width),
+    ]
     if not workers:
-        return [*above, (), (Piece("No workers: none are configured, or all are remote"),)]
+        return [*above, (), (StyledText("No workers: none are configured, or all are remote"),)]
     lines_max = None if height is None else max(3, height - len(above) - 1)
     return [*above, (), *_table(workers, now, width, lines_max)]
 
@@ -111,12 +114,12 @@ def _heading(
 ) -> list[Line]:
     state = str(guard.get("state", "running"))
     style = {"running": Style.STRONG, "gave_up": Style.BAD}.get(state, Style.BUSY)
-    status = _STATE_WORDS.get(state, state)
+    status = _STATE_LABELS.get(state, state)
     if guard.get("reason"):
         status += f": {guard['reason']}"
     if guard.get("exit_code") not in (None, 0):
         status += f" (exit code {guard['exit_code']})"
-    up = f", up for {span(max(0.0, now - guard['started_at']))}" if guard.get("started_at") else ""
+    up = f", up for {format_duration(max(0.0, now - guard['started_at']))}" if guard.get("started_at") else ""
     lines = _wrapped(
         f"Guard {guard.get('pid', '?')}: {status}{up}", width, style if state != "running" else Style.STRONG
     )
@@ -131,7 +134,7 @@ def _heading(
     return lines
 
 
-def _recovery(snapshot: Snapshot, now: float, width: int | None) -> list[Line]:
+def _recovery_progress_lines(snapshot: Snapshot, now: float, width: int | None) -> list[Line]:
     recovery = snapshot.get("recovery")
     if not recovery:
         return []
@@ -141,15 +144,15 @@ def _recovery(snapshot: Snapshot, now: float, width: int | None) -> list[Line]:
         limit = f" of {recovery['max_attempts']}" if recovery.get("max_attempts") else ""
         text += f", attempt {recovery['attempt']}{limit}"
     if recovery.get("started_at"):
-        text += f", for {span(max(0.0, now - recovery['started_at']))}"
-    if steps := [_step(step) for step in recovery.get("steps", ())]:
+        text += f", for {format_duration(max(0.0, now - recovery['started_at']))}"
+    if steps := [_format_recovery_step(step) for step in recovery.get("steps", ())]:
         text += f": {' > '.join(steps)}"
     if recovery.get("text"):
         text += f" ({recovery['text']})"
     return _wrapped(text, width, Style.BUSY)
 
 
-def _step(step: Mapping[str, Any]) -> str:
+def _format_recovery_step(step: Mapping[str, Any]) -> str:
     marks = {"done": "{} done", "doing": "{} ..."}
     return marks.get(str(step.get("state")), "{}").format(step.get("step", "?"))
 
@@ -159,24 +162,28 @@ def _step(step: Mapping[str, Any]) -> str:
 
 def _table(workers: Sequence[Worker], now: float, width: int | None, lines_max: int | None) -> list[Line]:
     titles, *rows = _fit_columns([_cells(worker, now) for worker in workers], width)
-    table_width = display_width(GAP.join(titles))
-    if not width or table_width + len(GAP + "DETAILS") <= width:
+    table_width = display_width(COLUMN_GAP.join(titles))
+    if not width or table_width + len(COLUMN_GAP + "DETAILS") <= width:
         titles.append("DETAILS")
     blocks = []
     for worker, (name, state, *rest) in zip(workers, rows, strict=True):
         style, details = style_of(worker), describe_worker(worker, now)
         details_style = Style.PLAIN if style is Style.GOOD else style
         lines: list[Line] = [
-            (Piece(name + GAP, Style.STRONG), Piece(state, style), Piece(GAP + GAP.join(rest)))
+            (
+                StyledText(name + COLUMN_GAP, Style.STRONG),
+                StyledText(state, style),
+                StyledText(COLUMN_GAP + COLUMN_GAP.join(rest)),
+            )
         ]
-        if width and table_width + len(GAP) + display_width(details) > width:
+        if width and table_width + len(COLUMN_GAP) + display_width(details) > width:
             wrapped = textwrap.wrap(details, width, initial_indent=INDENT, subsequent_indent=INDENT)
-            lines += [(Piece(part, details_style),) for part in wrapped]
+            lines += [(StyledText(part, details_style),) for part in wrapped]
         elif details:
-            lines[0] += (Piece(GAP + details, details_style),)
+            lines[0] += (StyledText(COLUMN_GAP + details, details_style),)
         blocks.append((style, _state_of(worker), lines))
     return [
-        (Piece(GAP.join(titles), Style.DIM),),
+        (StyledText(COLUMN_GAP.join(titles), Style.DIM),),
         *_fit_height(blocks, None if lines_max is None else lines_max - 1),
     ]
 
@@ -186,7 +193,7 @@ def _fit_height(blocks: Sequence[tuple[Style, str, list[Line]]], lines_max: int 
     if lines_max is None or sum(len(lines) for _, _, lines in blocks) <= lines_max:
         yield from (line for _, _, lines in blocks for line in lines)
         return
-    waiting = sorted(blocks, key=lambda block: _ORDER.get(block[0], 0))
+    waiting = sorted(blocks, key=lambda block: _SORT_ORDER_BY_STYLE.get(block[0], 0))
     left = lines_max - 1
     while waiting and len(waiting[0][2]) <= left:
         lines = waiting.pop(0)[2]
@@ -194,14 +201,14 @@ def _fit_height(blocks: Sequence[tuple[Style, str, list[Line]]], lines_max: int 
         yield from lines
     counts = Counter(state for _, state, _ in waiting)
     listed = ", ".join(f"{count} {state}" for state, count in counts.most_common())
-    yield (Piece(f"... and {len(waiting)} more: {listed}", Style.DIM),)
+    yield (StyledText(f"... and {len(waiting)} more: {listed}", Style.DIM),)
 
 
 def _cells(worker: Worker, now: float) -> list[str]:
     restarts, limit = worker.get("restarts"), worker.get("max_restarts")
     of = "" if restarts is None else str(restarts) if limit is None else f"{restarts} of {limit}"
     cpu, rss = worker.get("cpu_percent"), worker.get("rss_bytes")
-    up = worker.get("state") in _UP
+    up = worker.get("state") in _ACTIVE_STATES
     return [
         str(worker.get("worker_id", "?")),
         _state_of(worker),
@@ -211,7 +218,7 @@ def _cells(worker: Worker, now: float) -> list[str]:
         of,
         str(len(worker.get("tasks") or ())),
         f"{cpu:.0f} %" if cpu is not None and up else "",
-        amount(rss) if rss is not None and up else "",
+        format_bytes(rss) if rss is not None and up else "",
     ]
 
 
@@ -226,14 +233,14 @@ def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[
         for i, title in enumerate(align(rows)[0])
         if not _COLUMNS[i].drop_order or any(row[i] not in ("", "0") for row in rows[1:])
     }
-    while width and (excess := sum(widths.values()) + len(GAP) * (len(widths) - 1) - width) > 0:
+    while width and (excess := sum(widths.values()) + len(COLUMN_GAP) * (len(widths) - 1) - width) > 0:
         least_important = max(widths, key=lambda i: _COLUMNS[i].drop_order)
         if not _COLUMNS[least_important].drop_order:
             widths[0] = max(8, widths[0] - excess)
             break
         del widths[least_important]
-    right = [i for i, column in enumerate(_COLUMNS) if column.right]
-    return [[row[i] for i in widths] for row in align(rows, right, widths)]
+    right_aligned = [i for i, column in enumerate(_COLUMNS) if column.right_aligned]
+    return [[row[i] for i in widths] for row in align(rows, right_aligned, widths)]
 
 
 # --- per-worker fields
@@ -253,14 +260,16 @@ def _health_problem(worker: Worker) -> str:
 def _state_of(worker: Worker) -> str:
     state = str(worker.get("state", "?"))
     problem = _health_problem(worker) if state == "running" else ""
-    return problem or _STATE_WORDS.get(state, state)
+    return problem or _STATE_LABELS.get(state, state)
 
 
 def _time_in_state(worker: Worker, now: float) -> str:
     since = (
-        worker.get("started_at") if worker.get("state") in _UP else (worker.get("last_exit") or {}).get("at")
+        worker.get("started_at")
+        if worker.get("state") in _ACTIVE_STATES
+        else (worker.get("last_exit") or {}).get("at")
     )
-    return span(max(0.0, now - since)) if since else ""
+    return format_duration(max(0.0, now - since)) if since else ""
 
 
 def describe_worker(worker: Worker, now: float) -> str:
@@ -268,11 +277,11 @@ def describe_worker(worker: Worker, now: float) -> str:
     state = worker.get("state")
     parts = [str(reason) for reason in worker.get("reasons") or ()]
     last = worker.get("last_exit") or {}
-    if state in _UP:
+    if state in _ACTIVE_STATES:
         if worker.get("adopted"):
             parts.append("adopted from an earlier guard")
         if last.get("text") and last.get("at") and worker.get("restarts"):
-            parts.append(f"previous exit: {last['text']}, {span(max(0.0, now - last['at']))} ago")
+            parts.append(f"previous exit: {last['text']}, {format_duration(max(0.0, now - last['at']))} ago")
     elif last.get("text"):
         parts.insert(0, str(last["text"]))
     if state == "waiting" and worker.get("next_start_at"):
@@ -294,7 +303,7 @@ def describe_worker(worker: Worker, now: float) -> str:
 # --- helpers for ``status --watch``, ``tasks`` and ``events``
 
 
-def without_usage(snapshot: Snapshot) -> object:
+def without_volatile_fields(snapshot: Snapshot) -> object:
     """Drop the timestamp and the CPU and memory usage, so that snapshots can be compared for changes."""
     usage_keys = {"rss_bytes", "cpu_percent"}
     workers = [
@@ -321,7 +330,7 @@ def event_line(event: Mapping[str, Any]) -> str:
 def _wrapped(text: str, width: int | None, style: Style) -> list[Line]:
     clean = printable(text)
     if width is None or len(clean) <= width:
-        return [(Piece(clean, style),)]
+        return [(StyledText(clean, style),)]
     indent = " " * (len(clean) - len(clean.lstrip()))
     parts = textwrap.wrap(clean.strip(), width, initial_indent=indent, subsequent_indent=indent + "  ")
-    return [(Piece(part, style),) for part in parts]
+    return [(StyledText(part, style),) for part in parts]

@@ -25,7 +25,7 @@ from procguard.guard.control.client import ControlClient
 from procguard.system.signals import signal_name, signal_number
 from procguard.system.text import printable, table
 
-CHANGE_TIMEOUT_S = 300.0
+WORKER_COMMAND_TIMEOUT_S = 300.0
 """The default timeout for commands that may wait for workers to stop."""
 POLL_S = 0.2
 EVENTS_PER_POLL_MAX = 1_000
@@ -45,16 +45,16 @@ def _timeout_flag(default_s: float) -> Callable[[C], C]:
 
 
 _json_flag = click.option("--json", "json_wanted", is_flag=True, help="Print JSON.")
-_names = click.argument("names", metavar="WORKER...", nargs=-1)
+_workers_argument = click.argument("names", metavar="WORKER...", nargs=-1)
 _all_flag = click.option("--all", "all_workers", is_flag=True, help="Apply to all workers.")
 
 
-def _client(found: GuardLocation, timeout: str) -> ControlClient:
+def _client(location: GuardLocation, timeout: str) -> ControlClient:
     try:
         timeout_s = parse_seconds(timeout).total_seconds()
     except UsageError as error:
         raise UsageError(f"--timeout: {error}") from None
-    return ControlClient(found.socket, timeout_s)
+    return ControlClient(location.socket, timeout_s)
 
 
 def _print_json(value: object, one_line: bool = False) -> None:
@@ -64,53 +64,55 @@ def _print_json(value: object, one_line: bool = False) -> None:
 # --- commands that change state
 
 
-def _selected_workers(verb: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
+def _selected_workers(command: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
     """Return the worker names, or None for ``--all``. Raises ``UsageError`` if both or neither are given."""
     if all_workers and names:
         raise UsageError(f"--all cannot be combined with a worker name ({names[0]}); remove one")
     if not all_workers and not names:
         raise UsageError(
-            f"no workers specified; use `procguard {verb} WORKER...` or --all. Run `procguard "
+            f"no workers specified; use `procguard {command} WORKER...` or --all. Run `procguard "
             "status` to list workers"
         )
     return None if all_workers else list(names)
 
 
-def _report(
+def _print_results(
     outcome: Mapping[str, bool],
-    done: str,
-    not_done: str,
+    success_text: str,
+    failure_text: str,
     json_wanted: bool,
-    remarks: Mapping[str, str] | None = None,
+    details_by_worker: Mapping[str, str] | None = None,
 ) -> None:
     """Print one line per worker, and exit with code 1 if the command failed for any of them.
 
     ``outcome`` maps each worker ID to whether the command succeeded.
     """
-    remarks = remarks or {}
+    details_by_worker = details_by_worker or {}
     if json_wanted:
         _print_json(outcome)
     else:
         for name, ok in outcome.items():
-            remark = f"; {remarks[name]}" if name in remarks else ""
-            click.echo(f"{name}: {done}{remark}" if ok else f"{name}: {not_done}", err=not ok)
+            remark = f"; {details_by_worker[name]}" if name in details_by_worker else ""
+            click.echo(f"{name}: {success_text}{remark}" if ok else f"{name}: {failure_text}", err=not ok)
         if not outcome:
             click.echo("This guard has no workers")
     if not all(outcome.values()):
         raise SystemExit(1)
 
 
-def _change(verb: str, done: str, not_done: str, options: dict[str, Any], **how: object) -> None:
+def _run_worker_command(
+    command: str, success_text: str, failure_text: str, options: dict[str, Any], **request_args: object
+) -> None:
     """Send ``command`` to the guard and print the result for each worker.
 
     ``options`` holds the parsed command-line options. ``request_args`` are passed on to the guard.
     """
-    ids = _selected_workers(verb, options["names"], options["all_workers"])
+    ids = _selected_workers(command, options["names"], options["all_workers"])
     with _client(find_guard(options["config"], options["socket"]), options["timeout"]) as client:
         asked_at = time.time()
-        outcome = client.ask(verb, ids=ids, **how)
-        remarks = {} if options["json_wanted"] else _stop_details(client, asked_at)
-    _report(outcome, done, not_done, options["json_wanted"], remarks)
+        outcome = client.ask(command, ids=ids, **request_args)
+        details_by_worker = {} if options["json_wanted"] else _stop_details(client, asked_at)
+    _print_results(outcome, success_text, failure_text, options["json_wanted"], details_by_worker)
 
 
 def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
@@ -128,48 +130,54 @@ def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
     }
 
 
-def _changes_workers(command: Callable[..., Any]) -> Callable[..., Any]:
-    for option in (_timeout_flag(CHANGE_TIMEOUT_S), _json_flag, guard_flags, _all_flag, _names):
+def _worker_command_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    for option in (
+        _timeout_flag(WORKER_COMMAND_TIMEOUT_S),
+        _json_flag,
+        guard_flags,
+        _all_flag,
+        _workers_argument,
+    ):
         command = option(command)
     return command
 
 
 @click.command()
-@_changes_workers
+@_worker_command_options
 def start(**options: Any) -> None:
     """Start workers, including those that reached their restart limit.
 
     Running workers are not affected.
     """
-    _change("start", "running", "not running; see `procguard status`", options)
+    _run_worker_command("start", "running", "not running; see `procguard status`", options)
 
 
 @click.command()
-@_changes_workers
+@_worker_command_options
 @click.option("--force", is_flag=True, help="Send SIGKILL immediately, ignoring stop_timeout.")
 def stop(*, force: bool, **options: Any) -> None:
     """Stop workers and their child processes.
 
     The workers remain stopped until you start them.
     """
-    not_done = "some processes are still running; see `procguard status`"
-    _change("stop", "stopped", not_done, options, force=force)
+    failure_text = "some processes are still running; see `procguard status`"
+    _run_worker_command("stop", "stopped", failure_text, options, force=force)
 
 
 @click.command()
-@_changes_workers
+@_worker_command_options
 def restart(**options: Any) -> None:
     """Restart workers.
 
     A manual restart does not count toward max_restarts.
     """
-    _change("restart", "restarted", "not running; see `procguard status`", options)
+    _run_worker_command("restart", "restarted", "not running; see `procguard status`", options)
 
 
 @click.command()
 @guard_flags
 @_json_flag
-@_timeout_flag(CHANGE_TIMEOUT_S)
+@_timeout_flag(WORKER_COMMAND_TIMEOUT_S)
 def reload(*, config: str | None, socket: str | None, json_wanted: bool, timeout: str) -> None:
     """Reload the guard's configuration file.
 
@@ -201,26 +209,26 @@ def _print_reload(outcome: Mapping[str, Any]) -> None:
 
 
 def kill_workers(
-    found: GuardLocation, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool
+    location: GuardLocation, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool
 ) -> None:
     """Run ``procguard kill`` against a guard."""
     number = signal_number(signal, "--signal")
     try:
-        with _client(found, timeout) as client:
+        with _client(location, timeout) as client:
             outcome = client.ask("kill", ids=list(names), signal=str(number))
     except UsageError as error:
         if "no worker" not in str(error):
             raise
         raise UsageError(f"{error} (To evict a replica, specify --lighthouse)") from None
-    _report(outcome, f"received {signal_name(number)}", "not running; no signal was sent", json_wanted)
+    _print_results(outcome, f"received {signal_name(number)}", "not running; no signal was sent", json_wanted)
 
 
 # --- read-only commands
 
 
-def show_status(found: GuardLocation, timeout: str, *, watch: bool, json_wanted: bool) -> None:
+def show_status(location: GuardLocation, timeout: str, *, watch: bool, json_wanted: bool) -> None:
     """Run ``procguard status`` against a guard."""
-    with _client(found, timeout) as client:
+    with _client(location, timeout) as client:
         if watch:
             from procguard.cli.guard_watch import watch_guard
 
@@ -294,7 +302,7 @@ def _last_seq(client: ControlClient) -> int:
 
 
 def new_events(
-    client: ControlClient, after_seq: int, pause: Callable[[float], None]
+    client: ControlClient, after_seq: int, sleep: Callable[[float], None]
 ) -> Iterator[Sequence[Mapping[str, Any]]]:
     """Yield new events indefinitely, across guard restarts. Each outage is reported once on stderr."""
     guard_pid, unreachable = client.guard_pid, False
@@ -315,7 +323,7 @@ def new_events(
             if batch:
                 after_seq = int(batch[-1]["seq"])
                 yield batch
-        pause(POLL_S)
+        sleep(POLL_S)
 
 
 # --- logs

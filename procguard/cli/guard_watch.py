@@ -19,7 +19,14 @@ from typing import Any, Protocol
 
 import click
 
-from procguard.cli.guard_table import Piece, Style, as_ansi, as_text, guard_lines, without_usage
+from procguard.cli.guard_table import (
+    Style,
+    StyledText,
+    as_ansi,
+    as_text,
+    guard_lines,
+    without_volatile_fields,
+)
 from procguard.errors import GuardError
 from procguard.guard.control.client import ControlClient
 from procguard.system.text import printable
@@ -49,7 +56,7 @@ def watch_guard(client: ControlClient, *, json_wanted: bool) -> None:
 def watch(
     client: ControlClient,
     screen: Screen,
-    pause: Callable[[float], None],
+    sleep: Callable[[float], None],
     clock: Callable[[], float] = time.time,
 ) -> None:
     """Poll the guard and display its status indefinitely.
@@ -68,7 +75,7 @@ def watch(
         else:
             answered = True
             screen.show(snapshot, clock())
-        pause(INTERVAL_S)
+        sleep(INTERVAL_S)
 
 
 class PrintedScreen:
@@ -81,7 +88,7 @@ class PrintedScreen:
 
     def show(self, snapshot: Any, now: float) -> None:
         self._is_unreachable = False
-        changed = without_usage(snapshot)
+        changed = without_volatile_fields(snapshot)
         if changed == self._shown:
             return
         if self._json_wanted:
@@ -110,26 +117,28 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
         def __init__(self, live: Live) -> None:
             self._live = live
             self._snapshot: Any = None
-            self._silent_since: float | None = None
+            self._unreachable_since: float | None = None
 
         def show(self, snapshot: Any, now: float) -> None:
-            self._snapshot, self._silent_since = snapshot, None
+            self._snapshot, self._unreachable_since = snapshot, None
             self._draw(now, f"{_time_of_day(now)}   Ctrl-C to quit")
 
         def show_unreachable(self, error: str, now: float) -> None:
-            self._silent_since = self._silent_since or now
-            since = _time_of_day(self._silent_since)
+            self._unreachable_since = self._unreachable_since or now
+            since = _time_of_day(self._unreachable_since)
             self._draw(
-                self._silent_since,
+                self._unreachable_since,
                 f"NO RESPONSE since {since}; showing the last known state. {error}",
                 Style.BAD,
             )
 
-        def _draw(self, now: float, below: str, style: Style = Style.DIM) -> None:
+        def _draw(self, now: float, footer: str, style: Style = Style.DIM) -> None:
             width, height = console.size
-            below_lines = 1 + len(below) // max(width, 1)
+            below_lines = 1 + len(footer) // max(width, 1)
             lines = guard_lines(self._snapshot, now, width, max(1, height - 1 - below_lines))
-            text = Text.from_ansi(as_ansi([*lines, (), (Piece(printable(below), style),)]), overflow="fold")
+            text = Text.from_ansi(
+                as_ansi([*lines, (), (StyledText(printable(footer), style),)]), overflow="fold"
+            )
             self._live.update(text, refresh=True)
 
     with Live(console=console, screen=True, auto_refresh=False) as live:
@@ -140,10 +149,10 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
 def _exit_on_sigterm() -> Iterator[None]:
     """Turn SIGTERM into ``SystemExit``, so that the terminal is restored."""
 
-    def leave(number: int, frame: object) -> None:
+    def handle_sigterm(number: int, frame: object) -> None:
         raise SystemExit(128 + number)
 
-    before = signal.signal(signal.SIGTERM, leave)
+    before = signal.signal(signal.SIGTERM, handle_sigterm)
     try:
         yield
     finally:

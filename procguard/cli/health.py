@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from procguard.cli.incidents import clock, counted, share
-from procguard.system.text import span
+from procguard.cli.incidents import format_local_time, format_percent, pluralize
+from procguard.system.text import format_duration
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 from procguard.wire.snapshot_messages import HealthState, HealthView, JobView, MemberState, MemberView
@@ -21,22 +21,29 @@ def headline(health: HealthView, outcome: OutcomeView | None = None) -> str:
     """Summarize the job's health in one line, such as ``stalled for 12.0 s: waiting for replica b``."""
     reason = f": {health.reason}" if health.reason else ""
     is_stopped = health.state is HealthState.FINISHED and outcome and outcome.outcome is JobOutcome.STOPPED
-    return f"{'stopped' if is_stopped else health.state.name.lower()} for {span(health.in_state_s)}{reason}"
+    state = "stopped" if is_stopped else health.state.name.lower()
+    return f"{state} for {format_duration(health.in_state_s)}{reason}"
 
 
-def outcome(view: OutcomeView | None) -> Iterator[str]:
+def outcome_lines(view: OutcomeView | None) -> Iterator[str]:
     """Yield lines that report how the job ended and how many committed steps it lost, where applicable."""
     if view is not None and view.outcome is not JobOutcome.RUNNING:
         yield f"Outcome: {view.outcome.name.lower()} at step {view.step}"
     if view is not None and view.lost_steps:
-        yield f"Lost: {counted(view.lost_steps, 'committed step')}; the last time, the job {view.last_loss}"
+        yield f"Lost: {pluralize(view.lost_steps, 'committed step')}; the last time, the job {view.last_loss}"
 
 
-def saved(state: SavedState) -> str:
-    snapshot = "no snapshot" if state.snapshot_age_s is None else f"snapshot {span(state.snapshot_age_s)} ago"
+def format_save_status(state: SavedState) -> str:
+    snapshot = (
+        "no snapshot"
+        if state.snapshot_age_s is None
+        else f"snapshot {format_duration(state.snapshot_age_s)} ago"
+    )
     checkpoint = "no checkpoint"
     if state.checkpoint_age_s is not None:
-        checkpoint = f"checkpoint of step {state.checkpoint_step} {span(state.checkpoint_age_s)} ago"
+        checkpoint = (
+            f"checkpoint of step {state.checkpoint_step} {format_duration(state.checkpoint_age_s)} ago"
+        )
     return f"{snapshot}, {checkpoint}" + "; writing is failing, see the trainers' logs" * state.is_failing
 
 
@@ -45,13 +52,13 @@ def progress(health: HealthView) -> str:
     if health.commit_age_s is None:
         parts = ["no commit yet"]
     else:
-        parts = [f"step {health.step} committed {span(health.commit_age_s)} ago"]
+        parts = [f"step {health.step} committed {format_duration(health.commit_age_s)} ago"]
     if health.step_s is not None:
-        parts.append(f"{span(health.step_s)} per step")
+        parts.append(f"{format_duration(health.step_s)} per step")
     if health.failed_steps:
-        parts.append(counted(health.failed_steps, "failed step"))
+        parts.append(pluralize(health.failed_steps, "failed step"))
     if health.goodput is not None:
-        parts.append(f"goodput {share(health.goodput)}")
+        parts.append(f"goodput {format_percent(health.goodput)}")
     return ", ".join(parts)
 
 
@@ -69,7 +76,7 @@ def member_problems(job: JobView) -> Iterator[str]:
             continue
         if quarantine := member.quarantine:
             retry_in_s = quarantine.retry_in_s
-            outlook = f"next probe in {span(retry_in_s)}" if retry_in_s else "being probed"
+            outlook = f"next probe in {format_duration(retry_in_s)}" if retry_in_s else "being probed"
             if retry_in_s is None:
                 outlook = "it will exit"
             yield f"{member.replica_id} is quarantined ({outlook}): {quarantine.reason}"
@@ -84,11 +91,11 @@ def incident_rows(health: HealthView, now: float) -> list[tuple[str, ...]]:
     """Return a table row per health incident, such as a stall, oldest first. ``now`` is in Unix seconds."""
     return [
         (
-            clock(now - incident.age_s),
+            format_local_time(now - incident.age_s),
             incident.kind.name.lower().replace("_", " "),
             incident.replica_id or "-",
             str(incident.step),
-            "ongoing" if incident.duration_s is None else span(incident.duration_s),
+            "ongoing" if incident.duration_s is None else format_duration(incident.duration_s),
             incident.reason,
         )
         for incident in reversed(health.incidents)

@@ -11,13 +11,13 @@ import textwrap
 from collections.abc import Container, Sequence
 from datetime import datetime
 
-from procguard.system.text import display_width, printable, span, table
+from procguard.system.text import display_width, format_duration, printable, table
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
 HEADINGS = ("When", "Replica", "Cause", "Notified", "Next step after", "Lost", "Rejoined")
-UNLABELED_CELLS = 3
+UNLABELED_COLUMNS = 3
 """In the narrow layout, the first three columns are printed without their headings."""
-NUMBERS = (3, 4)
+RIGHT_ALIGNED_COLUMNS = (3, 4)
 DEPARTURE_COST_S_MIN = 0.1
 """A graceful departure is shown if it delayed the other replicas by at least this many seconds."""
 
@@ -34,83 +34,87 @@ def notable_incidents(incidents: Sequence[IncidentView]) -> list[IncidentView]:
 def row(incident: IncidentView, now: float) -> tuple[str, ...]:
     """Return an incident's table cells. ``now`` is the Unix time at which the lighthouse was queried."""
     return (
-        clock(now - incident.age_s),
+        format_local_time(now - incident.age_s),
         printable(incident.replica_id),
         printable(str(incident.cause)),
         str(incident.told_count),
-        "-" if incident.next_step_s is None else span(incident.next_step_s),
-        lost(incident.steps_lost, incident.seconds_lost),
-        rejoined(incident),
+        "-" if incident.next_step_s is None else format_duration(incident.next_step_s),
+        format_cost(incident.steps_lost, incident.seconds_lost),
+        format_rejoin_time(incident),
     )
 
 
 def table_lines(
-    headings: Sequence[str], rows: Sequence[Sequence[str]], right: Container[int], width: int | None
+    headings: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: Container[int], width: int | None
 ) -> list[str]:
     """Format ``rows`` as a table, or with ``format_narrow_row`` if the table is wider than ``width``."""
-    lines = list(table([headings, *rows], right, indent="")) if rows else []
+    lines = list(table([headings, *rows], right_aligned, indent="")) if rows else []
     if width is None or all(display_width(line) <= width for line in lines):
         return lines
-    return [line for cells in rows for line in as_lines(headings, [*map(printable, cells)], width)]
+    return [line for cells in rows for line in format_narrow_row(headings, [*map(printable, cells)], width)]
 
 
-def as_lines(headings: Sequence[str], cells: Sequence[str], width: int) -> list[str]:
+def format_narrow_row(headings: Sequence[str], cells: Sequence[str], width: int) -> list[str]:
     """Format a table row as wrapped text with inline labels, for a narrow terminal."""
-    first = textwrap.wrap("  ".join(cells[:UNLABELED_CELLS]), width, subsequent_indent="    ")
-    rest = zip(headings[UNLABELED_CELLS:], cells[UNLABELED_CELLS:], strict=True)
+    first = textwrap.wrap("  ".join(cells[:UNLABELED_COLUMNS]), width, subsequent_indent="    ")
+    rest = zip(headings[UNLABELED_COLUMNS:], cells[UNLABELED_COLUMNS:], strict=True)
     # Temporarily replace spaces with NUL, so that textwrap cannot break between a label and its value.
     fields = [f"{heading.lower()} {cell}".replace(" ", "\0") for heading, cell in rest]
     wrapped = textwrap.wrap("; ".join(fields), width, initial_indent="    ", subsequent_indent="    ")
     return [*first, *(line.replace("\0", " ") for line in wrapped)]
 
 
-def rejoined(incident: IncidentView) -> str:
+def format_rejoin_time(incident: IncidentView) -> str:
     """Format how long the replica took to rejoin and catch up, in seconds and in steps."""
     if incident.healed_s is None:
         return "-"
-    steps = "" if incident.healed_steps is None else f", {counted(incident.healed_steps, 'step')}"
-    return f"{span(incident.healed_s)}{steps}"
+    steps = "" if incident.healed_steps is None else f", {pluralize(incident.healed_steps, 'step')}"
+    return f"{format_duration(incident.healed_s)}{steps}"
 
 
-def lost(steps: int, seconds: float, separator: str = ", ") -> str:
+def format_cost(steps: int, seconds: float, separator: str = ", ") -> str:
     """Format the lost steps and time, for example as ``2 steps, 1.3 s``."""
     if not steps and seconds < 0.001:
         return "nothing"
-    return f"{counted(steps, 'step')}{separator}{span(seconds)}" if steps else span(seconds)
+    return (
+        f"{pluralize(steps, 'step')}{separator}{format_duration(seconds)}"
+        if steps
+        else format_duration(seconds)
+    )
 
 
 def summary(job: JobView) -> str:
     cost = job.cost
     if cost is None:
         return "This lighthouse version does not record the cost of failures."
-    who = f"{counted(cost.failures, 'replica')} failed" if cost.failures else "No replica failed"
+    who = f"{pluralize(cost.failures, 'replica')} failed" if cost.failures else "No replica failed"
     if cost.departures:
         who += f", and {cost.departures} left gracefully"
     if cost.training_ratio is None:
         return f"{who}. No training steps recorded yet."
-    observed = span(cost.observed_s)
+    observed = format_duration(cost.observed_s)
     if job.health and job.health.goodput is not None:
-        loss = lost(cost.steps_lost, cost.seconds_lost, " and ")
+        loss = format_cost(cost.steps_lost, cost.seconds_lost, " and ")
         parts = [who if loss == "nothing" else f"{who}, at a cost of {loss}"]
         if job.health.stalled_s:
-            parts.append(f"The job was stalled for {span(job.health.stalled_s)}")
-        return ". ".join([*parts, f"Goodput over {observed} was {share(job.health.goodput)}."])
+            parts.append(f"The job was stalled for {format_duration(job.health.stalled_s)}")
+        return ". ".join([*parts, f"Goodput over {observed} was {format_percent(job.health.goodput)}."])
     if not cost.steps_lost and cost.seconds_lost < 0.001:
         return f"{who}. Nothing was lost in {observed} of training."
     return (
-        f"{who}. In {observed} the job lost {lost(cost.steps_lost, cost.seconds_lost, ' and ')}: "
-        f"{share(cost.training_ratio)} of the time was spent training."
+        f"{who}. In {observed} the job lost {format_cost(cost.steps_lost, cost.seconds_lost, ' and ')}: "
+        f"{format_percent(cost.training_ratio)} of the time was spent training."
     )
 
 
-def share(ratio: float) -> str:
+def format_percent(ratio: float) -> str:
     """Format a ratio as a percentage. A ratio below 1 is never rounded up to 100 %."""
     return "100 %" if ratio == 1 else f"{min(ratio, 0.9999) * 100:.4g} %"
 
 
-def counted(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def clock(at: float) -> str:
+def format_local_time(at: float) -> str:
     return datetime.fromtimestamp(at).isoformat(" ", "seconds")

@@ -19,7 +19,7 @@ from procguard.transport.zmq.key_files import (
     make_directory,
     revoke_key,
 )
-from procguard.transport.zmq.keys import MEMBER, OPERATOR, VARIABLE, Listed, fingerprint
+from procguard.transport.zmq.keys import MEMBER, OPERATOR, VARIABLE, KeyIdentity, fingerprint
 
 _MEMBERS = "--members"
 
@@ -92,7 +92,7 @@ def add(directory: Path, name: str, operator: bool) -> None:
 
     A running lighthouse accepts it within a second.
     """
-    click.echo(add_key(directory, Listed(OPERATOR if operator else MEMBER, name)))
+    click.echo(add_key(directory, KeyIdentity(OPERATOR if operator else MEMBER, name)))
 
 
 @keys.command()

@@ -16,12 +16,12 @@ from typing import NamedTuple
 import click
 
 from procguard.admin.commands import (
-    KEYS_NEEDED,
+    OPERATOR_KEY_HINT,
     POLL_INTERVAL_S,
-    RECONNECT_TIMEOUTS,
-    command,
-    idle_s,
-    look_up,
+    RECONNECT_GRACE_FACTOR,
+    fetch_replica,
+    seconds_since_reconnect,
+    send_command,
 )
 from procguard.admin.query import ask, find, parsed, timeout_of
 from procguard.cli.find_guard import not_empty
@@ -31,7 +31,7 @@ from procguard.errors import LighthouseError, LighthouseUnreachable, UsageError
 from procguard.wire.messages import Drain, Incarnation, StopScope
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot
 
-HINT_S = 30.0
+SLOW_DRAIN_HINT_S = 30.0
 """If a drain takes this long, remind the user that the training loop must check ``should_stop()``."""
 
 
@@ -42,7 +42,7 @@ class DrainTarget(NamedTuple):
     replica_id: str
     incarnation: Incarnation
 
-    def seen_in(self, snapshot: Snapshot) -> MemberView | None:
+    def find_in(self, snapshot: Snapshot) -> MemberView | None:
         """Look up this incarnation in the lighthouse's status. Return None if it is not listed."""
         for job in snapshot.jobs:
             for member in job.members:
@@ -51,9 +51,12 @@ class DrainTarget(NamedTuple):
         return None
 
     def may_be_running(self, snapshot: Snapshot) -> bool:
-        member = self.seen_in(snapshot)
+        member = self.find_in(snapshot)
         if member is None:
-            return idle_s(snapshot) < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+            return (
+                seconds_since_reconnect(snapshot)
+                < RECONNECT_GRACE_FACTOR * snapshot.settings.heartbeat_timeout_s
+            )
         return member.state <= MemberState.SUSPECT
 
 
@@ -94,17 +97,17 @@ def drain(
     name = parsed("REPLICA", parse_name, replica)
     target = find(lighthouse, keys)
     if target.keys is None:
-        raise UsageError(f"procguard drain {KEYS_NEEDED}")
+        raise UsageError(f"procguard drain {OPERATOR_KEY_HINT}")
     timeout_s = timeout_of(timeout)
     wanted_job = parsed("--job", parse_name, job) if job else ""
-    snapshot, job_id, member = look_up(target, name, wanted_job, timeout_s)
+    snapshot, job_id, member = fetch_replica(target, name, wanted_job, timeout_s)
     (wanted,) = [view for view in snapshot.jobs if view.job_id == job_id]
     if wanted.run is not None:
         raise UsageError(f"{name} is a node of an elastic job: send SIGTERM to its procguard-run instead")
     scope = StopScope.JOB if whole_job else StopScope.GROUP
 
     def request_drain(replica: DrainTarget) -> None:
-        command(target, Drain(*replica, scope, reason), timeout_s)
+        send_command(target, Drain(*replica, scope, reason), timeout_s)
 
     request_drain(DrainTarget(job_id, name, member.incarnation))
     who = (
@@ -124,9 +127,9 @@ def drain(
 
 def wait_for_drain(
     draining: dict[DrainTarget, int],
-    snapshot_now: Callable[[], Snapshot],
+    fetch_snapshot: Callable[[], Snapshot],
     request_drain: Callable[[DrainTarget], None],
-    pause: Callable[[float], None] = time.sleep,
+    sleep: Callable[[float], None] = time.sleep,
 ) -> None:
     """Wait until each replica in ``draining`` has left the job or failed.
 
@@ -137,19 +140,19 @@ def wait_for_drain(
     Raises:
         LighthouseError: A replica failed while draining.
     """
-    hint_at = time.monotonic() + HINT_S
+    hint_at = time.monotonic() + SLOW_DRAIN_HINT_S
     failed = []
     while draining:
-        pause(POLL_INTERVAL_S)
+        sleep(POLL_INTERVAL_S)
         try:
-            snapshot = snapshot_now()
+            snapshot = fetch_snapshot()
             _resend_after_restart(draining, snapshot, request_drain)
         except LighthouseUnreachable as error:
             click.echo(f"{error}; still waiting", err=True)
             continue
         for replica in [replica for replica in draining if not replica.may_be_running(snapshot)]:
             del draining[replica]
-            member = replica.seen_in(snapshot)
+            member = replica.find_in(snapshot)
             if member is not None and member.state is MemberState.FAILED:
                 failed.append(f"{replica.replica_id} ({member.cause})")
             else:
@@ -173,7 +176,7 @@ def _resend_after_restart(
     The lighthouse would discard a request that arrived before the replica reconnected.
     """
     for replica, epoch in draining.items():
-        member = replica.seen_in(snapshot)
+        member = replica.find_in(snapshot)
         if epoch != snapshot.epoch and member and member.ranks and replica.may_be_running(snapshot):
             request_drain(replica)
             draining[replica] = snapshot.epoch

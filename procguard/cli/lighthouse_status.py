@@ -22,7 +22,7 @@ from procguard.admin.query import VARIABLE, Target, as_json, ask, exchange, find
 from procguard.cli import health
 from procguard.env import Address, parse_name
 from procguard.errors import LighthouseError
-from procguard.system.text import listed, printable, span, table, truncate
+from procguard.system.text import format_duration, join_names, printable, table, truncate
 from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import (
     JobView,
@@ -42,11 +42,11 @@ WATCH_INTERVAL_S = 1.0
 # --- text formatting
 
 _COLUMNS = ("REPLICA", "STATE", "FOR", "HEARTBEAT", "STEP", "PHASE", "INCARNATION", "PROCESS")
-_NUMBERS = (2, 3, 4)
+_RIGHT_ALIGNED_COLUMNS = (2, 3, 4)
 _STATES_BY_URGENCY = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
-_WAITING = "  Waiting: "
-_HEALTH = "  Health: "
-_LOST = "  Lost: "
+_WAITING_PREFIX = "  Waiting: "
+_HEALTH_PREFIX = "  Health: "
+_LOST_STEPS_PREFIX = "  Lost: "
 JOB_LINES_MIN = 4
 """Each job gets at least three lines of status, plus one for ``... and N more lines``."""
 
@@ -61,8 +61,9 @@ def as_text(
     """
     settings = snapshot.settings
     lines = [
-        f"Lighthouse {address}: up for {span(snapshot.uptime_s)}, epoch {snapshot.epoch}, heartbeat "
-        f"every {span(settings.heartbeat_interval_s)}, timeout {span(settings.heartbeat_timeout_s)}"
+        f"Lighthouse {address}: up for {format_duration(snapshot.uptime_s)}, epoch {snapshot.epoch}, "
+        f"heartbeat every {format_duration(settings.heartbeat_interval_s)}, "
+        f"timeout {format_duration(settings.heartbeat_timeout_s)}"
     ]
     for job in snapshot.jobs:
         lines += ["", *(_fit_job(job, size, len(snapshot.jobs)) if size else _job_lines(job))]
@@ -97,7 +98,7 @@ def _urgency(member: MemberView) -> tuple[int, bool]:
 def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
     """Wrap the ``Waiting:``, ``Health:`` and ``Lost:`` lines, which are too important to truncate."""
     for line in lines:
-        if line.startswith((_WAITING, _HEALTH, _LOST)):
+        if line.startswith((_WAITING_PREFIX, _HEALTH_PREFIX, _LOST_STEPS_PREFIX)):
             yield from textwrap.wrap(line, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)
         else:
             yield line
@@ -112,8 +113,8 @@ def _job_lines(job: JobView) -> Iterator[str]:
     if not job.members:
         yield f"Job {job.job_id}: no replicas remain; see `procguard failures`"
         if job.health:
-            yield f"{_HEALTH}{health.headline(job.health, job.outcome)}"
-        yield from (f"  {line}" for line in health.outcome(job.outcome))
+            yield f"{_HEALTH_PREFIX}{health.headline(job.health, job.outcome)}"
+        yield from (f"  {line}" for line in health.outcome_lines(job.outcome))
         return
     alive = f"{sum(member.state is MemberState.ALIVE for member in job.members)} of {len(job.members)}"
     if job.run:
@@ -124,15 +125,15 @@ def _job_lines(job: JobView) -> Iterator[str]:
         quarantined = f" ({count} quarantined)" if count else ""
         yield f"Job {job.job_id}: {alive} replicas alive{quarantined}, a quorum needs {job.min_replicas}"
         if job.health:
-            yield f"{_HEALTH}{health.headline(job.health, job.outcome)}"
+            yield f"{_HEALTH_PREFIX}{health.headline(job.health, job.outcome)}"
             yield f"  Progress: {health.progress(job.health)}"
         if job.saved:
-            yield f"  Saved: {health.saved(job.saved)}"
-        yield from (f"  {line}" for line in health.outcome(job.outcome))
+            yield f"  Saved: {health.format_save_status(job.saved)}"
+        yield from (f"  {line}" for line in health.outcome_lines(job.outcome))
         yield from _quorum_lines(job)
     yield ""
     rows = [row for member in job.members for row in _member_rows(member)]
-    yield from table([_COLUMNS, *rows], _NUMBERS)
+    yield from table([_COLUMNS, *rows], _RIGHT_ALIGNED_COLUMNS)
     for member in job.members:
         if member.stop_reason:
             yield f"  {member.replica_id} will stop after its next step ({member.stop_reason})"
@@ -150,7 +151,7 @@ def _job_lines(job: JobView) -> Iterator[str]:
 def _run_lines(run: RunView) -> Iterator[str]:
     status = run.status
     number = status.round.number
-    yield f"  Round {number}: {listed(run.nodes)}" if number else "  No round yet"
+    yield f"  Round {number}: {join_names(run.nodes)}" if number else "  No round yet"
     if status.called_off:
         yield f"  Canceled: {status.called_off}"
     if status.restart_count:
@@ -164,21 +165,21 @@ def _run_lines(run: RunView) -> Iterator[str]:
 
 def _quorum_lines(job: JobView) -> Iterator[str]:
     if job.quorum:
-        members = listed(job.quorum.replica_ids)
+        members = join_names(job.quorum.replica_ids)
         stands = ", cached" if job.quorum.stands else ""
-        yield f"  Quorum {job.quorum.quorum_id}, {span(job.quorum.age_s)} old{stands}: {members}"
+        yield f"  Quorum {job.quorum.quorum_id}, {format_duration(job.quorum.age_s)} old{stands}: {members}"
     else:
         yield "  No quorum yet"
     if job.waiting:
-        yield f"{_WAITING}{job.waiting}"
+        yield f"{_WAITING_PREFIX}{job.waiting}"
     if job.divergence:
-        yield f"  Diverged {span(job.divergence.age_s)} ago: {job.divergence.divergence}"
+        yield f"  Diverged {format_duration(job.divergence.age_s)} ago: {job.divergence.divergence}"
 
 
 def _member_rows(member: MemberView) -> Iterator[tuple[str, ...]]:
     """Yield one row for a single-rank replica, or a summary row followed by one row per rank."""
     single = member.group_world_size == 1
-    state = (member.replica_id, health.member_state(member), span(member.in_state_s))
+    state = (member.replica_id, health.member_state(member), format_duration(member.in_state_s))
     if single and member.ranks:
         yield (*state, *_rank_cells(member.ranks[0], str(member.incarnation)))
         return
@@ -186,7 +187,7 @@ def _member_rows(member: MemberView) -> Iterator[tuple[str, ...]]:
         f"{len(member.ranks)} of {member.group_world_size} ranks" if member.ranks else "not reconnected"
     )
     oldest_s = max([rank.beat_age_s for rank in member.ranks], default=member.in_state_s)
-    yield (*state, span(oldest_s), str(member.step), "", str(member.incarnation), connected)
+    yield (*state, format_duration(oldest_s), str(member.step), "", str(member.incarnation), connected)
     for rank in member.ranks:
         suspect = "suspect" if rank.suspect else ""
         yield (f"  rank {rank.group_rank}", suspect, "", *_rank_cells(rank, ""))
@@ -194,13 +195,13 @@ def _member_rows(member: MemberView) -> Iterator[tuple[str, ...]]:
 
 def _rank_cells(rank: RankView, incarnation: str) -> tuple[str, ...]:
     process = f"{rank.process.host}:{rank.process.pid}"
-    return span(rank.beat_age_s), str(rank.step), rank.phase.name.lower(), incarnation, process
+    return format_duration(rank.beat_age_s), str(rank.step), rank.phase.name.lower(), incarnation, process
 
 
 def _notice_row(view: NoticeView) -> tuple[str, ...]:
     notice = view.notice
     return (
-        f"{span(view.age_s)} ago",
+        f"{format_duration(view.age_s)} ago",
         notice.replica_id,
         str(notice.incarnation),
         f"step {notice.step}",
@@ -222,30 +223,30 @@ def show(
     job_id = parsed("--job", parse_name, job) if job else ""
     timeout_s = timeout_of(timeout)
 
-    def shown() -> str:
+    def render_status() -> str:
         snapshot = ask(target, job_id, timeout_s)
         if json_wanted:
             return json.dumps(as_json(snapshot), indent=None if watch else 2)
-        return as_text(snapshot, target.address, job_id, _screen() if watch else None)
+        return as_text(snapshot, target.address, job_id, _terminal_size() if watch else None)
 
     if watch:
         with suppress(KeyboardInterrupt):
-            _watch(shown, redraw=not json_wanted)
+            _watch(render_status, redraw=not json_wanted)
     else:
-        click.echo(shown())
+        click.echo(render_status())
 
 
-def _screen() -> os.terminal_size | None:
+def _terminal_size() -> os.terminal_size | None:
     """Return the terminal size, or None if there is no terminal or its size is unknown."""
     size = shutil.get_terminal_size() if sys.stdout.isatty() else None
     return size if size and all(size) else None
 
 
-def _watch(shown: Callable[[], str], redraw: bool) -> None:
+def _watch(render_status: Callable[[], str], redraw: bool) -> None:
     """Print the status every second. Report lighthouse errors on stderr and keep polling."""
     while True:
         try:
-            text = shown()
+            text = render_status()
         except LighthouseError as error:
             click.echo(f"{datetime.now():%H:%M:%S} {error}; retrying", err=True)
         else:

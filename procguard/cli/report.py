@@ -13,14 +13,14 @@ from datetime import datetime
 from typing import Any
 
 from procguard.cli import health, incidents, worker_failures
-from procguard.cli.incidents import clock, counted
+from procguard.cli.incidents import format_local_time, pluralize
 from procguard.system.text import align, printable
 from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
 
 STACK_LINES, STDERR_LINES = 60, 15
-MOST_FREQUENT_MAX = 10
+TOP_FAILURES_SHOWN = 10
 
-CLASSES = {
+FAILURE_LABELS = {
     "error": "Exited with an error",
     "signal": "Killed by a signal",
     "oom": "Out of memory",
@@ -65,7 +65,7 @@ def report_page(
         now: The current time, in Unix seconds.
     """
     zone = datetime.fromtimestamp(now).astimezone().strftime("UTC%z")
-    parts = ["# Failure report", f"As of {clock(now)} ({zone})."]
+    parts = ["# Failure report", f"As of {format_local_time(now)} ({zone})."]
     if jobs == ():
         parts.append("The lighthouse has no jobs.")
     for job in jobs or ():
@@ -97,7 +97,7 @@ def _job(job: JobView, now: float) -> Iterator[str]:
         )
     if failed:
         yield "### Causes"
-        yield _table(("Cause", "Failures", "Replicas"), _causes(failed))
+        yield _table(("Cause", "Failures", "Replicas"), _cause_rows(failed))
         yield "### Most frequent failures"
         yield _table(("Replica or machine", "Failures"), _most_frequent(failed))
 
@@ -106,12 +106,12 @@ def _health(job: JobView, now: float) -> Iterator[str]:
     if job.health is None:
         return
     yield _escaped(f"The job has been {health.headline(job.health, job.outcome)}.")
-    yield from (_escaped(f"{line}.") for line in health.outcome(job.outcome))
-    if problems := [_item(problem) for problem in health.member_problems(job)]:
+    yield from (_escaped(f"{line}.") for line in health.outcome_lines(job.outcome))
+    if problems := [_list_item(problem) for problem in health.member_problems(job)]:
         yield "\n".join(problems)
     if job.health.stack and job.health.waited_for:
         yield f"Stack of {_escaped(job.health.waited_for[0])}:"
-        yield _block([printable(line) for line in job.health.stack.splitlines()])
+        yield _code_block([printable(line) for line in job.health.stack.splitlines()])
     if job.health.incidents:
         yield "### Stalls and quarantines"
         yield _table(health.HEADINGS, health.incident_rows(job.health, now))
@@ -121,27 +121,27 @@ def _current_state(job: JobView) -> str:
     alive = [member for member in job.members if member.state is MemberState.ALIVE]
     if not alive:
         return "No replica is alive now."
-    text = f"{len(alive)} of {counted(len(job.members), 'replica')} alive now"
+    text = f"{len(alive)} of {pluralize(len(job.members), 'replica')} alive now"
     if job.quorum:
         text += f", last quorum: {_escaped(', '.join(job.quorum.replica_ids))}"
     return f"{text}, at step {max(member.step for member in alive)}."
 
 
-def _causes(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
+def _cause_rows(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
     """Return one table row per failure cause, most frequent first. Error messages do not affect grouping."""
     by_cause: dict[str, Counter[str]] = {}
     for incident in failed:
         by_cause.setdefault(str(incident.cause._replace(text="")), Counter())[incident.replica_id] += 1
     ordered = sorted(by_cause.items(), key=lambda item: -item[1].total())
-    return [(cause, str(who.total()), _listed(who)) for cause, who in ordered]
+    return [(cause, str(who.total()), _format_counts(who)) for cause, who in ordered]
 
 
 def _most_frequent(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
     replicas = Counter(incident.replica_id for incident in failed)
     hosts = Counter(host for incident in failed for host in incident.hosts)
     return [
-        *((name, str(count)) for name, count in replicas.most_common(MOST_FREQUENT_MAX)),
-        *((f"machine {name}", str(count)) for name, count in hosts.most_common(MOST_FREQUENT_MAX)),
+        *((name, str(count)) for name, count in replicas.most_common(TOP_FAILURES_SHOWN)),
+        *((f"machine {name}", str(count)) for name, count in hosts.most_common(TOP_FAILURES_SHOWN)),
     ]
 
 
@@ -155,33 +155,40 @@ def _workers(failures: Sequence[Mapping[str, Any]], reports: Sequence[Mapping[st
         return
     by_class: dict[str, Counter[str]] = {}
     for failure in failures:
-        by_class.setdefault(_class_of(failure), Counter())[str(failure["worker_id"])] += 1
+        by_class.setdefault(_failure_label(failure), Counter())[str(failure["worker_id"])] += 1
     ordered = sorted(by_class.items(), key=lambda item: -item[1].total())
-    since = f", the first at {clock(failures[-1]['at'])}" if len(failures) > 1 else ""
-    yield f"{counted(len(failures), 'failure')}{since}, the last at {clock(failures[0]['at'])}."
-    yield _table(("Class", "Failures", "Workers"), [(c, str(w.total()), _listed(w)) for c, w in ordered])
+    since = f", the first at {format_local_time(failures[-1]['at'])}" if len(failures) > 1 else ""
+    yield f"{pluralize(len(failures), 'failure')}{since}, the last at {format_local_time(failures[0]['at'])}."
+    yield _table(
+        ("Class", "Failures", "Workers"), [(c, str(w.total()), _format_counts(w)) for c, w in ordered]
+    )
     for report in reports:
         yield from _worker_report(report)
 
 
-def _class_of(failure: Mapping[str, Any]) -> str:
+def _failure_label(failure: Mapping[str, Any]) -> str:
     kind = failure.get("exit_kind") if failure.get("cause") == "died" else failure.get("cause")
-    return CLASSES.get(str(kind), str(kind or "Unknown"))
+    return FAILURE_LABELS.get(str(kind), str(kind or "Unknown"))
 
 
 def _worker_report(report: Mapping[str, Any]) -> Iterator[str]:
     worker_id, text = str(report["worker_id"]), str(report.get("text") or "?")
     yield f"### {_escaped(worker_id)}: {_escaped(text)}"
-    yield "\n".join([_item(line) for line in [clock(report["at"]), *worker_failures.facts(report)]])
+    yield "\n".join(
+        [
+            _list_item(line)
+            for line in [format_local_time(report["at"]), *worker_failures.detail_lines(report)]
+        ]
+    )
     for title, lines in worker_failures.sections(report, STACK_LINES, STDERR_LINES).items():
         yield f"{_escaped(title)}:"
-        yield _block(lines)
+        yield _code_block(lines)
 
 
 # --- Markdown
 
 
-def _listed(counts: Counter[str]) -> str:
+def _format_counts(counts: Counter[str]) -> str:
     return ", ".join(
         name if count == 1 else f"{name} ({count} times)" for name, count in counts.most_common()
     )
@@ -192,7 +199,7 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in align(lines))
 
 
-def _item(line: str) -> str:
+def _list_item(line: str) -> str:
     """Format a list item, keeping its indentation so that items can nest."""
     text = line.lstrip()
     return f"{line[: len(line) - len(text)]}- {_escaped(text)}"
@@ -202,7 +209,7 @@ def _escaped(text: str) -> str:
     return re.sub(r"([\\`*_\[\]<>|#&~])", r"\\\1", printable(text))
 
 
-def _block(lines: Sequence[str]) -> str:
+def _code_block(lines: Sequence[str]) -> str:
     """Format a code block, with a fence longer than any run of backticks in the lines."""
     longest = max((len(run) for line in lines for run in re.findall("`+", line)), default=0)
     fence = "`" * max(3, longest + 1)

@@ -20,9 +20,9 @@ from procguard.cli.find_guard import (
     GuardLocation,
     find_guard,
     guard_flags,
-    named_guard,
     not_empty,
-    only_guard,
+    sole_running_guard,
+    specified_guard,
 )
 from procguard.env import LIGHTHOUSE_PORT, Variable
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
@@ -39,30 +39,30 @@ NO_GUARD = (
 
 
 def choose_guard(
-    for_guard: Mapping[str, object],
-    for_lighthouse: Mapping[str, object],
+    guard_only_options: Mapping[str, object],
+    lighthouse_only_options: Mapping[str, object],
     config: str | None,
     socket: str | None,
 ) -> GuardLocation | None:
     """Return the guard to use, or None to use a lighthouse."""
-    guard = [flag for flag, value in for_guard.items() if value]
-    lighthouse = [flag for flag, value in for_lighthouse.items() if value]
+    guard = [flag for flag, value in guard_only_options.items() if value]
+    lighthouse = [flag for flag, value in lighthouse_only_options.items() if value]
     if guard and lighthouse:
         raise UsageError(f"{guard[0]} applies to a guard and {lighthouse[0]} to a lighthouse; remove one")
     if guard:
         return find_guard(config, socket)
-    if lighthouse or lighthouse_is_named():
+    if lighthouse or lighthouse_env_is_set():
         return None
-    return named_guard(None, None) or only_guard()
+    return specified_guard(None, None) or sole_running_guard()
 
 
-def lighthouse_is_named() -> bool:
+def lighthouse_env_is_set() -> bool:
     return Variable(LIGHTHOUSE, str).read(os.environ) is not None
 
 
 def _local_guard_is_running() -> bool:
     try:
-        return (named_guard(None, None) or only_guard()) is not None
+        return (specified_guard(None, None) or sole_running_guard()) is not None
     except UsageError:  # several guards are running
         return True
 
@@ -125,7 +125,7 @@ def status(
     try:
         show(lighthouse, job, keys, timeout, watch=watch, json_wanted=json_wanted)
     except LighthouseUnreachable as error:
-        if lighthouse or lighthouse_is_named():
+        if lighthouse or lighthouse_env_is_set():
             raise
         raise LighthouseUnreachable(f"{NO_GUARD}: {error}") from None
     if not json_wanted and not lighthouse and _local_guard_is_running():
@@ -192,6 +192,6 @@ def kill(
     try:
         evict_replica(names[0], job, lighthouse, keys, timeout, json_wanted=json_wanted)
     except ProcGuardError as error:
-        if lighthouse or lighthouse_is_named():
+        if lighthouse or lighthouse_env_is_set():
             raise
         raise type(error)(f"{NO_GUARD}: {error}") from None

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from procguard.cli.incidents import clock, counted
-from procguard.system.text import amount, printable, span
+from procguard.cli.incidents import format_local_time, pluralize
+from procguard.system.text import format_bytes, format_duration, printable
 
 HEADINGS = ("When", "Worker", "Cause", "Report")
 STACK_LINES, STDERR_LINES = 200, 30
@@ -21,7 +21,7 @@ Failure = Mapping[str, Any]
 
 def row(failure: Failure) -> tuple[str, ...]:
     return (
-        clock(failure["at"]),
+        format_local_time(failure["at"]),
         printable(str(failure["worker_id"])),
         printable(str(failure.get("text") or "?")),
         printable(str(failure["id"])),
@@ -36,10 +36,10 @@ def select_failure(name: str, failures: Sequence[Failure]) -> Failure | None:
 
 
 def report_lines(report: Failure) -> Iterator[str]:
-    yield f"{printable(str(report['worker_id']))} failed at {clock(report['at'])}: " + printable(
+    yield f"{printable(str(report['worker_id']))} failed at {format_local_time(report['at'])}: " + printable(
         str(report.get("text") or "?")
     )
-    yield from (f"  {line}" for line in facts(report))
+    yield from (f"  {line}" for line in detail_lines(report))
     for title, lines in sections(report, STACK_LINES, STDERR_LINES).items():
         yield ""
         yield f"{title}:"
@@ -54,42 +54,43 @@ def sections(report: Failure, stack_lines: int, stderr_lines: int) -> dict[str, 
     elif report.get("threads"):
         why = printable(str(report.get("stacks_by") or "unknown reason"))
         found[f"Thread states; stack traces unavailable ({why})"] = [
-            _thread(each) for each in report["threads"]
+            _format_thread(each) for each in report["threads"]
         ]
     if report.get("stderr"):
         found["Last lines of stderr"] = last_lines(report["stderr"], stderr_lines)
     return found
 
 
-def _thread(thread: Mapping[str, Any]) -> str:
+def _format_thread(thread: Mapping[str, Any]) -> str:
     sleeps = (
         f"blocked in {thread['sleeps_in']}" if thread.get("sleeps_in") else f"state {thread.get('state')}"
     )
     return printable(f"thread {thread.get('thread')} ({thread.get('name')}) {sleeps}")
 
 
-def facts(report: Failure) -> Iterator[str]:
+def detail_lines(report: Failure) -> Iterator[str]:
     ended = report.get("exit") or {}
     if ended.get("kind"):
         more = ended.get("text") or ""
         yield printable(f"Exit class: {ended['kind']}" + (f", {more}" if more != report.get("text") else ""))
     process = f"Process {report['pid']}" if report.get("pid") else "The process"
     if report.get("started_at"):
-        yield f"{process} ran for {span(max(0.0, report['at'] - report['started_at']))}"
+        yield f"{process} ran for {format_duration(max(0.0, report['at'] - report['started_at']))}"
     earlier = [run for run in report.get("history") or () if run.get("pid") != report.get("pid")]
     if earlier:
-        yield f"{counted(len(earlier), 'earlier run')}:"
-        yield from (f"  {line}" for line in map(_run, earlier))
+        yield f"{pluralize(len(earlier), 'earlier run')}:"
+        yield from (f"  {line}" for line in map(_format_run, earlier))
     if machine := report.get("machine"):
-        free = f"{amount(machine['memory_available_bytes'])} of {amount(machine['memory_bytes'])} memory free"
+        available, total = machine["memory_available_bytes"], machine["memory_bytes"]
+        free = f"{format_bytes(available)} of {format_bytes(total)} memory free"
         yield (
             f"Host at the time of failure: load {machine['load'][0]:.1f} on "
-            f"{counted(machine['cpus'], 'CPU')}, {free}"
+            f"{pluralize(machine['cpus'], 'CPU')}, {free}"
         )
 
 
-def _run(run: Mapping[str, Any]) -> str:
-    since = clock(run["started_at"]) if run.get("started_at") else "?"
+def _format_run(run: Mapping[str, Any]) -> str:
+    since = format_local_time(run["started_at"]) if run.get("started_at") else "?"
     return f"{since}  pid {run.get('pid') or '?'}: {printable(str(run.get('text') or 'exit status unknown'))}"
 
 

@@ -21,11 +21,11 @@ from procguard.wire.outcome_messages import Departure
 
 INTERRUPTION_SUFFIX = ".interruption"
 """The suffix of the file in which the agent explains why it is sending the trainers a signal."""
-_STOPS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
+_STOP_REASONS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
 
 
 def stop_reason(scope: StopScope) -> LeaveReason:
-    return _STOPS.get(scope, LeaveReason.STOPPED)
+    return _STOP_REASONS.get(scope, LeaveReason.STOPPED)
 
 
 def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
@@ -71,9 +71,9 @@ class DepartureFile:
         with suppress(OSError):
             self._path.unlink(missing_ok=True)
             self.provenance = provenance._replace(exited_attempt=self._exit_path.read_text(encoding="utf-8"))
-        atexit.register(self._note_exit, provenance.attempt)
+        atexit.register(self._record_clean_exit, provenance.attempt)
 
-    def state(self, reason: LeaveReason, step: int) -> LeaveReason:
+    def record(self, reason: LeaveReason, step: int) -> LeaveReason:
         """Record why this trainer is leaving, and return the reason that was recorded.
 
         A trainer cannot tell whether a signal came from its agent or from a scheduler, so the agent writes
@@ -94,7 +94,7 @@ class DepartureFile:
                 reason = (
                     signaled if signaled is LeaveReason.FAILED or reason is LeaveReason.FINISHED else reason
                 )
-        self._is_stopping = reason in _STOPS.values()
+        self._is_stopping = reason in _STOP_REASONS.values()
         departure = Departure(self.provenance.group, reason, step, self.provenance.attempt)
         self._write(self._path, msgspec.json.encode(departure))
         return reason
@@ -105,7 +105,7 @@ class DepartureFile:
             self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
             self._path = None
 
-    def _note_exit(self, attempt: str) -> None:
+    def _record_clean_exit(self, attempt: str) -> None:
         if os.getpid() == self._pid and not uncaught.has_crashed():
             self._write(self._exit_path, attempt.encode())
 

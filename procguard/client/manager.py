@@ -28,7 +28,7 @@ from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
-from procguard.client.options import QUORUM_TIMEOUT, ManagerOptions, heals_divergence, parse_may_differ
+from procguard.client.options import QUORUM_TIMEOUT, ManagerOptions, parse_may_differ, should_heal_divergence
 from procguard.client.step.process_group import ProcessGroup, as_process_group
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
@@ -165,8 +165,8 @@ class Manager(Replica):
             raise UsageError(f"world_size_mode is {world_size_mode!r}; use {known}")
         state_check = StateCheck(
             options.check_state_every,
-            heals=heals_divergence(on_divergence),
-            left_out=parse_may_differ(may_differ),
+            heal_on_divergence=should_heal_divergence(on_divergence),
+            excluded_keys=parse_may_differ(may_differ),
             device_sums=device_sums,
         )
         self._stop_signals, scope = StopSignals(stop_signals), scope_of(stop_scope)
@@ -244,7 +244,7 @@ def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
     return torch_device_sums(tensors, row_bytes)
 
 
-def join(options: ManagerOptions, advertised: str, observer: FailureObserver) -> Membership:
+def join(options: ManagerOptions, advertised_host: str, observer: FailureObserver) -> Membership:
     """Register with the lighthouse. ``advertised_host`` is the address at which peers reach this machine.
 
     Raises:
@@ -262,8 +262,13 @@ def join(options: ManagerOptions, advertised: str, observer: FailureObserver) ->
         options.departure_file,
         options.progress_timeout == "auto",
     )
-    endpoint = Endpoint(options.lighthouse, options.where, options.keys)
+    endpoint = Endpoint(options.lighthouse, options.lighthouse_description, options.keys)
     timeout_s = options.connect_timeout.total_seconds()
     return become_member(
-        endpoint, identity, advertised, observer, connect_timeout_s=timeout_s, proactive=options.proactive
+        endpoint,
+        identity,
+        advertised_host,
+        observer,
+        connect_timeout_s=timeout_s,
+        proactive=options.proactive,
     )

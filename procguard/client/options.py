@@ -13,7 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Literal
 
-from procguard.client.step.work import positive
+from procguard.client.step.work import require_positive_timedelta
 from procguard.env import (
     Address,
     OnNonfinite,
@@ -41,7 +41,7 @@ the lighthouse.
 @dataclass(frozen=True)
 class ManagerOptions:
     lighthouse: Address
-    where: str
+    lighthouse_description: str
     """The lighthouse's address for error messages, such as ``"host:29510 (from PROCGUARD_LIGHTHOUSE)"``."""
     job_id: str
     replica_id: str
@@ -104,8 +104,8 @@ class ManagerOptions:
     ) -> ManagerOptions:
         """Combine the arguments with the environment. Raises ``UsageError`` for an invalid value."""
         settings = TrainerSettings.read(environ)
-        lighthouse, where = _lighthouse(lighthouse_addr, settings, environ)
-        rank, world_size = _group(group_rank, group_world_size, settings)
+        lighthouse, where = _resolve_lighthouse(lighthouse_addr, settings, environ)
+        rank, world_size = _resolve_rank_and_world_size(group_rank, group_world_size, settings)
         proactive = proactive_recovery if proactive_recovery is not None else settings.proactive_recovery
         if proactive not in (True, False, None):
             raise UsageError(f"proactive_recovery is {proactive!r}; use True, False or None")
@@ -113,8 +113,8 @@ class ManagerOptions:
         if progress is None or progress == "off":
             progress = None
         elif progress != "auto":
-            progress = positive("progress_timeout", progress)
-        name = _name("replica_id", replica_id) or _replica_id(settings, world_size)
+            progress = require_positive_timedelta("progress_timeout", progress)
+        name = _validate_name("replica_id", replica_id) or _default_replica_id(settings, world_size)
         retries = settings.quorum_retries if settings.quorum_retries is not None else quorum_retries
         every = settings.check_state_every if settings.check_state_every is not None else check_state_every
         try:
@@ -123,24 +123,28 @@ class ManagerOptions:
             raise UsageError(f"on_nonfinite: {error}") from None
         return cls(
             lighthouse=lighthouse,
-            where=where,
-            job_id=_name("job_id", job_id) or settings.job_id or DEFAULT_JOB,
+            lighthouse_description=where,
+            job_id=_validate_name("job_id", job_id) or settings.job_id or DEFAULT_JOB,
             replica_id=name,
             group_rank=rank,
             group_world_size=world_size,
-            group_run=_group_run(settings) if world_size > 1 else "",
-            min_replica_size=_count("min_replica_size", min_replica_size, minimum=1),
-            timeout=positive("timeout", settings.timeout or timeout),
-            quorum_timeout=positive("quorum_timeout", settings.quorum_timeout or quorum_timeout),
-            connect_timeout=positive("connect_timeout", settings.connect_timeout or connect_timeout),
-            quorum_retries=_count("quorum_retries", retries),
-            max_retries=None if max_retries is None else _count("max_retries", max_retries),
+            group_run=_group_run_id(settings) if world_size > 1 else "",
+            min_replica_size=_validate_int("min_replica_size", min_replica_size, minimum=1),
+            timeout=require_positive_timedelta("timeout", settings.timeout or timeout),
+            quorum_timeout=require_positive_timedelta(
+                "quorum_timeout", settings.quorum_timeout or quorum_timeout
+            ),
+            connect_timeout=require_positive_timedelta(
+                "connect_timeout", settings.connect_timeout or connect_timeout
+            ),
+            quorum_retries=_validate_int("quorum_retries", retries),
+            max_retries=None if max_retries is None else _validate_int("max_retries", max_retries),
             progress_timeout=progress,
-            check_state_every=_count("check_state_every", every),
+            check_state_every=_validate_int("check_state_every", every),
             stop_at=settings.stop_at,
             on_nonfinite=settings.on_nonfinite or policy,
             proactive=True if proactive is None else proactive,
-            hostname=None if hostname is None else _host(hostname),
+            hostname=None if hostname is None else _validate_host(hostname),
             keys=member_keys(settings.keys, name),
             provenance=provenance_of(settings),
             departure_file=settings.departure_file,
@@ -156,12 +160,12 @@ def provenance_of(settings: TrainerSettings) -> Provenance:
     )
 
 
-def _lighthouse(
+def _resolve_lighthouse(
     argument: str | None, settings: TrainerSettings, environ: Mapping[str, str]
 ) -> tuple[Address, str]:
     if argument is not None:
         try:
-            address = parse_address(_text("lighthouse_addr", argument))
+            address = parse_address(_validate_str("lighthouse_addr", argument))
         except UsageError as error:
             raise UsageError(f"lighthouse_addr: {error}") from None
         return address, f"{address} (given as lighthouse_addr)"
@@ -176,10 +180,12 @@ def _lighthouse(
     )
 
 
-def _group(rank: int | None, world_size: int | None, settings: TrainerSettings) -> tuple[int, int]:
+def _resolve_rank_and_world_size(
+    rank: int | None, world_size: int | None, settings: TrainerSettings
+) -> tuple[int, int]:
     rank = rank if rank is not None else settings.group_rank or 0
     world_size = world_size if world_size is not None else settings.group_world_size or 1
-    if _count("rank", rank) >= _count("world_size", world_size, minimum=1):
+    if _validate_int("rank", rank) >= _validate_int("world_size", world_size, minimum=1):
         raise UsageError(
             f"rank {rank} of world_size {world_size}: the ranks of a replica group count from 0 and are less "
             "than its world_size; see RANK and WORLD_SIZE, which torchrun sets"
@@ -187,7 +193,7 @@ def _group(rank: int | None, world_size: int | None, settings: TrainerSettings) 
     return rank, world_size
 
 
-def _group_run(settings: TrainerSettings) -> str:
+def _group_run_id(settings: TrainerSettings) -> str:
     """Build an ID that all ranks of the replica group share. Under torchrun, it changes on each restart."""
     parts = []
     if settings.run_id is not None:
@@ -202,7 +208,7 @@ def _group_run(settings: TrainerSettings) -> str:
     return " ".join(parts)
 
 
-def _replica_id(settings: TrainerSettings, world_size: int) -> str:
+def _default_replica_id(settings: TrainerSettings, world_size: int) -> str:
     if settings.replica_id is not None:
         return settings.replica_id
     if settings.replica_group_id is not None:
@@ -216,16 +222,16 @@ def _replica_id(settings: TrainerSettings, world_size: int) -> str:
     return process_name(os.getpid())
 
 
-def _name(option: str, value: str | None) -> str | None:
+def _validate_name(option: str, value: str | None) -> str | None:
     if value is None:
         return None
     try:
-        return parse_name(_text(option, value))
+        return parse_name(_validate_str(option, value))
     except UsageError as error:
         raise UsageError(f"{option}: {error}") from None
 
 
-def heals_divergence(value: object) -> bool:
+def should_heal_divergence(value: object) -> bool:
     if value not in ("report", "heal"):
         raise UsageError(
             f'on_divergence is {value!r}; use "report" or "heal" (register callbacks with '
@@ -242,9 +248,9 @@ def parse_may_differ(value: Collection[str]) -> tuple[str, ...]:
     return tuple(value)
 
 
-def _host(value: str) -> str:
+def _validate_host(value: str) -> str:
     """Validate a host name or address. An IPv6 address may omit its brackets."""
-    text = _text("hostname", value)
+    text = _validate_str("hostname", value)
     try:
         parse_address(f"[{text}]" if ":" in text and not text.startswith("[") else text)
     except UsageError:
@@ -252,13 +258,13 @@ def _host(value: str) -> str:
     return text
 
 
-def _text(option: str, value: object) -> str:
+def _validate_str(option: str, value: object) -> str:
     if not isinstance(value, str):
         raise UsageError(f"{option} is {value!r}; use a string, such as {str(value)!r}")
     return value
 
 
-def _count(option: str, value: object, minimum: int = 0) -> int:
+def _validate_int(option: str, value: object, minimum: int = 0) -> int:
     if type(value) is not int or value < minimum:
         raise UsageError(f"{option} is {value!r}; use an integer, {minimum} or more")
     return value

@@ -66,7 +66,7 @@ def report_progress(step: int | None = None) -> None:
     """
     reporter = _reporter(os.getpid())
     # Under procguard-run, do not arm the guard's timeout: it would expire during worker restarts.
-    reporter.report(step, starts_agent=True, starts_guard=not reporter.channel.has_agent)
+    reporter.report(step, arm_agent_timeout=True, arm_guard_timeout=not reporter.channel.has_agent)
 
 
 def pause_progress(why: str = "") -> AbstractContextManager[None]:
@@ -76,7 +76,7 @@ def pause_progress(why: str = "") -> AbstractContextManager[None]:
 
 def report_step(step: int) -> None:
     """Like ``report_progress(step)``, but does not arm the guard's ``heartbeat_timeout``."""
-    _reporter(os.getpid()).report(step, starts_agent=True)
+    _reporter(os.getpid()).report(step, arm_agent_timeout=True)
 
 
 def pause_steps() -> AbstractContextManager[None]:
@@ -89,7 +89,7 @@ def beat() -> bool:
 
     Returns whether a guard is configured.
     """
-    has_guard: bool = _heartbeat().keep_alive(may_begin=True)
+    has_guard: bool = _heartbeat().keep_alive(allow_first=True)
     _reporter(os.getpid()).report(None)
     return has_guard
 
@@ -109,7 +109,7 @@ class Reporter:
         """Whether a Manager has changed its phase since the last ``tick``."""
         self.is_done = False
         """Whether the last Manager has shut down. The next progress report clears this flag."""
-        self.sent: Signal | None = Signal.RESUME
+        self.last_sent_state: Signal | None = Signal.RESUME
         """The state that was last sent to the supervisor, or None if the last send failed."""
         try:
             self._has_guard = WorkerSettings.read().guard is not None
@@ -125,36 +125,36 @@ class Reporter:
     def report(
         self,
         step: int | None,
-        only: ManagerProgress | None = None,
+        only_manager: ManagerProgress | None = None,
         *,
-        starts_agent: bool = False,
-        starts_guard: bool = False,
+        arm_agent_timeout: bool = False,
+        arm_guard_timeout: bool = False,
     ) -> None:
         """Reset any armed hang timeout. Applies to all Managers unless ``only_manager`` is given."""
-        for manager in self._managers(only):
-            manager.phases.progressed()
+        for manager in self._managers(only_manager):
+            manager.phases.record_progress()
         if self.is_done:
             self.is_done, self._sent_at = False, {}
-        fields = {"step": int(step)} if step is not None else {"progress": 1} if starts_agent else {}
+        fields = {"step": int(step)} if step is not None else {"progress": 1} if arm_agent_timeout else {}
         self.send(INTERVAL_S, **fields)
         if self._has_guard:
-            _heartbeat().keep_alive(may_begin=starts_guard)
+            _heartbeat().keep_alive(allow_first=arm_guard_timeout)
 
     @contextmanager
-    def pause(self, why: str, only: ManagerProgress | None = None) -> Iterator[None]:
+    def pause(self, why: str, only_manager: ManagerProgress | None = None) -> Iterator[None]:
         _log.debug("Progress paused: %s", why)
         with ExitStack() as stack:
-            stack.callback(self.update)
+            stack.callback(self.send_state_if_changed)
             stack.callback(self._pauses.discard, stack)
             self._pauses.add(stack)
-            self.update()
+            self.send_state_if_changed()
             self.start_thread()
-            for manager in self._managers(only):
+            for manager in self._managers(only_manager):
                 stack.enter_context(manager.phases.during(Phase.PAUSED))
             yield
 
-    def update(self) -> None:
-        if self.channel.is_present and self._state() is not self.sent:
+    def send_state_if_changed(self) -> None:
+        if self.channel.has_supervisor and self._state() is not self.last_sent_state:
             self.send(is_state=True)
 
     def send(self, interval_s: float = 0.0, **fields: Any) -> None:
@@ -164,28 +164,30 @@ class Reporter:
             return
         self._sent_at[kind] = now
         self.watch_compiler()
-        while self.channel.is_present and state is not self._state():  # another thread may change the state
-            state = self.sent = self._state()
+        while (
+            self.channel.has_supervisor and state is not self._state()
+        ):  # another thread may change the state
+            state = self.last_sent_state = self._state()
             manager = max((each.restart_after_s for each in self._managers()), default=None)
             paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)
             fields["is_healing"] = any(each.phase is Phase.HEAL for each in self._managers())
             report = Report(os.getpid(), paused=paused, waiting=waiting, manager=manager, **fields)
             if not self.channel.send(report):
-                self.sent, self._sent_at[kind] = None, -inf
+                self.last_sent_state, self._sent_at[kind] = None, -inf
 
     def start_thread(self) -> None:
-        if (self._has_guard or self.channel.is_present) and not self._has_thread:
+        if (self._has_guard or self.channel.has_supervisor) and not self._has_thread:
             self._has_thread = True
             _thread.start_new_thread(self._run, ())  # not a Thread, so that user code cannot join it
 
     def tick(self) -> None:
         """Poll the state and report it. Waits for peers are too frequent to report one by one."""
         has_progressed, self.has_progressed = self.has_progressed, False
-        self.update()
+        self.send_state_if_changed()
         if is_paused_or_waiting := self._state() is not Signal.RESUME:
             self.send(REPEAT_S, is_state=True)
         if self._has_guard and (has_progressed or is_paused_or_waiting):
-            _heartbeat().keep_alive(may_begin=False)
+            _heartbeat().keep_alive(allow_first=False)
 
     def watch_compiler(self) -> None:
         """Register callbacks that pause hang detection while ``torch.compile`` compiles.
@@ -208,9 +210,9 @@ class Reporter:
             return Signal.PAUSE
         return Signal.WAIT if Signal.WAIT in states else Signal.RESUME
 
-    def _managers(self, only: ManagerProgress | None = None) -> list[ManagerProgress]:
+    def _managers(self, only_manager: ManagerProgress | None = None) -> list[ManagerProgress]:
         alive = (reference() for reference in tuple(self.managers))
-        return [each for each in alive if each is not None and only in (None, each)]
+        return [each for each in alive if each is not None and only_manager in (None, each)]
 
 
 class ManagerProgress:
@@ -249,8 +251,8 @@ class ManagerProgress:
         the polling thread, and the trainer would appear to be waiting forever.
         """
         self.phase, self._reporter.has_progressed = phase, True
-        if phase is Phase.PAUSED or self._reporter.sent is not Signal.RESUME:
-            self._reporter.update()
+        if phase is Phase.PAUSED or self._reporter.last_sent_state is not Signal.RESUME:
+            self._reporter.send_state_if_changed()
 
     def close(self) -> None:
         """Unregister the Manager. If it was the last, hang detection pauses until the next report."""

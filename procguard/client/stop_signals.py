@@ -57,11 +57,11 @@ class StopSignals:
         _handled.difference_update(self._numbers)
         for number in self._numbers:
             if number not in _previous_handlers:
-                _previous_handlers[number] = signal.signal(number, _received)
+                _previous_handlers[number] = signal.signal(number, _handle_on_main_thread)
         if self._numbers:
             # Recreate the ``SignalRelay``, in case another library has replaced its signal wakeup fd.
             _close_relay()
-            _relays.append(SignalRelay(_relayed))
+            _relays.append(SignalRelay(_handle_on_background_thread))
         _installed.append(self)
 
     def close(self) -> None:
@@ -76,7 +76,7 @@ class StopSignals:
                 if not _previous_handlers:
                     _close_relay()
 
-    def wants(self, number: int) -> bool:
+    def handles(self, number: int) -> bool:
         return number in self._numbers
 
     def notify(self, number: int) -> None:
@@ -90,15 +90,15 @@ _handled: set[int] = set()
 """Signals that the main thread has already handled. The background thread skips them."""
 
 
-def _received(number: int, frame: FrameType | None) -> None:
+def _handle_on_main_thread(number: int, frame: FrameType | None) -> None:
     _handled.add(number)
     _notify(number, tuple(_installed))
     if _restore(number):
         signal.raise_signal(number)
 
 
-def _relayed(number: int) -> None:
-    if signal.getsignal(number) is _received:
+def _handle_on_background_thread(number: int) -> None:
+    if signal.getsignal(number) is _handle_on_main_thread:
         installed = tuple(_installed)
         time.sleep(HANDLER_GRACE_S)
         if number not in _handled:
@@ -107,7 +107,7 @@ def _relayed(number: int) -> None:
 
 def _notify(number: int, installed: Sequence[StopSignals]) -> None:
     for each in installed:
-        if each.wants(number):
+        if each.handles(number):
             each.notify(number)
 
 
@@ -119,7 +119,7 @@ def _close_relay() -> None:
 
 def _restore(number: int) -> bool:
     """Restore a signal's previous handler if no Manager needs it, and return whether it was restored."""
-    if number not in _previous_handlers or any(each.wants(number) for each in _installed):
+    if number not in _previous_handlers or any(each.handles(number) for each in _installed):
         return False
     handler = _previous_handlers[number]
     signal.signal(number, signal.SIG_DFL if handler is None else handler)
@@ -127,7 +127,7 @@ def _restore(number: int) -> bool:
     return True
 
 
-def _in_child() -> None:
+def _reset_after_fork() -> None:
     _installed.clear()  # makes close() a no-op in the child
     _close_relay()
     while _previous_handlers:
@@ -135,4 +135,4 @@ def _in_child() -> None:
         signal.signal(number, signal.SIG_DFL if number in _FATAL_IN_CHILDREN else signal.SIG_IGN)
 
 
-os.register_at_fork(after_in_child=_in_child)
+os.register_at_fork(after_in_child=_reset_after_fork)

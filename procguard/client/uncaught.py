@@ -56,18 +56,20 @@ def _print_and_exit(kind: type[BaseException], error: BaseException, traceback: 
     # sys.last_value. A program may also call sys.excepthook directly and keep running.
     if getattr(sys, "last_value", None) is error and not sys.flags.inspect:
         with suppress(RuntimeError):  # starting the watchdog thread can fail
-            _watch_exit(error, code)
+            _start_exit_watchdog(error, code)
     if code != FAILED:
         raise SystemExit(code)  # if sys.excepthook raises SystemExit, Python exits with its code
 
 
-def _watch_exit(error: BaseException, code: int) -> None:
+def _start_exit_watchdog(error: BaseException, code: int) -> None:
     # Unlike atexit handlers, threading's exit handlers run before the interpreter joins non-daemon threads.
     threading._register_atexit(_crashed.set)  # type: ignore[attr-defined]
-    threading.Thread(target=_end_process, args=(error, code), name="procguard-exit", daemon=True).start()
+    threading.Thread(
+        target=_run_exit_watchdog, args=(error, code), name="procguard-exit", daemon=True
+    ).start()
 
 
-def _end_process(error: BaseException, code: int) -> None:
+def _run_exit_watchdog(error: BaseException, code: int) -> None:
     _crashed.wait()
     time.sleep(REPORT_AFTER_S)
     for report in on_delayed_exit:

@@ -46,12 +46,12 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
     if len(content) > FILE_BYTES_MAX:
         return {}, [f"is larger than {FILE_BYTES_MAX} bytes; check that it is an environment file"]
     try:
-        return parsed(decode_text(content))
+        return parse_env_text(decode_text(content))
     except EncodingError as error:
         return {}, [f"has an error on line {error.line}: {error}"]
 
 
-def parsed(text: str) -> tuple[dict[str, str], list[str]]:
+def parse_env_text(text: str) -> tuple[dict[str, str], list[str]]:
     variables: dict[str, str] = {}
     errors = []
     for line, name, value, problem in _assignments(text):
@@ -88,7 +88,7 @@ def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
             at = _end_of_line(text, name.end())
             yield line, name[1], _COMMENT.sub("", text[name.end() : at]).strip(), ""
         else:
-            value = quoted[1] if quoted[1] is not None else _ESCAPE.sub(_character, quoted[2])
+            value = quoted[1] if quoted[1] is not None else _ESCAPE.sub(_unescape, quoted[2])
             ended = _BLANK_OR_COMMENT.match(text, quoted.end())
             yield (
                 line,
@@ -105,7 +105,7 @@ def _end_of_line(text: str, at: int) -> int:
     return found.end()
 
 
-def _character(escape: re.Match[str]) -> str:
+def _unescape(escape: re.Match[str]) -> str:
     return _ESCAPED.get(escape[1], escape[1])
 
 

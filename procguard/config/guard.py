@@ -17,7 +17,7 @@ from typing import Annotated, NamedTuple
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, SecretStr
 
-from procguard.config.problems import KeyPath, nearest
+from procguard.config.problems import KeyPath, did_you_mean
 from procguard.config.worker import PathText, PositiveSeconds, WorkerConfig, error_file_of
 from procguard.env import parse_address
 from procguard.errors import UsageError
@@ -34,14 +34,14 @@ ADAPTER_KEYS: Mapping[str, tuple[str, ...]] = {
     "zmq": ("host", "port_base", "timeout"),
     "lighthouse": ("host", "port_base", "timeout", "job_id", "keys"),
 }
-_CLASS = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*", re.ASCII)
+_CLASS_PATH = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*", re.ASCII)
 _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?")
 _NAME_BYTES_MAX = 255
 _TOKEN = re.compile(r"[A-Za-z0-9._~-]{16,200}")
 
 
 def _adapter_type(text: str) -> str:
-    if text not in BUILT_IN_ADAPTERS and not _CLASS.fullmatch(text):
+    if text not in BUILT_IN_ADAPTERS and not _CLASS_PATH.fullmatch(text):
         raise ValueError(
             'must be mock, zmq, lighthouse, or a custom class in the form "package.module:Class"'
         )
@@ -256,12 +256,12 @@ def broken_rules(
         yield from _reassignment_without_auto_save(recovery, state)
     yield from _duplicates(workers)
     yield from _colliding_log_files(workers)
-    first: dict[str, int] = {}
+    index_by_id: dict[str, int] = {}
     for index, worker in workers:
-        first.setdefault(worker.worker_id, index)
-    yield from _unknown_dependencies(workers, list(dict.fromkeys([*first, *also_there])))
-    yield from _cycles(workers, first)
-    yield from _delays(workers)
+        index_by_id.setdefault(worker.worker_id, index)
+    yield from _unknown_dependencies(workers, list(dict.fromkeys([*index_by_id, *also_there])))
+    yield from _dependency_cycles(workers, index_by_id)
+    yield from _inconsistent_restart_delays(workers)
 
 
 def _timeout_too_short(monitoring: MonitoringConfig) -> Iterator[Broken]:
@@ -297,7 +297,7 @@ def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Broken
     for key, value in (config.model_extra or {}).items():
         path = ("communication", "adapter_config", key)
         if known is not None and key not in known:
-            yield Broken(path, value, f"is not a key of the {kind} adapter; {nearest(key, list(known))}")
+            yield Broken(path, value, f"is not a key of the {kind} adapter; {did_you_mean(key, list(known))}")
         elif known is not None and key == "keys" and not (isinstance(value, str) and value):
             yield Broken(
                 path,
@@ -371,11 +371,13 @@ def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: li
         for number, name in enumerate(worker.depends_on):
             if name not in known_ids:
                 path = ("workers", index, "depends_on", number)
-                remedy = nearest(name, known, "defined workers:")
+                remedy = did_you_mean(name, known, "defined workers:")
                 yield Broken(path, name, f"is not a defined worker; {remedy}")
 
 
-def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int]) -> Iterator[Broken]:
+def _dependency_cycles(
+    workers: Sequence[tuple[int, WorkerConfig]], index_by_id: Mapping[str, int]
+) -> Iterator[Broken]:
     """Report each ``depends_on`` cycle once."""
     waits_for = {worker.worker_id: set(worker.depends_on) for _, worker in workers}
     while True:
@@ -384,7 +386,7 @@ def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int
         except CycleError as error:
             cycle: list[str] = list(reversed(error.args[1]))  # graphlib lists dependencies first
             words = " -> ".join(cycle)
-            index = first[cycle[0]]
+            index = index_by_id[cycle[0]]
             listed = next(worker.depends_on for at, worker in workers if at == index)
             phrase = f"creates a dependency cycle: {words}; remove one of these dependencies"
             yield Broken(("workers", index, "depends_on"), list(listed), phrase)
@@ -394,7 +396,7 @@ def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int
             return
 
 
-def _delays(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
+def _inconsistent_restart_delays(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
     for index, worker in workers:
         if worker.restart_delay_max < worker.restart_delay:
             yield Broken(

@@ -27,7 +27,7 @@ from pydantic import (
 from pydantic_core import PydanticCustomError
 
 from procguard.config.expansion import expand_path
-from procguard.config.problems import KeyPath, problem_of, shown
+from procguard.config.problems import KeyPath, from_pydantic_error, short_repr
 from procguard.config.yaml_file import read_yaml
 from procguard.env import LIGHTHOUSE_PORT, PORT_MAX, find_lighthouse_variables, parse_flag
 from procguard.errors import ConfigError
@@ -149,7 +149,7 @@ def _conflicts(config: LighthouseConfig) -> Iterator[_Conflict]:
 
 class _Setting(NamedTuple):
     value: object
-    place: str
+    origin: str
 
 
 def load_lighthouse_config(
@@ -169,7 +169,7 @@ def load_lighthouse_config(
     """
     settings: dict[str, _Setting] = {}
     file = _from_file(path)
-    problems = list(_fill_in_paths(file, path.absolute().parent, environ)) if path else []
+    problems = list(_resolve_paths(file, path.absolute().parent, environ)) if path else []
     for source in (file, _from_variables(environ), _from_flags(overrides or {})):
         problems += _move_port_out_of_bind(source)
         problems += _value_errors(source)  # validate each source, even if a later one overrides it
@@ -180,7 +180,7 @@ def load_lighthouse_config(
     try:
         return LighthouseConfig.model_validate(_values(settings))
     except ValidationError as error:
-        raise ConfigError("\n".join(_described_pairs(error, settings))) from None
+        raise ConfigError("\n".join(_describe_conflicts(error, settings))) from None
 
 
 _BIND_WITH_PORT = re.compile(
@@ -200,12 +200,12 @@ def _move_port_out_of_bind(source: dict[str, _Setting]) -> Iterator[str]:
     source["bind"] = bind._replace(value=found["v6"] or found["host"])
     if found["port"] is None:
         return
-    port = _Setting(int(found["port"]), bind.place)
+    port = _Setting(int(found["port"]), bind.origin)
     other = source.setdefault("port", port)
     if other.value != port.value:
         yield (
-            f"bind = {bind.value!r} ({bind.place}) and port = {shown(other.value)} ({other.place}): two "
-            "different ports; specify the port only once"
+            f"bind = {bind.value!r} ({bind.origin}) and port = {short_repr(other.value)} ({other.origin}): "
+            "two different ports; specify the port only once"
         )
 
 
@@ -213,10 +213,10 @@ def _from_file(path: Path | None) -> dict[str, _Setting]:
     if path is None:
         return {}
     file = read_yaml(path, hint="check the --config path")
-    return {key: _Setting(value, file.place((key,))) for key, value in file.content.items()}
+    return {key: _Setting(value, file.locate((key,))) for key, value in file.content.items()}
 
 
-def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[str, str]) -> Iterator[str]:
+def _resolve_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[str, str]) -> Iterator[str]:
     """Expand the path settings in place, resolving relative paths against ``directory``. Yield any errors."""
     for key in ("keys", "state_dir"):
         setting = file.get(key)
@@ -225,7 +225,7 @@ def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[
         try:
             path = expand_path(setting.value, directory, environ)
         except ValueError as error:
-            yield f"{setting.place}: {key} = {shown(setting.value)} {error}"
+            yield f"{setting.origin}: {key} = {short_repr(setting.value)} {error}"
             del file[key]
             continue
         # For backward compatibility, look in the working directory if the path does not exist relative to the
@@ -234,7 +234,7 @@ def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[
             expected, path = path, os.path.abspath(setting.value)
             _log.warning(
                 "%s: %s not found at %s; using %s instead. Move the directory or set an absolute path",
-                setting.place,
+                setting.origin,
                 key,
                 expected,
                 path,
@@ -244,10 +244,12 @@ def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[
 
 def _from_variables(environ: Mapping[str, str]) -> dict[str, _Setting]:
     found = find_lighthouse_variables(LighthouseConfig.model_fields, environ)
-    return {key: _Setting(_typed(key, variable.text), variable.name) for key, variable in found.items()}
+    return {
+        key: _Setting(_parse_env_value(key, variable.text), variable.name) for key, variable in found.items()
+    }
 
 
-def _typed(key: str, text: str) -> object:
+def _parse_env_value(key: str, text: str) -> object:
     """Convert ``text`` to the key's type. Invalid text is returned as is, for pydantic to reject."""
     kind = LighthouseConfig.model_fields[key].annotation
     try:
@@ -264,33 +266,33 @@ def _from_flags(overrides: Mapping[str, object]) -> dict[str, _Setting]:
 def _value_errors(source: Mapping[str, _Setting]) -> Iterator[str]:
     """Validate each value in ``source`` individually. Conflicts between keys are checked after merging."""
 
-    def place(path: KeyPath) -> str:
-        return source[str(path[0])].place
+    def locate(path: KeyPath) -> str:
+        return source[str(path[0])].origin
 
     try:
         LighthouseConfig.model_validate(_values(source))
     except ValidationError as error:
         for details in error.errors(include_url=False):
             if details["type"] != "relations":
-                yield str(problem_of(details, LighthouseConfig, place))
+                yield str(from_pydantic_error(details, LighthouseConfig, locate))
 
 
 def _values(settings: Mapping[str, _Setting]) -> dict[str, object]:
     return {key: setting.value for key, setting in settings.items()}
 
 
-def _described_pairs(error: ValidationError, settings: Mapping[str, _Setting]) -> Iterator[str]:
+def _describe_conflicts(error: ValidationError, settings: Mapping[str, _Setting]) -> Iterator[str]:
     for details in error.errors(include_url=False):
-        for broken in details["ctx"]["broken"]:
-            yield _describe_pair(broken, settings)
+        for conflict in details["ctx"]["broken"]:
+            yield _describe_conflict(conflict, settings)
 
 
-def _describe_pair(broken: _Conflict, settings: Mapping[str, _Setting]) -> str:
+def _describe_conflict(conflict: _Conflict, settings: Mapping[str, _Setting]) -> str:
     defaults = {
         key: _Setting(field.default, "default") for key, field in LighthouseConfig.model_fields.items()
     }
-    shown = [(key, settings.get(key, defaults[key])) for key in broken.keys]
+    shown = [(key, settings.get(key, defaults[key])) for key in conflict.keys]
     return (
-        " and ".join(f"{key} = {setting.value!r} ({setting.place})" for key, setting in shown)
-        + f": {broken.rule}"
+        " and ".join(f"{key} = {setting.value!r} ({setting.origin})" for key, setting in shown)
+        + f": {conflict.rule}"
     )

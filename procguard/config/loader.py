@@ -22,14 +22,14 @@ from procguard.config.lighthouse import LighthouseConfig, load_lighthouse_config
 from procguard.config.problems import (
     KeyPath,
     Problem,
-    nearest,
-    one_line_each,
+    did_you_mean,
+    format_problems,
+    make_problem,
     path_text,
-    problem_at,
     validated,
 )
 from procguard.config.worker import WorkerConfig, worker_warnings
-from procguard.config.worker_requirements import not_writable, unmet_requirements
+from procguard.config.worker_requirements import unmet_requirements, write_access_problem
 from procguard.config.yaml_file import YamlFile, read_yaml
 from procguard.errors import ConfigError
 from procguard.system.files import is_stream
@@ -37,14 +37,14 @@ from procguard.system.files import is_stream
 __all__ = ["ConfigLoader", "GuardConfig", "LighthouseConfig", "WorkerConfig", "load_lighthouse_config"]
 
 PROBLEMS_SHOWN_MAX = 100
-_PATHS: tuple[KeyPath, ...] = (
+_PATH_SETTINGS: tuple[KeyPath, ...] = (
     ("state", "state_file"),
     ("logging", "file"),
     ("communication", "adapter_config", "keys"),
     ("web", "certfile"),
     ("web", "keyfile"),
 )
-_WORKER_PATHS = ("working_dir", "pid_file", "log_file")
+_WORKER_PATH_SETTINGS = ("working_dir", "pid_file", "log_file")
 _PREREQUISITE_KEYS = {"working_dir", "env", "env_file", "restart_delay", "restart_delay_max"}
 """If one of these keys is invalid, the worker's remaining checks are skipped to avoid spurious errors."""
 _EXTENSION_PREFIX = "x-"
@@ -95,7 +95,7 @@ class ConfigLoader:
         config, problems = self.check()
         if config is None:
             more = len(problems) - PROBLEMS_SHOWN_MAX
-            text = one_line_each(problems[:PROBLEMS_SHOWN_MAX])
+            text = format_problems(problems[:PROBLEMS_SHOWN_MAX])
             raise ConfigError(f"{text}\n... and {more} more" if more > 0 else text)
         return config
 
@@ -108,7 +108,7 @@ class ConfigLoader:
             return None, [Problem("", "", str(error))]
         content = dict(self._file.content)
         self._reject_truncated(content)
-        for path in _PATHS:
+        for path in _PATH_SETTINGS:
             self._expand(content, path, self._absolute)
         sections = self._sections(content)
         workers, invalid_ids = self._workers(content.get("workers"))
@@ -121,11 +121,11 @@ class ConfigLoader:
             also_there=invalid_ids,
             streams={w.log_file for _, w in workers if w.log_file and is_stream(w.log_file)},
         )
-        self._problems += [problem_at(*rule, self._file.place) for rule in broken]
+        self._problems += [make_problem(*rule, self._file.locate) for rule in broken]
         if self._look_at_machine:
             self._check_machine(workers, sections)
         if self._problems:
-            return None, sorted(self._problems, key=_line)
+            return None, sorted(self._problems, key=_line_number)
         return GuardConfig(workers=tuple(worker for _, worker in workers), **sections), []
 
     def state_file(self) -> Path:
@@ -138,7 +138,7 @@ class ConfigLoader:
         self._problems = []
         self._expand(content, ("state", "state_file"), self._absolute)
         if self._problems:
-            raise ConfigError(one_line_each(self._problems))
+            raise ConfigError(format_problems(self._problems))
         state = content.get("state")
         named = state.get("state_file") if isinstance(state, dict) else None
         return Path(
@@ -169,12 +169,12 @@ class ConfigLoader:
     def _check_machine(self, workers: list[tuple[int, WorkerConfig]], sections: Mapping[str, Any]) -> None:
         for index, worker in workers:
             for missing in unmet_requirements(worker):
-                self._add_problem(("workers", index, missing.key), missing.value, missing.phrase)
+                self._add_problem(("workers", index, missing.key), missing.value, missing.explanation)
         for path, section in ((("state", "state_file"), "state"), (("logging", "file"), "logging")):
             file = getattr(sections.get(section), path[-1], None)
-            phrase = not_writable(Path(file), creates_directories=True) if file else ""
-            if phrase:
-                self._add_problem(path, file, phrase)
+            explanation = write_access_problem(Path(file), creates_directories=True) if file else ""
+            if explanation:
+                self._add_problem(path, file, explanation)
 
     def _sections(self, content: dict[str, Any]) -> dict[str, Any]:
         """Validate each section. A missing one gets its defaults, and an invalid one becomes None."""
@@ -185,8 +185,8 @@ class ConfigLoader:
                 continue
             kind = known[key].annotation if key in known else None
             if kind is None:
-                phrase = f"is not a key of the guard; {nearest(key, list(known))}"
-                self._add_problem((key,), value, phrase)
+                explanation = f"is not a key of the guard; {did_you_mean(key, list(known))}"
+                self._add_problem((key,), value, explanation)
             elif isinstance(kind, type) and BaseModel in kind.__mro__:
                 sections[key] = self._validated(kind, {} if value is None else value, (key,))
         for key, field in known.items():
@@ -206,43 +206,43 @@ class ConfigLoader:
             self._add_problem(("workers",), entries, "must be a list; write each worker as - worker_id: NAME")
             return [], []
         if len(entries) > WORKERS_COUNT_MAX:
-            phrase = (
+            explanation = (
                 f"has {len(entries)} workers, but the limit is {WORKERS_COUNT_MAX}; split them across "
                 "several guards"
             )
-            self._add_problem(("workers",), entries, phrase)
+            self._add_problem(("workers",), entries, explanation)
             return [], []
         workers, invalid_ids = [], []
         for index, entry in enumerate(entries):
-            worker = self._worker(self._expanded(entry, index), ("workers", index))
+            worker = self._worker(self._expand_worker(entry, index), ("workers", index))
             if worker is not None:
                 workers.append((index, worker))
                 self.warnings += [
-                    problem_at(("workers", index, key), entry[key], phrase, self._file.place)
-                    for key, phrase in worker_warnings(entry)
+                    make_problem(("workers", index, key), entry[key], explanation, self._file.locate)
+                    for key, explanation in worker_warnings(entry)
                 ]
             elif isinstance(entry, dict) and isinstance(entry.get("worker_id"), str):
                 invalid_ids.append(entry["worker_id"])
         return workers, invalid_ids
 
-    def _worker(self, entry: object, place: KeyPath) -> WorkerConfig | None:
+    def _worker(self, entry: object, key_path: KeyPath) -> WorkerConfig | None:
         """Validate a worker. If some keys are invalid, retry without them so that later checks still run."""
-        worker, problems = validated(WorkerConfig, entry, self._file.place, place)
+        worker, problems = validated(WorkerConfig, entry, self._file.locate, key_path)
         self._problems += problems
         if worker is None and isinstance(entry, dict):
-            above = f"{path_text(place)}."
-            wrong = {re.split(r"[.\[]", problem.key.removeprefix(above))[0] for problem in problems}
+            path_prefix = f"{path_text(key_path)}."
+            wrong = {re.split(r"[.\[]", problem.key.removeprefix(path_prefix))[0] for problem in problems}
             if not wrong & _PREREQUISITE_KEYS:
                 rest = {key: value for key, value in entry.items() if key not in wrong}
-                worker, _ = validated(WorkerConfig, rest, self._file.place, place)
+                worker, _ = validated(WorkerConfig, rest, self._file.locate, key_path)
         return worker
 
-    def _expanded(self, entry: object, index: int) -> object:
+    def _expand_worker(self, entry: object, index: int) -> object:
         """Expand the paths and ``${VAR}`` references in a worker's settings."""
         if not isinstance(entry, dict):
             return entry
         entry = dict(entry)
-        for key in _WORKER_PATHS:
+        for key in _WORKER_PATH_SETTINGS:
             self._expand(entry, (key,), self._absolute, ("workers", index))
         if isinstance(entry.get("env"), dict):
             entry["env"] = self._numbers_as_text(entry["env"], ("workers", index, "env"))
@@ -250,30 +250,30 @@ class ConfigLoader:
                 self._expand(entry, ("env", name), self._expand_variables, ("workers", index))
         return self._with_env_files(entry, ("workers", index, "env_file")) if "env_file" in entry else entry
 
-    def _with_env_files(self, entry: dict[str, Any], place: KeyPath) -> dict[str, Any]:
+    def _with_env_files(self, entry: dict[str, Any], key_path: KeyPath) -> dict[str, Any]:
         """Return the entry with its ``env_file`` paths expanded and their variables merged into ``env``."""
         named = entry["env_file"]
         listed = isinstance(named, list)
         files: list[Any] = []
         variables: dict[str, str] = {}
         for number, file in enumerate(named if listed else [named]):
-            path, more = self._env_file(file, (*place, number) if listed else place)
+            path, more = self._env_file(file, (*key_path, number) if listed else key_path)
             files.append(path)
             variables.update(more)
         return with_variables({**entry, "env_file": files if listed else files[0]}, variables)
 
-    def _env_file(self, file: object, place: KeyPath) -> tuple[object, dict[str, str]]:
+    def _env_file(self, file: object, key_path: KeyPath) -> tuple[object, dict[str, str]]:
         """Return an environment file's absolute path and its variables."""
         if not isinstance(file, str) or not file:
             return file, {}  # the invalid value is reported later, by pydantic
         try:
             path = self._absolute(file)
         except ValueError as error:
-            self._add_problem(place, file, str(error))
+            self._add_problem(key_path, file, str(error))
             return file, {}
         variables, errors = read_env_file(Path(path)) if self._look_at_machine else ({}, [])
-        for phrase in errors:
-            self._add_problem(place, path, phrase)
+        for explanation in errors:
+            self._add_problem(key_path, path, explanation)
         return path, variables
 
     def _numbers_as_text(self, env: dict[str, Any], path: KeyPath) -> dict[str, Any]:
@@ -282,7 +282,7 @@ class ConfigLoader:
         Booleans are not converted, because YAML accepts many spellings for them.
         """
         return {
-            name: self._file.written((*path, name)) if type(value) in (int, float) else value
+            name: self._file.source_text((*path, name)) if type(value) in (int, float) else value
             for name, value in env.items()
         }
 
@@ -293,7 +293,7 @@ class ConfigLoader:
         return expand_variables(text, self._environ)
 
     def _expand(
-        self, content: dict[str, Any], path: KeyPath, expand: Callable[[str], str], above: KeyPath = ()
+        self, content: dict[str, Any], path: KeyPath, expand: Callable[[str], str], path_prefix: KeyPath = ()
     ) -> None:
         """Apply ``expand`` to the string at ``path`` in ``content``, if there is one.
 
@@ -313,18 +313,18 @@ class ConfigLoader:
             try:
                 content[key] = expand(text)
             except ValueError as error:
-                self._add_problem((*above, *path), text, str(error))
+                self._add_problem((*path_prefix, *path), text, str(error))
                 del content[key]  # avoid a second error for this key
 
     def _validated(self, model: type[M], content: object, path: KeyPath) -> M | None:
-        found, problems = validated(model, content, self._file.place, path)
+        found, problems = validated(model, content, self._file.locate, path)
         self._problems += problems
         return found
 
-    def _add_problem(self, path: KeyPath, value: object, phrase: str) -> None:
-        self._problems.append(problem_at(path, value, phrase, self._file.place))
+    def _add_problem(self, path: KeyPath, value: object, explanation: str) -> None:
+        self._problems.append(make_problem(path, value, explanation, self._file.locate))
 
 
-def _line(problem: Problem) -> int:
+def _line_number(problem: Problem) -> int:
     found = _LINE.search(problem.place)
     return int(found[1]) if found else 0

@@ -16,17 +16,17 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 KeyPath = tuple[str | int, ...]
-Place = Callable[[KeyPath], str]
+Locator = Callable[[KeyPath], str]
 """Returns where a key was set, such as ``train.yaml, line 3``, or an empty string if that is unknown."""
 
 KEYS_SHOWN_MAX = 40
 
 M = TypeVar("M", bound=BaseModel)
 
-_short = reprlib.Repr()  # truncates values in messages, since a file may contain huge ones
-_short.maxlevel, _short.maxstring, _short.maxother = 2, 80, 80
+_repr = reprlib.Repr()  # truncates values in messages, since a file may contain huge ones
+_repr.maxlevel, _repr.maxstring, _repr.maxother = 2, 80, 80
 
-_PHRASES = {
+_EXPLANATION_BY_ERROR_TYPE = {
     "int_type": "must be an integer",
     "float_type": "must be a number",
     "finite_number": "must be a finite number",
@@ -53,8 +53,8 @@ class Problem(NamedTuple):
         return f"{self.place}: {self.text}" if self.place else self.text
 
 
-def shown(value: object) -> str:
-    return _short.repr(value)
+def short_repr(value: object) -> str:
+    return _repr.repr(value)
 
 
 def path_text(path: KeyPath) -> str:
@@ -65,49 +65,53 @@ def path_text(path: KeyPath) -> str:
     return text
 
 
-def nearest(key: str, known: list[str], list_prefix: str = "valid keys:") -> str:
+def did_you_mean(key: str, known: list[str], list_prefix: str = "valid keys:") -> str:
     """Suggest the closest match for a misspelled key. If there is none, list the known keys."""
     near = difflib.get_close_matches(key, known, n=1)
     return f"did you mean {near[0]}?" if near else f"{list_prefix} {', '.join(known[:KEYS_SHOWN_MAX])}"
 
 
-def problem_at(path: KeyPath, value: object, phrase: str, place: Place) -> Problem:
+def make_problem(path: KeyPath, value: object, explanation: str, locate: Locator) -> Problem:
     """Build a ``Problem`` whose text is ``{key} = {value} {explanation}``."""
     key = path_text(path)
-    return Problem(place(path), key, f"{key} = {shown(value)} {phrase}")
+    return Problem(locate(path), key, f"{key} = {short_repr(value)} {explanation}")
 
 
 def validated(
-    model: type[M], content: Any, place: Place, path: KeyPath = ()
+    model: type[M], content: Any, locate: Locator, path: KeyPath = ()
 ) -> tuple[M | None, list[Problem]]:
     """Return ``(instance, [])`` or ``(None, problems)``. ``path`` is prepended to the keys in messages."""
     try:
         return model.model_validate(content), []
     except ValidationError as error:
         found = error.errors(include_url=False)
-        return None, [problem_of(details, model, place, path) for details in found]
+        return None, [from_pydantic_error(details, model, locate, path) for details in found]
 
 
-def problem_of(details: ErrorDetails, model: type[BaseModel], place: Place, path: KeyPath = ()) -> Problem:
+def from_pydantic_error(
+    details: ErrorDetails, model: type[BaseModel], locate: Locator, path: KeyPath = ()
+) -> Problem:
     inside = tuple(details["loc"])
     at = (*path, *inside)
     kind = details["type"]
     if kind == "missing":
         return Problem(
-            place(at[:-1]), path_text(at), f"{path_text(at)} is missing; {_example_hint(model, inside)}"
+            locate(at[:-1]), path_text(at), f"{path_text(at)} is missing; {_missing_key_hint(model, inside)}"
         )
     if kind == "extra_forbidden":
         owner = model_at(model, inside[:-1])
         known = list(owner.model_fields) if owner else []
         whose = (owner.model_config.get("title") if owner else None) or "this section"
-        return problem_at(
-            at, details["input"], f"is not a key of {whose}; {nearest(str(at[-1]), known)}", place
+        return make_problem(
+            at, details["input"], f"is not a key of {whose}; {did_you_mean(str(at[-1]), known)}", locate
         )
     if kind == "value_error":
-        phrase = str(details["ctx"]["error"])
+        explanation = str(details["ctx"]["error"])
     else:
-        phrase = _PHRASES.get(kind) or details["msg"].replace("Input should be", "must be")
-    return problem_at(at, details["input"], phrase, place)
+        explanation = _EXPLANATION_BY_ERROR_TYPE.get(kind) or details["msg"].replace(
+            "Input should be", "must be"
+        )
+    return make_problem(at, details["input"], explanation, locate)
 
 
 def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:
@@ -120,25 +124,25 @@ def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:
             found = found.model_fields[part].annotation
         else:
             return None
-        found = _bare(found)
+        found = _unwrap_type(found)
     return found if isinstance(found, type) and BaseModel in found.__mro__ else None
 
 
-def _bare(annotation: Any) -> Any:
+def _unwrap_type(annotation: Any) -> Any:
     """Strip ``Annotated`` and ``Optional`` from a type annotation."""
     if get_origin(annotation) is Annotated:
-        return _bare(get_args(annotation)[0])
+        return _unwrap_type(get_args(annotation)[0])
     if get_origin(annotation) in (Union, types.UnionType):
-        return _bare(next(kind for kind in get_args(annotation) if kind is not type(None)))
+        return _unwrap_type(next(kind for kind in get_args(annotation) if kind is not type(None)))
     return annotation
 
 
-def _example_hint(model: type[BaseModel], path: KeyPath) -> str:
+def _missing_key_hint(model: type[BaseModel], path: KeyPath) -> str:
     owner = model_at(model, path[:-1])
     field = owner.model_fields.get(str(path[-1])) if owner else None
     examples = field.examples if field else None
     return f"write {path[-1]}: {examples[0]}" if examples else f"write {path[-1]}: ..."
 
 
-def one_line_each(problems: list[Problem]) -> str:
+def format_problems(problems: list[Problem]) -> str:
     return "\n".join(map(str, problems))

@@ -31,15 +31,15 @@ _SHELL_HINT = "use sh -c '...'"
 def join_continuation_lines(command: str) -> str:
     """Remove backslash-newline continuations, except within single quotes."""
 
-    def joined(found: re.Match[str]) -> str:
+    def remove_continuations(found: re.Match[str]) -> str:
         if found[0].startswith("'"):
             return found[0]
         return _ESCAPED.sub(lambda escaped: "" if escaped[0] == "\\\n" else escaped[0], found[0])
 
-    return _QUOTED_OR_ESCAPED.sub(joined, command)
+    return _QUOTED_OR_ESCAPED.sub(remove_continuations, command)
 
 
-def leading_assignment(command: str) -> str:
+def leading_assignment_problem(command: str) -> str:
     """Return an error message if the command starts with ``NAME=value``, or else an empty string."""
     first = _WORD.search(command)
     if first and _ASSIGNMENT.match(first[0]):
@@ -50,7 +50,7 @@ def leading_assignment(command: str) -> str:
 def shell_syntax_problem(command: str, which: Callable[[str], str | None] = shutil.which) -> str:
     """Return a message about any unquoted shell syntax in ``command``, or else an empty string."""
     words = _WORD.findall(command)
-    if problem := leading_assignment(command):
+    if problem := leading_assignment_problem(command):
         return problem
     for word in words:
         if _OPERATOR.fullmatch(word) and not set(word) & _QUOTING:

@@ -19,7 +19,11 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from procguard.config.env_file import env_file_paths, read_env_file, with_variables
 from procguard.config.problems import validated
-from procguard.config.shell_syntax import join_continuation_lines, leading_assignment, shell_syntax_problem
+from procguard.config.shell_syntax import (
+    join_continuation_lines,
+    leading_assignment_problem,
+    shell_syntax_problem,
+)
 from procguard.errors import UsageError
 from procguard.system.text import is_http_url
 
@@ -38,18 +42,18 @@ STOP_SIGNALS = {number.name for number in signal.Signals} - {"SIGCHLD", "SIGCONT
 """Valid ``stop_signal`` names. The excluded signals cannot terminate a process."""
 
 
-def _tuple(value: Any) -> Any:
+def _list_to_tuple(value: Any) -> Any:
     return tuple(value) if isinstance(value, list) else value
 
 
-def _listed(value: Any) -> Any:
-    return (value,) if isinstance(value, str) else _tuple(value)
+def _str_or_list_to_tuple(value: Any) -> Any:
+    return (value,) if isinstance(value, str) else _list_to_tuple(value)
 
 
-def _words(command: Any) -> Any:
+def _split_command(command: Any) -> Any:
     """Split a command string into words by shell rules, without any expansion."""
     if not isinstance(command, str):
-        return _tuple(command)
+        return _list_to_tuple(command)
     command = join_continuation_lines(command)
     try:
         words = shlex.split(command)
@@ -59,7 +63,7 @@ def _words(command: Any) -> Any:
         ) from None
     if not words:
         raise ValueError("is empty; specify a command such as python train.py")
-    if problem := leading_assignment(command):
+    if problem := leading_assignment_problem(command):
         raise ValueError(problem)
     return tuple(words)
 
@@ -95,7 +99,7 @@ def _path(text: str) -> str:
     return text
 
 
-def _variables(env: dict[str, str]) -> dict[str, str]:
+def _check_env(env: dict[str, str]) -> dict[str, str]:
     for name, value in env.items():
         if not _VARIABLE.fullmatch(name):
             raise ValueError(f"has an invalid variable name {name!r}; use letters, digits, and _")
@@ -124,7 +128,7 @@ Seconds = Annotated[float, Field(ge=0.0, le=DAY_S, allow_inf_nan=False)]
 PositiveSeconds = Annotated[float, Field(gt=0.0, le=DAY_S, allow_inf_nan=False)]
 Name = Annotated[str, AfterValidator(_name)]
 PathText = Annotated[str, AfterValidator(_path)]
-Names = Annotated[tuple[Name, ...], BeforeValidator(_tuple), Field(max_length=NAMES_COUNT_MAX)]
+Names = Annotated[tuple[Name, ...], BeforeValidator(_list_to_tuple), Field(max_length=NAMES_COUNT_MAX)]
 
 
 class LogRotation(BaseModel):
@@ -144,14 +148,14 @@ class WorkerConfig(BaseModel):
     worker_id: Annotated[Name, Field(examples=["trainer-0"])]
     command: Annotated[
         tuple[str, ...],
-        BeforeValidator(_words),
+        BeforeValidator(_split_command),
         AfterValidator(_check_executable),
         Field(max_length=WORDS_COUNT_MAX, examples=["python train.py"]),
     ]
     working_dir: PathText | None = None
-    env: Annotated[dict[str, str], AfterValidator(_variables), Field(max_length=VARIABLES_COUNT_MAX)] = {}
+    env: Annotated[dict[str, str], AfterValidator(_check_env), Field(max_length=VARIABLES_COUNT_MAX)] = {}
     env_file: Annotated[
-        tuple[PathText, ...], BeforeValidator(_listed), Field(max_length=ENV_FILES_COUNT_MAX)
+        tuple[PathText, ...], BeforeValidator(_str_or_list_to_tuple), Field(max_length=ENV_FILES_COUNT_MAX)
     ] = ()
     """Paths of ``.env`` files. ``ConfigLoader`` merges their variables into ``env``."""
     pid_file: PathText | None = None
@@ -174,7 +178,7 @@ class WorkerConfig(BaseModel):
     """Whether the tasks of a failed worker may be reassigned to this one."""
     tasks: Annotated[
         tuple[Annotated[str, AfterValidator(_task)], ...],
-        BeforeValidator(_tuple),
+        BeforeValidator(_list_to_tuple),
         Field(max_length=NAMES_COUNT_MAX),
     ] = ()
     log_file: PathText | None = None

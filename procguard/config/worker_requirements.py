@@ -11,31 +11,35 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from procguard.config.problems import shown
+from procguard.config.problems import short_repr
 from procguard.config.worker import WorkerConfig
 from procguard.system.files import own_descriptor
 
 
-class Missing(NamedTuple):
+class UnmetRequirement(NamedTuple):
     key: str
     value: object
-    phrase: str
+    explanation: str
     """The end of the error message, after ``key = value``. For example: "is a directory; specify a file"."""
 
 
-def unmet_requirements(worker: WorkerConfig) -> Iterator[Missing]:
+def unmet_requirements(worker: WorkerConfig) -> Iterator[UnmetRequirement]:
     try:
         directory = Path(worker.working_dir or Path.cwd())
     except FileNotFoundError:  # the current directory was removed, but a worker can still inherit it
         directory = Path()
-    if phrase := _directory_problem(directory):
-        yield Missing("working_dir", worker.working_dir or str(directory), phrase)
-    elif phrase := _executable_problem(worker, directory):
-        yield Missing("command", " ".join(worker.command), phrase)
-    if worker.pid_file and (phrase := not_writable(directory / worker.pid_file, creates_directories=False)):
-        yield Missing("pid_file", worker.pid_file, phrase)
-    if worker.log_file and (phrase := not_writable(directory / worker.log_file, creates_directories=True)):
-        yield Missing("log_file", worker.log_file, phrase)
+    if explanation := _directory_problem(directory):
+        yield UnmetRequirement("working_dir", worker.working_dir or str(directory), explanation)
+    elif explanation := _executable_problem(worker, directory):
+        yield UnmetRequirement("command", " ".join(worker.command), explanation)
+    if worker.pid_file and (
+        explanation := write_access_problem(directory / worker.pid_file, creates_directories=False)
+    ):
+        yield UnmetRequirement("pid_file", worker.pid_file, explanation)
+    if worker.log_file and (
+        explanation := write_access_problem(directory / worker.log_file, creates_directories=True)
+    ):
+        yield UnmetRequirement("log_file", worker.log_file, explanation)
 
 
 def _permission_problem(path: Path) -> str:
@@ -53,8 +57,8 @@ def _permission_problem(path: Path) -> str:
 
 
 def _directory_problem(directory: Path) -> str:
-    if phrase := _permission_problem(directory):
-        return phrase
+    if explanation := _permission_problem(directory):
+        return explanation
     if not directory.exists():
         return "does not exist; create the directory or correct the path"
     if not directory.is_dir():
@@ -76,10 +80,10 @@ def _executable_problem(worker: WorkerConfig, directory: Path) -> str:
             return ""
         has_python3 = program == "python" and shutil.which("python3", path=search)
         hint = "use python3" if has_python3 else "use the full path of the executable"
-        return f"starts with {program}, which is not found in PATH = {shown(search)}; {hint}"
+        return f"starts with {program}, which is not found in PATH = {short_repr(search)}; {hint}"
     path = directory / program
-    if phrase := _permission_problem(path):
-        return f"starts with {program}, which {phrase}"
+    if explanation := _permission_problem(path):
+        return f"starts with {program}, which {explanation}"
     if not path.exists():
         hint = "; ~ is not expanded in commands" if program.startswith("~") else ""
         return f"starts with {program}, but {path} does not exist{hint}; correct the path"
@@ -91,15 +95,15 @@ def _executable_problem(worker: WorkerConfig, directory: Path) -> str:
     return ""
 
 
-def not_writable(path: Path, *, creates_directories: bool) -> str:
+def write_access_problem(path: Path, *, creates_directories: bool) -> str:
     """Describe why ``path`` cannot be written, or return an empty string.
 
     Pass ``creates_directories=True`` if missing parent directories will be created before the file is opened.
     """
     if own_descriptor(path) in (1, 2):
         return ""
-    if phrase := _permission_problem(path):
-        return phrase
+    if explanation := _permission_problem(path):
+        return explanation
     if path.is_dir():
         return "is a directory; specify a file"
     if path.exists():

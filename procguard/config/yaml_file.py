@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 import yaml
 
 from procguard.config.encoding import EncodingError, decode_text
-from procguard.config.problems import KeyPath, shown
+from procguard.config.problems import KeyPath, short_repr
 from procguard.errors import ConfigError
 
 FILE_BYTES_MAX = 1 << 20
@@ -41,25 +41,25 @@ class YamlFile(NamedTuple):
     content: dict[str, object]
     root: yaml.Node | None
 
-    def place(self, path: KeyPath) -> str:
+    def locate(self, path: KeyPath) -> str:
         """Return ``FILE, line N`` for the key or item at ``path``, or for its nearest existing parent.
 
         Lines are not precomputed, because YAML aliases can make the number of paths exponential.
         """
         node, line = self.root, None if self.root is None else self.root.start_mark.line
         for part in path:
-            found = _within(node, part)
+            found = _find_child(node, part)
             if found is None:
                 break
             mark, node = found
             line = mark.line
         return str(self.path) if line is None else f"{self.path}, line {line + 1}"
 
-    def written(self, path: KeyPath) -> str:
+    def source_text(self, path: KeyPath) -> str:
         """Return the source text of the scalar at ``path``, such as ``0.10`` instead of ``0.1``."""
         node = self.root
         for part in path:
-            found = _within(node, part)
+            found = _find_child(node, part)
             assert found is not None, path
             node = found[1]
         assert isinstance(node, yaml.ScalarNode)
@@ -70,7 +70,7 @@ _key_indexes: WeakKeyDictionary[yaml.Node, dict[str | int, int]] = WeakKeyDictio
 """A cache of each key's position, by mapping node. It avoids quadratic time if many keys have errors."""
 
 
-def _within(node: yaml.Node | None, part: str | int) -> tuple[yaml.Mark, yaml.Node] | None:
+def _find_child(node: yaml.Node | None, part: str | int) -> tuple[yaml.Mark, yaml.Node] | None:
     """Return the position and value of a key or item in ``node``, or None if it is absent."""
     if isinstance(node, yaml.MappingNode):
         if node not in _key_indexes:
@@ -96,7 +96,9 @@ class _StrictLoader(yaml.SafeLoader):
     def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:
         """Called by PyYAML for each node. Rejects an oversized collection without parsing the rest."""
         if parent is not None and len(parent.value) >= ITEMS_COUNT_MAX:
-            raise _at(parent, f"more than {ITEMS_COUNT_MAX} entries; check that this is a configuration file")
+            raise _error_at(
+                parent, f"more than {ITEMS_COUNT_MAX} entries; check that this is a configuration file"
+            )
         return super().compose_node(parent, index)
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
@@ -106,10 +108,10 @@ class _StrictLoader(yaml.SafeLoader):
         own = [pair for pair in node.value if pair[0].tag != _MERGE]
         for key, _ in own:
             if key.tag != "tag:yaml.org,2002:str":
-                written = shown(key.value) if isinstance(key, yaml.ScalarNode) else f"of type {key.id}"
-                raise _at(key, f"the key {written} is not a string; put it in quotes")
+                written = short_repr(key.value) if isinstance(key, yaml.ScalarNode) else f"of type {key.id}"
+                raise _error_at(key, f"the key {written} is not a string; put it in quotes")
             if key.value in seen:
-                raise _at(key, f"the key {key.value} is already set; remove the duplicate")
+                raise _error_at(key, f"the key {key.value} is already set; remove the duplicate")
             seen.add(key.value)
         if merges:
             node.value = [*own, *self._merged_pairs(node, merges, seen)]
@@ -123,14 +125,14 @@ class _StrictLoader(yaml.SafeLoader):
         for key, value in merges:
             for source in value.value if isinstance(value, yaml.SequenceNode) else [value]:
                 if not isinstance(source, yaml.MappingNode) or id(source) in self._merging:
-                    raise _at(key, "<< requires a mapping or a list of mappings, such as <<: *common")
+                    raise _error_at(key, "<< requires a mapping or a list of mappings, such as <<: *common")
                 self.flatten_mapping(source)
                 new = [pair for pair in source.value if pair[0].value not in seen]
                 seen.update(name.value for name, _ in new)
                 pairs += new
                 self._merged_count += len(new)
                 if self._merged_count > MERGED_COUNT_MAX:
-                    raise _at(key, f"merge keys expand to more than {MERGED_COUNT_MAX} keys")
+                    raise _error_at(key, f"merge keys expand to more than {MERGED_COUNT_MAX} keys")
         self._merging.remove(id(node))
         return pairs
 
@@ -152,7 +154,7 @@ class _LibyamlLoader(_StrictLoader):
         return self._parser.get_event()
 
 
-def _at(node: yaml.Node, problem: str) -> yaml.MarkedYAMLError:
+def _error_at(node: yaml.Node, problem: str) -> yaml.MarkedYAMLError:
     return yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
 
 
@@ -198,7 +200,7 @@ def read_yaml(path: Path, hint: str) -> YamlFile:
     if root is None or content is None:
         return YamlFile(path, {}, None)
     if not isinstance(content, dict):
-        raise ConfigError(f"{path}: expected a mapping (key: value), got {shown(content)}")
+        raise ConfigError(f"{path}: expected a mapping (key: value), got {short_repr(content)}")
     return YamlFile(path, content, root)
 
 

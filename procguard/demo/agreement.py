@@ -11,7 +11,7 @@ from typing import NamedTuple
 from procguard.demo.timeline import Incident, RunHistory
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
-SLACK_S = 0.1
+TIMESTAMP_TOLERANCE_S = 0.1
 """The lighthouse's timestamps can be slightly early, because it reads its clock once for many messages."""
 
 
@@ -21,14 +21,16 @@ class FinalSnapshot(NamedTuple):
     job: JobView
     requested_at: float
     answered_at: float
-    since: float
+    lighthouse_started_at: float
     """The lighthouse has no record of failures before this time."""
 
 
 def disagreements(history: RunHistory, final_snapshot: FinalSnapshot) -> list[str]:
     """Return a message for each mismatch between the lighthouse's status and the replicas' logs."""
     failures = [incident for incident in reversed(final_snapshot.job.incidents) if not incident.departure]
-    expected = [incident for incident in history.incidents if incident.at > final_snapshot.since]
+    expected = [
+        incident for incident in history.incidents if incident.at > final_snapshot.lighthouse_started_at
+    ]
     targets = [incident.fault.replica_id for incident in expected]
     if [failure.replica_id for failure in failures] != targets:
         notified = ", ".join(failure.replica_id for failure in failures) or "none"
@@ -43,12 +45,15 @@ def disagreements(history: RunHistory, final_snapshot: FinalSnapshot) -> list[st
         about = f"for replica {reported.replica_id} the lighthouse reports"
         found += [
             f"{about} {what}"
-            for what in (*_steps(own, reported), *_times(own, reported, final_snapshot, history.proactive))
+            for what in (
+                *_check_lost_steps(own, reported),
+                *_check_timestamps(own, reported, final_snapshot, history.proactive),
+            )
         ]
     return found
 
 
-def _steps(expected: Incident, reported: IncidentView) -> list[str]:
+def _check_lost_steps(expected: Incident, reported: IncidentView) -> list[str]:
     """Compare the lost step counts. A range is accepted, because survivors may discard different steps."""
     least, most = expected.steps_lost, expected.lost.total()
     if least <= reported.steps_lost <= most:
@@ -56,8 +61,8 @@ def _steps(expected: Incident, reported: IncidentView) -> list[str]:
     return [f"that {reported.steps_lost} steps were lost, but the survivors lost {least}"]
 
 
-def _times(
-    expected: Incident, reported: IncidentView, final_snapshot: FinalSnapshot, proactive: bool
+def _check_timestamps(
+    expected: Incident, reported: IncidentView, final_snapshot: FinalSnapshot, notifications_enabled: bool
 ) -> list[str]:
     """Check that the lighthouse's timestamps are consistent with the replicas' logs.
 
@@ -65,16 +70,16 @@ def _times(
     also cannot see training resume, or the failed replica rejoin, before the replicas have logged it.
     """
     earliest, latest = (
-        final_snapshot.requested_at - reported.age_s - SLACK_S,
-        final_snapshot.answered_at - reported.age_s + SLACK_S,
+        final_snapshot.requested_at - reported.age_s - TIMESTAMP_TOLERANCE_S,
+        final_snapshot.answered_at - reported.age_s + TIMESTAMP_TOLERANCE_S,
     )
     found = []
     if latest < expected.at:
         found.append("a notification time before the fault")
-    if proactive and expected.notified and earliest > min(expected.notified.values()):
+    if notifications_enabled and expected.notified_at and earliest > min(expected.notified_at.values()):
         found.append("a notification time after the survivors received it")
     for what, after_s, done_at in (
-        ("the next step", reported.next_step_s, min(expected.resumed.values(), default=None)),
+        ("the next step", reported.next_step_s, min(expected.resumed_at.values(), default=None)),
         ("healing", reported.healed_s, expected.healed_at),
     ):
         if (after_s is None) != (done_at is None):

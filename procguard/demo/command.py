@@ -22,15 +22,15 @@ if TYPE_CHECKING:
 
 REPLICAS_MAX = 32
 RANKS_MAX = 8
-SEEDS = 10_000
-OUTAGE_S = 10.0
+RANDOM_SEED_LIMIT = 10_000
+DEFAULT_OUTAGE_S = 10.0
 OUTAGE_S_MAX = 35.0
 """The longest lighthouse (quorum server) outage that the demo accepts.
 
 Replicas can keep training without the lighthouse for 45 s after they last renewed their lease. This limit is
 lower because the last renewal may precede the outage by several seconds.
 """
-NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
+REQUIRED_PACKAGES = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
 """Maps the import names of the ``procguard[demo]`` dependencies to their pip package names."""
 
 
@@ -57,11 +57,11 @@ NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
     "outage_s",
     type=click.FloatRange(0, OUTAGE_S_MAX),
     default=0.0,
-    flag_value=OUTAGE_S,
+    flag_value=DEFAULT_OUTAGE_S,
     is_flag=False,
     help=(
-        f"Also kill the lighthouse, and restart it after this many seconds.  [{OUTAGE_S:g} if no value "
-        "is given]"
+        f"Also kill the lighthouse, and restart it after this many seconds.  [{DEFAULT_OUTAGE_S:g} if no "
+        "value is given]"
     ),
 )
 @click.option("--seed", type=click.IntRange(min=0), help="Seed of the fault schedule.  [default: random]")
@@ -94,8 +94,8 @@ def demo(
 
     Exits with code 0 if all survivors were notified, none was restarted, and the final weights are identical.
     """
-    _check_extra()
-    from procguard.demo.report import closing_sentence, comparison, failed_checks
+    _check_dependencies()
+    from procguard.demo.report import comparison, failed_checks, success_summary
     from procguard.demo.run import DemoOptions
 
     if compare and no_proactive:
@@ -109,7 +109,7 @@ def demo(
     options = DemoOptions(
         replicas=replicas or (4 if ranks == 1 else 3),
         kills=kills if kills is not None else (1 if ranks == 1 else 2),
-        seed=secrets.randbelow(SEEDS) if seed is None else seed,
+        seed=secrets.randbelow(RANDOM_SEED_LIMIT) if seed is None else seed,
         proactive=not no_proactive,
         ranks=ranks,
         outage_s=outage_s,
@@ -122,7 +122,7 @@ def demo(
     if failed_checks(result) or (other and failed_checks(other)):
         sys.exit(1)
     if not output_json:
-        click.echo(closing_sentence(result))
+        click.echo(success_summary(result))
         if other:
             click.echo(comparison(result, other))
 
@@ -131,11 +131,11 @@ def _run_and_display(options: DemoOptions, *, silent: bool) -> Result:
     """Run one demo scenario. Its log directory is kept if a check fails."""
     from procguard.demo.report import failed_checks
     from procguard.demo.run import run_scenario
-    from procguard.demo.view import chosen_view, print_report
+    from procguard.demo.view import make_view, print_report
 
     directory = _create_directory()
     try:
-        with chosen_view(silent=silent) as view:
+        with make_view(silent=silent) as view:
             result = run_scenario(options, directory, view)
     except KeyboardInterrupt:
         shutil.rmtree(directory, ignore_errors=True)
@@ -169,8 +169,8 @@ def _create_directory() -> Path:
         ) from None
 
 
-def _check_extra() -> None:
-    missing = [name for module, name in NEEDED.items() if find_spec(module) is None]
+def _check_dependencies() -> None:
+    missing = [name for module, name in REQUIRED_PACKAGES.items() if find_spec(module) is None]
     if missing:
         raise UsageError(
             f"procguard demo needs {' and '.join(missing)}; install: python -m pip install 'procguard[demo]'"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from random import Random
 
-STEPS_BEFORE = (60, 140)
+STEPS_BEFORE_FAULT_RANGE = (60, 140)
 
 
 class Kind(Enum):
@@ -19,7 +19,7 @@ class Kind(Enum):
     """SIGSTOP, followed by SIGCONT once the other replicas have trained for a while."""
 
 
-def name_of(replica_id: str, rank: int, ranks: int) -> str:
+def display_name(replica_id: str, rank: int, ranks: int) -> str:
     """Return a process's display name: its replica ID, plus its rank if the replica has several."""
     return replica_id if ranks == 1 else f"{replica_id}/{rank}"
 
@@ -31,22 +31,24 @@ class Fault(NamedTuple):
     """The target's rank within its replica group."""
     steps_before: int
     """The number of steps to train normally before injecting the fault."""
-    moment: float
+    step_fraction: float
     """When to inject the fault, from 0 (start of the step) to 1 (end of the step)."""
 
 
-def draw(random: Random, replica_ids: Sequence[str], kills: int, ranks: int = 1) -> tuple[Fault, ...]:
+def generate_faults(
+    random: Random, replica_ids: Sequence[str], num_kills: int, ranks: int = 1
+) -> tuple[Fault, ...]:
     """Return ``num_kills`` SIGKILL faults and then one SIGSTOP, never targeting a replica twice in a row.
 
     If each replica has several ranks, the kills alternate between a nonzero rank and rank 0. The SIGSTOP is
     then omitted, because a multi-rank replica that is evicted from the job is restarted rather than resumed.
     """
     faults: list[Fault] = []
-    kinds = [Kind.KILL] * kills + [Kind.STOP] * (ranks == 1)
+    kinds = [Kind.KILL] * num_kills + [Kind.STOP] * (ranks == 1)
     for nth, kind in enumerate(kinds):
         last = faults[-1].replica_id if faults else None
         victim = random.choice([replica_id for replica_id in replica_ids if replica_id != last])
-        steps_before, moment = random.randint(*STEPS_BEFORE), random.random()
+        steps_before, step_fraction = random.randint(*STEPS_BEFORE_FAULT_RANGE), random.random()
         rank = random.randint(1, ranks - 1) if ranks > 1 and nth % 2 == 0 else 0
-        faults.append(Fault(kind, victim, rank, steps_before, moment))
+        faults.append(Fault(kind, victim, rank, steps_before, step_fraction))
     return tuple(faults)

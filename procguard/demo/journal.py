@@ -10,7 +10,7 @@ import json
 from typing import NamedTuple
 
 
-class Stepped(NamedTuple):
+class StepFinished(NamedTuple):
     """A process finished a training step, whether or not the step was committed."""
 
     name: str
@@ -27,11 +27,11 @@ class Notified(NamedTuple):
 
     name: str
     at: float
-    about: str
-    left: bool
+    replica_id: str
+    left_gracefully: bool
 
 
-class Ended(NamedTuple):
+class TrainingFinished(NamedTuple):
     name: str
     at: float
     step: int
@@ -40,7 +40,7 @@ class Ended(NamedTuple):
     """A hash of the final weights."""
 
 
-Entry = Stepped | Notified | Ended
+Entry = StepFinished | Notified | TrainingFinished
 
 
 def parse(name: str, line: str) -> Entry:
@@ -48,8 +48,8 @@ def parse(name: str, line: str) -> Entry:
     fields = json.loads(line)
     event, at = fields["event"], fields["at"]
     if event == "step":
-        return Stepped(name, at, fields["step"], fields["committed"], fields["quorum"])
+        return StepFinished(name, at, fields["step"], fields["committed"], fields["quorum"])
     if event == "told":
         return Notified(name, at, fields["replica_id"], fields["left"])
     assert event == "end", f"unknown journal entry: {line}"
-    return Ended(name, at, fields["step"], fields["accuracy"], fields["digest"])
+    return TrainingFinished(name, at, fields["step"], fields["accuracy"], fields["digest"])

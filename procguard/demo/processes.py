@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from procguard.demo.faults import name_of
+from procguard.demo.faults import display_name
 from procguard.demo.journal import Entry, parse
 from procguard.system.helper_process import HelperProcess, describe_exit
 
@@ -28,7 +28,7 @@ STEP_TIME_MS = 20
 COLLECTIVE_TIMEOUT_S = 5
 STEPS_MAX = 1_000_000
 """Effectively unlimited: the demo stops the replicas with a signal."""
-MARK = "PROCGUARD_DEMO_RUN"
+RUN_TAG_ENV_VAR = "PROCGUARD_DEMO_RUN"
 """The environment variable that tags the processes of a demo run. Its value is the run's directory."""
 KILL_TIMEOUT_S = 5.0
 LOG_LINES_SHOWN = 5
@@ -65,11 +65,11 @@ class ReplicaProcess:
         self.is_exit_expected = False
         """True if the demo killed any rank of this replica, in which case every exit code is acceptable."""
         self._journal = journal.open("rb")
-        self._unread = b""
+        self._partial_line = b""
 
     def entries(self) -> Iterator[Entry]:
         """Yield the journal entries written since the last call."""
-        *lines, self._unread = (self._unread + self._journal.read()).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + self._journal.read()).split(b"\n")
         for line in lines:
             yield parse(self.name, line.decode())
 
@@ -97,7 +97,7 @@ class Processes:
         self._helpers: list[HelperProcess] = []
         self.replica_processes: list[ReplicaProcess] = []
         self._lighthouse: subprocess.Popen[bytes] | None = None
-        self._starts = 0
+        self._lighthouse_start_count = 0
         self.start_lighthouse()
 
     @property
@@ -108,7 +108,7 @@ class Processes:
         command = ["procguard.lighthouse.cli", f"--port={self._port}", "--log-format=json"]
         state = [f"--state-dir={self.directory / 'lighthouse'}"] if self._port else []
         self._lighthouse = self._start([*command, *state], self._lighthouse_log, {})
-        self._starts += 1
+        self._lighthouse_start_count += 1
 
     def kill_lighthouse(self) -> float:
         """Kill the lighthouse with SIGKILL. Return the monotonic time just before the signal was sent."""
@@ -124,19 +124,19 @@ class Processes:
         *lines, _ = self._lighthouse_log.read_text().split("\n")
         records = [json.loads(line) for line in lines if line.startswith("{")]
         addresses = [str(each["address"]) for each in records if "address" in each]
-        return addresses[-1] if len(addresses) == self._starts else None
+        return addresses[-1] if len(addresses) == self._lighthouse_start_count else None
 
     def start_replica(self, replica_id: str, address: str) -> None:
-        run = sum(
+        restart_count = sum(
             rank_process.replica_id == replica_id and rank_process.rank == 0
             for rank_process in self.replica_processes
         )
         for rank in range(self._ranks):
-            self._start_rank(replica_id, rank, run, address)
+            self._start_rank(replica_id, rank, restart_count, address)
 
-    def _start_rank(self, replica_id: str, rank: int, run: int, address: str) -> None:
-        name = name_of(replica_id, rank, self._ranks)
-        stem = f"replica-{name.replace('/', '-rank-')}-process-{run + 1}"
+    def _start_rank(self, replica_id: str, rank: int, restart_count: int, address: str) -> None:
+        name = display_name(replica_id, rank, self._ranks)
+        stem = f"replica-{name.replace('/', '-rank-')}-process-{restart_count + 1}"
         journal = self.directory / f"{stem}.jsonl"
         journal.touch()
         options = {
@@ -153,7 +153,7 @@ class Processes:
             "RANK": str(rank),
             "WORLD_SIZE": str(self._ranks),
             "TORCHELASTIC_RUN_ID": "demo",
-            "TORCHELASTIC_RESTART_COUNT": str(run),
+            "TORCHELASTIC_RESTART_COUNT": str(restart_count),
         }
         command = ["procguard.demo.train_digits", *(f"--{key}={value}" for key, value in options.items())]
         log = self.directory / f"{stem}.log"
@@ -166,13 +166,13 @@ class Processes:
             rank_process for rank_process in self.replica_processes if rank_process.replica_id == replica_id
         ][-self._ranks :]
 
-    def inject_fault(self, replica_id: str, rank: int, number: signal.Signals) -> float:
+    def inject_fault(self, replica_id: str, rank: int, signum: signal.Signals) -> float:
         """Send a signal to one rank. Return the monotonic time just before it was sent."""
         group = self.group(replica_id)
         for rank_process in group:
-            rank_process.is_exit_expected = number is signal.SIGKILL
+            rank_process.is_exit_expected = signum is signal.SIGKILL
         at = time.monotonic()
-        os.kill(group[rank].process.pid, number)
+        os.kill(group[rank].process.pid, signum)
         return at
 
     def request_finish(self, replica_id: str) -> None:
@@ -180,7 +180,7 @@ class Processes:
         for rank_process in self.group(replica_id):
             os.kill(rank_process.process.pid, signal.SIGUSR1)
 
-    def has_ended(self, replica_id: str) -> bool:
+    def has_replica_exited(self, replica_id: str) -> bool:
         return all(rank_process.process.poll() is not None for rank_process in self.group(replica_id))
 
     def entries(self) -> list[Entry]:
@@ -213,7 +213,7 @@ class Processes:
 
     def close(self) -> None:
         deadline = time.monotonic() + KILL_TIMEOUT_S
-        while (remaining := marked_processes(str(self.directory))) and time.monotonic() < deadline:
+        while (remaining := tagged_processes(str(self.directory))) and time.monotonic() < deadline:
             for process in remaining:
                 with suppress(psutil.Error):  # the process may have already exited
                     process.kill()
@@ -238,10 +238,12 @@ class Processes:
         return helper.process
 
 
-def marked_processes(mark: str) -> list[psutil.Process]:
+def tagged_processes(tag: str) -> list[psutil.Process]:
     """Return the running processes whose ``RUN_TAG_ENV_VAR`` environment variable equals ``tag``."""
     return [
-        each for each in psutil.process_iter(["environ"]) if (each.info["environ"] or {}).get(MARK) == mark
+        each
+        for each in psutil.process_iter(["environ"])
+        if (each.info["environ"] or {}).get(RUN_TAG_ENV_VAR) == tag
     ]
 
 
@@ -258,7 +260,7 @@ def free_port() -> int:
 def _environment(directory: Path) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(CLEARED_PREFIXES)}
     search = os.pathsep.join(map(os.path.abspath, sys.path))
-    return {**inherited, MARK: str(directory), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}
+    return {**inherited, RUN_TAG_ENV_VAR: str(directory), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}
 
 
 def _exit_report(name: str, code: int, log: Path) -> str:

@@ -33,20 +33,23 @@ class Result(NamedTuple):
     """The job's status as reported by the lighthouse after the run, or None if it is unavailable."""
 
     @property
-    def weights(self) -> set[str]:
+    def weight_digests(self) -> set[str]:
         """The distinct hashes of the replicas' final weights. There is only one if all agree."""
-        ends = self.history.ends
+        final_entries = self.history.final_entries
         groups = [self.history.names_of(replica_id) for replica_id in self.history.replica_ids]
-        return {" ".join([ends[name].digest for name in group if name in ends]) for group in groups}
+        return {
+            " ".join([final_entries[name].digest for name in group if name in final_entries])
+            for group in groups
+        }
 
     @property
     def weights_equal(self) -> bool:
-        return len(self.weights) == 1 and len(self.history.ends) == len(self.history.names)
+        return len(self.weight_digests) == 1 and len(self.history.final_entries) == len(self.history.names)
 
     @property
     def accuracy(self) -> float:
         """The lowest accuracy of any replica, or 0 if none finished."""
-        return min((end.accuracy for end in self.history.ends.values()), default=0.0)
+        return min((end.accuracy for end in self.history.final_entries.values()), default=0.0)
 
 
 def failed_checks(result: Result) -> list[str]:
@@ -54,22 +57,22 @@ def failed_checks(result: Result) -> list[str]:
     history = result.history
     failed = [result.abort_reason] if result.abort_reason else []
     for incident in history.incidents:
-        victim = _victim(incident)
-        unnotified = [survivor for survivor in incident.survivors if survivor not in incident.notified]
+        victim = _victim_name(incident)
+        unnotified = [survivor for survivor in incident.survivors if survivor not in incident.notified_at]
         failed += [f"replica {survivor} was not notified about replica {victim}" for survivor in unnotified]
         if incident.healed_at is None:
             failed.append(f"replica {victim} did not heal")
     outage = history.outage
     if outage is not None and outage.lost:
         failed.append(f"{max(outage.lost.values())} steps were lost while the lighthouse was down")
-    if outage is not None and outage.longest_s > STEP_WITHOUT_LIGHTHOUSE_S_MAX:
-        failed.append(f"a step waited {outage.longest_s:.1f} s while the lighthouse was down")
+    if outage is not None and outage.longest_step_s > STEP_WITHOUT_LIGHTHOUSE_S_MAX:
+        failed.append(f"a step waited {outage.longest_step_s:.1f} s while the lighthouse was down")
     if result.survivors_restarted:
         failed.append(f"{result.survivors_restarted} survivors exited early")
     if history.false_notices:
         failed.append(f"{history.false_notices} notifications reported healthy replicas as failed")
     if not result.abort_reason and not result.weights_equal:
-        failed.append(f"the final weights differ: {', '.join(sorted(result.weights))}")
+        failed.append(f"the final weights differ: {', '.join(sorted(result.weight_digests))}")
     if not result.abort_reason and result.accuracy < ACCURACY_MIN:
         failed.append(f"the accuracy is {result.accuracy:.3f}, less than {ACCURACY_MIN}")
     return failed + (disagreements(history, result.final_snapshot) if result.final_snapshot else [])
@@ -118,7 +121,7 @@ def _outage_as_json(outage: Outage | None) -> dict[str, Any] | None:
         "away_s": round(outage.down_s, 3),
         "steps": max(outage.committed.values(), default=0),
         "steps_lost": max(outage.lost.values(), default=0),
-        "longest_step_ms": _rounded(outage.longest_s * 1000),
+        "longest_step_ms": _rounded(outage.longest_step_s * 1000),
     }
 
 
@@ -130,9 +133,9 @@ def _rounded(milliseconds: float | None) -> float | None:
 
 
 _FAULT_NAMES = {Kind.KILL: "kill -9", Kind.STOP: "SIGSTOP"}
-_PARTICIPLES = {Kind.KILL: "killed", Kind.STOP: "stopped"}
-_RETURNS = {Kind.KILL: "is restarted", Kind.STOP: "is resumed (SIGCONT)"}
-_HEALED_SINCE = {Kind.KILL: "the kill, in a new process", Kind.STOP: "SIGCONT"}
+_FAULT_VERBS = {Kind.KILL: "killed", Kind.STOP: "stopped"}
+_RESTORE_MESSAGES = {Kind.KILL: "is restarted", Kind.STOP: "is resumed (SIGCONT)"}
+_HEAL_TIME_START_LABELS = {Kind.KILL: "the kill, in a new process", Kind.STOP: "SIGCONT"}
 
 
 def headings(result: Result) -> tuple[str, ...]:
@@ -144,25 +147,25 @@ def rows(result: Result) -> list[tuple[str, ...]]:
     """Return the rows of the result table, one per incident."""
     return [
         (
-            _victim(incident),
+            _victim_name(incident),
             f"{_FAULT_NAMES[incident.fault.kind]}\nin step {incident.step}",
             ("\n" if len(incident.survivors) <= SURVIVORS_LISTED_MAX else ", ").join(
                 _notification_delays(incident)
             ),
             _duration(incident.next_step_ms),
-            f"{_duration(incident.healed_ms)} after\n{_HEALED_SINCE[incident.fault.kind]}",
+            f"{_duration(incident.healed_ms)} after\n{_HEAL_TIME_START_LABELS[incident.fault.kind]}",
             str(incident.steps_lost),
         )
         for incident in result.history.incidents
     ]
 
 
-def _victim(incident: Incident) -> str:
+def _victim_name(incident: Incident) -> str:
     return incident.victims[incident.fault.rank]
 
 
 def _notification_delays(incident: Incident) -> list[str]:
-    notified = {survivor: (at - incident.at) * 1000 for survivor, at in incident.notified.items()}
+    notified = {survivor: (at - incident.at) * 1000 for survivor, at in incident.notified_at.items()}
     return [f"replica {survivor}: {_duration(notified.get(survivor))}" for survivor in incident.survivors]
 
 
@@ -174,7 +177,7 @@ def _duration(milliseconds: float | None) -> str:
     return f"{milliseconds:.0f} ms" if milliseconds < 1000 else f"{milliseconds / 1000:.2f} s"
 
 
-def outcome(result: Result) -> str:
+def summary_line(result: Result) -> str:
     """Summarize the final step count, accuracy and lost steps in one line."""
     history = result.history
     weights = "equal" if result.weights_equal else "NOT equal"
@@ -187,50 +190,52 @@ def outcome(result: Result) -> str:
     )
 
 
-def _without_lighthouse(outage: Outage | None) -> str:
+def _describe_outage(outage: Outage | None) -> str:
     if outage is None:
         return ""
     return (
         f" The lighthouse was killed and down for {outage.down_s:.1f} s: the replicas took "
         f"{max(outage.committed.values(), default=0)} steps, lost none, and the longest took "
-        f"{_duration(outage.longest_s * 1000)}."
+        f"{_duration(outage.longest_step_s * 1000)}."
     )
 
 
-def closing_sentence(result: Result) -> str:
+def success_summary(result: Result) -> str:
     history = result.history
     notified = [
-        f"replica {_victim(i)} was {_PARTICIPLES[i.fault.kind]} and its peers detected it after "
+        f"replica {_victim_name(i)} was {_FAULT_VERBS[i.fault.kind]} and its peers detected it after "
         f"{_duration(max(i.notified_ms))}"
         for i in history.incidents
     ]
     return (
         f"{'; '.join(notified).replace('r', 'R', 1)}. Training continued each time: no survivor was "
         f"restarted, and all {len(history.replica_ids)} finished with the same weights and "
-        f"{result.accuracy:.1%} accuracy.{_without_lighthouse(history.outage)}"
+        f"{result.accuracy:.1%} accuracy.{_describe_outage(history.outage)}"
     )
 
 
-def comparison(proactive: Result, other: Result) -> str:
+def comparison(proactive: Result, baseline: Result) -> str:
     """Compare the recovery times of two runs, with and without proactive failure notifications."""
-    pairs = zip(proactive.history.incidents, other.history.incidents, strict=True)
+    pairs = zip(proactive.history.incidents, baseline.history.incidents, strict=True)
     costs = [
         f"{_duration(without.next_step_ms)} instead of {_duration(with_it.next_step_ms)} after the "
-        f"{with_it.fault.kind.value} of replica {_victim(with_it)}"
+        f"{with_it.fault.kind.value} of replica {_victim_name(with_it)}"
         for with_it, without in pairs
     ]
     return f"Without proactive recovery the next step took {' and '.join(costs)}."
 
 
-def timeline(milestones: Sequence[Milestone], from_s: float) -> list[str]:
+def timeline(milestones: Sequence[Milestone], started_at: float) -> list[str]:
     """Format one line per milestone, with its time in seconds since ``started_at``."""
-    return [f"{milestone.at - from_s:7.3f} s  {_describe_milestone(milestone)}" for milestone in milestones]
+    return [
+        f"{milestone.at - started_at:7.3f} s  {_describe_milestone(milestone)}" for milestone in milestones
+    ]
 
 
-_WITHOUT_INCIDENT = {
+_STAGE_MESSAGES = {
     Stage.TRAINING: "all replicas are training",
     Stage.LIGHTHOUSE_KILLED: "the lighthouse: kill -9",
-    Stage.LIGHTHOUSE_BACK: "the lighthouse is restarted; training continued without it",
+    Stage.LIGHTHOUSE_RESTARTED: "the lighthouse is restarted; training continued without it",
     Stage.ENDED: "all replicas have finished",
 }
 
@@ -238,8 +243,8 @@ _WITHOUT_INCIDENT = {
 def _describe_milestone(milestone: Milestone) -> str:
     incident = milestone.incident
     if incident is None:
-        return _WITHOUT_INCIDENT[milestone.stage]
-    victim, kind = _victim(incident), incident.fault.kind
+        return _STAGE_MESSAGES[milestone.stage]
+    victim, kind = _victim_name(incident), incident.fault.kind
     if milestone.stage is Stage.FAULT_INJECTED:
         return f"replica {victim}: {_FAULT_NAMES[kind]} in step {incident.step}"
     if milestone.stage is Stage.NOTIFIED:
@@ -247,5 +252,5 @@ def _describe_milestone(milestone: Milestone) -> str:
     if milestone.stage is Stage.RESUMED:
         return f"  next step committed after {_duration(incident.next_step_ms)}"
     if milestone.stage is Stage.RETURNED:
-        return f"replica {incident.fault.replica_id} {_RETURNS[kind]}"
-    return f"  healed {_duration(incident.healed_ms)} after {_HEALED_SINCE[kind]}"
+        return f"replica {incident.fault.replica_id} {_RESTORE_MESSAGES[kind]}"
+    return f"  healed {_duration(incident.healed_ms)} after {_HEAL_TIME_START_LABELS[kind]}"

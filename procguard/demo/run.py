@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from procguard.admin.query import Target, ask
 from procguard.demo.agreement import FinalSnapshot
-from procguard.demo.faults import Fault, Kind, draw
+from procguard.demo.faults import Fault, Kind, generate_faults
 from procguard.demo.processes import STEP_TIME_MS, Processes, free_port
 from procguard.demo.report import Result
 from procguard.demo.scenario import (
@@ -22,7 +22,7 @@ from procguard.demo.scenario import (
     InjectFault,
     LighthouseOutage,
     RestoreReplica,
-    Until,
+    WaitUntil,
     scenario,
 )
 from procguard.demo.timeline import RunHistory
@@ -54,7 +54,7 @@ class _Aborted(Exception):
 def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
     """Run the demo with faults drawn from ``options.seed``. No child process outlives this call."""
     replica_ids = [str(number) for number in range(options.replicas)]
-    faults = draw(Random(options.seed), replica_ids, options.kills, options.ranks)
+    faults = generate_faults(Random(options.seed), replica_ids, options.kills, options.ranks)
     history = RunHistory(replica_ids, proactive=options.proactive, ranks=options.ranks)
     began_at = time.monotonic()
     abort_reason, final_snapshot = "", None
@@ -67,7 +67,7 @@ def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
             run.start(replica_ids)
             for action in scenario(faults, history, options.outage_s):
                 run.perform(action)
-            run.wait(Until("all processes have exited", processes.all_exited))
+            run.wait(WaitUntil("all processes have exited", processes.all_exited))
             final_snapshot = run.fetch_final_snapshot()
         except _Aborted as error:
             abort_reason = str(error)
@@ -93,15 +93,15 @@ class _Run:
 
     def start(self, replica_ids: list[str]) -> None:
         self.wait(
-            Until("the lighthouse is listening", lambda: self._processes.lighthouse_address() is not None)
+            WaitUntil("the lighthouse is listening", lambda: self._processes.lighthouse_address() is not None)
         )
         self._address = self._processes.lighthouse_address() or ""
-        self._view.watch(self._address)
+        self._view.on_lighthouse_ready(self._address)
         for replica_id in replica_ids:
             self._processes.start_replica(replica_id, self._address)
 
     def perform(self, action: Action) -> None:
-        if isinstance(action, Until):
+        if isinstance(action, WaitUntil):
             self.wait(action)
         elif isinstance(action, InjectFault):
             self._inject_fault(action.fault)
@@ -112,18 +112,18 @@ class _Run:
         elif isinstance(action, Finish):
             self._processes.request_finish(self._history.replica_ids[0])
 
-    def wait(self, until: Until) -> None:
+    def wait(self, until: WaitUntil) -> None:
         """Poll the journals until the condition is met. Raises ``_Aborted`` on a crash or timeout."""
         deadline = time.monotonic() + WAIT_TIMEOUT_S + self._outage_s
         while True:
-            self._read()
-            self._view.show(self._history, until.what)
-            if until.holds():
+            self._read_journals()
+            self._view.show(self._history, until.description)
+            if until.predicate():
                 return
             if exit_report := self._processes.unexpected_exit():
                 raise _Aborted(exit_report)
             if time.monotonic() > deadline:
-                raise _Aborted(f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {until.what}")
+                raise _Aborted(f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {until.description}")
             time.sleep(TICK_S)
 
     def fetch_final_snapshot(self) -> FinalSnapshot:
@@ -137,36 +137,39 @@ class _Run:
             snapshot.jobs[0], requested_at, time.monotonic(), requested_at - snapshot.uptime_s
         )
 
-    def _read(self) -> None:
+    def _read_journals(self) -> None:
         for entry in self._processes.entries():
             self._history.add_entry(entry)
 
     def _inject_fault(self, fault: Fault) -> None:
-        time.sleep(fault.moment * STEP_TIME_MS / 1000)
-        self._read()
+        time.sleep(fault.step_fraction * STEP_TIME_MS / 1000)
+        self._read_journals()
         number = signal.SIGKILL if fault.kind is Kind.KILL else signal.SIGSTOP
         self._history.inject_fault(fault, self._processes.inject_fault(fault.replica_id, fault.rank, number))
 
     def _run_lighthouse_outage(self, length_s: float) -> None:
-        self._read()
+        self._read_journals()
         back_at = time.monotonic() + length_s
         self._history.lighthouse_killed(self._processes.kill_lighthouse())
-        self.wait(Until("the lighthouse is restarted", lambda: time.monotonic() >= back_at))
+        self.wait(WaitUntil("the lighthouse is restarted", lambda: time.monotonic() >= back_at))
         self._processes.start_lighthouse()
         self.wait(
-            Until("the lighthouse is listening again", lambda: bool(self._processes.lighthouse_address()))
+            WaitUntil("the lighthouse is listening again", lambda: bool(self._processes.lighthouse_address()))
         )
-        self._history.lighthouse_back(time.monotonic())
+        self._history.lighthouse_restarted(time.monotonic())
         outage = self._history.outage
         assert outage is not None
-        self.wait(Until("all replicas have reconnected to the lighthouse", lambda: outage.is_over))
+        self.wait(WaitUntil("all replicas have reconnected to the lighthouse", lambda: outage.is_over))
 
     def _restore_replica(self, fault: Fault) -> None:
         """Resume a suspended replica, or restart a killed replica after all of its ranks have exited."""
         victim = fault.replica_id
         if fault.kind is Kind.KILL:
             self.wait(
-                Until(f"all ranks of replica {victim} have exited", lambda: self._processes.has_ended(victim))
+                WaitUntil(
+                    f"all ranks of replica {victim} have exited",
+                    lambda: self._processes.has_replica_exited(victim),
+                )
             )
             at = time.monotonic()
             self._processes.start_replica(victim, self._address)

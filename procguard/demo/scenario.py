@@ -22,7 +22,7 @@ STEPS_BEFORE_OUTAGE = 20
 Replicas can train without the lighthouse only while their quorum is stable. Right after the victim rejoins,
 they still need the lighthouse to form a new quorum.
 """
-LAST_STEPS = 60
+FINAL_STEPS_MIN = 60
 """The minimum number of steps to train after the last fault."""
 END_EVERY_STEPS = 50
 """After SIGUSR1, replicas stop at the next multiple of this. Must match ``examples/train_digits.py``."""
@@ -30,9 +30,9 @@ STEPS_MIN = 300
 """The minimum length of a run, so that the model has time to learn."""
 
 
-class Until(NamedTuple):
-    what: str
-    holds: Callable[[], bool]
+class WaitUntil(NamedTuple):
+    description: str
+    predicate: Callable[[], bool]
 
 
 class InjectFault(NamedTuple):
@@ -55,25 +55,25 @@ class Finish(NamedTuple):
     """Tell the replicas to finish training."""
 
 
-Action = Until | InjectFault | RestoreReplica | LighthouseOutage | Finish
+Action = WaitUntil | InjectFault | RestoreReplica | LighthouseOutage | Finish
 
 
 def scenario(faults: Sequence[Fault], history: RunHistory, outage_s: float = 0.0) -> Iterator[Action]:
-    yield Until("all replicas train together", lambda: history.training)
+    yield WaitUntil("all replicas train together", lambda: history.all_training)
     for fault in faults:
-        yield _steps(history, fault.steps_before)
+        yield _wait_for_steps(history, fault.steps_before)
         yield InjectFault(fault)
-        yield _survival(fault, history.incidents[-1])
+        yield _wait_for_survivors(fault, history.incidents[-1])
         yield RestoreReplica(fault)
-        yield _healing(fault, history.incidents[-1])
+        yield _wait_for_victim_to_rejoin(fault, history.incidents[-1])
     if outage_s:
-        yield _steps(history, STEPS_BEFORE_OUTAGE)
+        yield _wait_for_steps(history, STEPS_BEFORE_OUTAGE)
         yield LighthouseOutage(outage_s)
-    yield _steps(history, max(LAST_STEPS, STEPS_MIN - history.step))
-    yield Until("the last steps begin", lambda: _can_request_finish(history))
+    yield _wait_for_steps(history, max(FINAL_STEPS_MIN, STEPS_MIN - history.step))
+    yield WaitUntil("the last steps begin", lambda: _can_request_finish(history))
     yield Finish()
     all_names = set(history.names)
-    yield Until("all replicas have finished", lambda: set(history.ends) == all_names)
+    yield WaitUntil("all replicas have finished", lambda: set(history.final_entries) == all_names)
 
 
 def _can_request_finish(history: RunHistory) -> bool:
@@ -85,23 +85,23 @@ def _can_request_finish(history: RunHistory) -> bool:
     return history.ranks == 1 or history.step % END_EVERY_STEPS < END_EVERY_STEPS // 4
 
 
-def _steps(history: RunHistory, count: int) -> Until:
+def _wait_for_steps(history: RunHistory, count: int) -> WaitUntil:
     target = history.step + count
-    return Until(f"all replicas reach step {target}", lambda: history.step >= target)
+    return WaitUntil(f"all replicas reach step {target}", lambda: history.step >= target)
 
 
-def _survival(fault: Fault, incident: Incident) -> Until:
+def _wait_for_survivors(fault: Fault, incident: Incident) -> WaitUntil:
     alone = STEPS_WITHOUT_VICTIM[fault.kind]
 
-    def holds() -> bool:
+    def predicate() -> bool:
         steps_without_victim = all(
             incident.steps_without_victim[survivor] >= alone for survivor in incident.survivors
         )
-        return steps_without_victim and len(incident.notified) == len(incident.survivors)
+        return steps_without_victim and len(incident.notified_at) == len(incident.survivors)
 
-    return Until(f"the survivors detect the failure of {fault.replica_id} and continue", holds)
+    return WaitUntil(f"the survivors detect the failure of {fault.replica_id} and continue", predicate)
 
 
-def _healing(fault: Fault, incident: Incident) -> Until:
+def _wait_for_victim_to_rejoin(fault: Fault, incident: Incident) -> WaitUntil:
     who = f"the new replica {fault.replica_id}" if fault.kind is Kind.KILL else f"replica {fault.replica_id}"
-    return Until(f"{who} has healed", lambda: incident.healed_at is not None)
+    return WaitUntil(f"{who} has healed", lambda: incident.healed_at is not None)

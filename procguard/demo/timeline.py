@@ -17,10 +17,10 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from procguard.demo.faults import Fault, Kind, name_of
-from procguard.demo.journal import Ended, Entry, Notified, Stepped
+from procguard.demo.faults import Fault, Kind, display_name
+from procguard.demo.journal import Entry, Notified, StepFinished, TrainingFinished
 
-RETURN_S = 2.0
+RECONNECT_S = 2.0
 """The time that replicas are given to reconnect to a restarted lighthouse."""
 
 
@@ -37,9 +37,9 @@ class Incident:
     """The step in which the fault was injected."""
     quorum: int
     """The ID of the quorum in which the fault was injected."""
-    notified: dict[str, float] = field(default_factory=dict)
+    notified_at: dict[str, float] = field(default_factory=dict)
     """When each survivor detected the fault."""
-    resumed: dict[str, float] = field(default_factory=dict)
+    resumed_at: dict[str, float] = field(default_factory=dict)
     """When each survivor first committed a step without the victim."""
     steps_without_victim: Counter[str] = field(default_factory=Counter)
     lost: Counter[str] = field(default_factory=Counter)
@@ -55,14 +55,14 @@ class Incident:
     @property
     def notified_ms(self) -> list[float]:
         """Each survivor's delay in detecting the fault, omitting survivors that have not detected it."""
-        return [(self.notified[s] - self.at) * 1000 for s in self.survivors if s in self.notified]
+        return [(self.notified_at[s] - self.at) * 1000 for s in self.survivors if s in self.notified_at]
 
     @property
     def next_step_ms(self) -> float | None:
         """The time from the fault until every survivor had committed a step without the victim."""
-        if len(self.resumed) < len(self.survivors):
+        if len(self.resumed_at) < len(self.survivors):
             return None
-        return (max(self.resumed.values()) - self.at) * 1000
+        return (max(self.resumed_at.values()) - self.at) * 1000
 
     @property
     def healed_ms(self) -> float | None:
@@ -81,29 +81,34 @@ class Outage:
     """Training progress while the lighthouse is down, and for ``RECONNECT_S`` after it restarts."""
 
     at: float
-    back_at: float | None = None
+    restarted_at: float | None = None
     committed: Counter[str] = field(default_factory=Counter)
     """The number of committed steps per process."""
     lost: Counter[str] = field(default_factory=Counter)
-    longest_s: float = 0.0
-    _last: dict[str, float] = field(default_factory=dict)
+    longest_step_s: float = 0.0
+    _last_step_at: dict[str, float] = field(default_factory=dict)
 
-    def stepped(self, entry: Stepped) -> None:
-        if entry.at < self.at or (self.back_at is not None and entry.at > self.back_at + RETURN_S):
+    def record_step(self, entry: StepFinished) -> None:
+        if entry.at < self.at or (
+            self.restarted_at is not None and entry.at > self.restarted_at + RECONNECT_S
+        ):
             return
         (self.committed if entry.committed else self.lost)[entry.name] += 1
-        self.longest_s = max(self.longest_s, entry.at - self._last.get(entry.name, entry.at))
-        self._last[entry.name] = entry.at
+        self.longest_step_s = max(
+            self.longest_step_s, entry.at - self._last_step_at.get(entry.name, entry.at)
+        )
+        self._last_step_at[entry.name] = entry.at
 
     @property
     def down_s(self) -> float:
-        return 0.0 if self.back_at is None else self.back_at - self.at
+        return 0.0 if self.restarted_at is None else self.restarted_at - self.at
 
     @property
     def is_over(self) -> bool:
         """Whether every process has kept training for ``RECONNECT_S / 2`` since the lighthouse restarted."""
         return (
-            self.back_at is not None and min(self._last.values(), default=0.0) > self.back_at + RETURN_S / 2
+            self.restarted_at is not None
+            and min(self._last_step_at.values(), default=0.0) > self.restarted_at + RECONNECT_S / 2
         )
 
 
@@ -119,7 +124,7 @@ class Stage(Enum):
     """The victim was restarted, or received SIGCONT."""
     HEALED = auto()
     LIGHTHOUSE_KILLED = auto()
-    LIGHTHOUSE_BACK = auto()
+    LIGHTHOUSE_RESTARTED = auto()
     ENDED = auto()
 
 
@@ -146,7 +151,7 @@ class RunHistory:
         self.outage: Outage | None = None
         self.milestones: list[Milestone] = []
         self.steps: dict[str, int] = dict.fromkeys(self.names, 0)
-        self.ends: dict[str, Ended] = {}
+        self.final_entries: dict[str, TrainingFinished] = {}
         self.false_notices = 0
         """The number of failure notifications that match no injected fault."""
         self.proactive = proactive
@@ -157,16 +162,16 @@ class RunHistory:
     # --- queries ---
 
     def names_of(self, replica_id: str) -> tuple[str, ...]:
-        return tuple([name_of(replica_id, rank, self.ranks) for rank in range(self.ranks)])
+        return tuple([display_name(replica_id, rank, self.ranks) for rank in range(self.ranks)])
 
     @property
     def step(self) -> int:
         """The lowest committed step of any process, ignoring a victim that has not healed yet."""
-        away = self._open.victims if self._open else ()
+        away = self._current_incident.victims if self._current_incident else ()
         return min(step for name, step in self.steps.items() if name not in away)
 
     @property
-    def training(self) -> bool:
+    def all_training(self) -> bool:
         """Whether all processes have committed steps and are in the same quorum."""
         return all(self.steps.values()) and len(set(self._quorums.values())) == 1
 
@@ -177,69 +182,69 @@ class RunHistory:
         return stray + sum(incident.steps_lost for incident in self.incidents)
 
     @property
-    def _open(self) -> Incident | None:
+    def _current_incident(self) -> Incident | None:
         last = self.incidents[-1] if self.incidents else None
         return last if last is not None and last.healed_at is None else None
 
     # --- injected faults ---
 
     def inject_fault(self, fault: Fault, at: float) -> None:
-        assert self._open is None
+        assert self._current_incident is None
         victims = self.names_of(fault.replica_id)
         survivors = tuple([name for name in self.names if name not in victims])
         step = self.steps[victims[fault.rank]] + 1
         incident = Incident(fault, at, survivors, victims, step, max(self._quorums.values()))
         self.incidents.append(incident)
-        self._note(at, Stage.FAULT_INJECTED, incident)
+        self._add_milestone(at, Stage.FAULT_INJECTED, incident)
 
     def restore_replica(self, at: float) -> None:
         incident = self.incidents[-1]
         incident.returned_at = at
         incident.return_step = max(self.steps[s] for s in incident.survivors)
-        self._note(at, Stage.RETURNED, incident)
+        self._add_milestone(at, Stage.RETURNED, incident)
 
     def lighthouse_killed(self, at: float) -> None:
         self.outage = Outage(at)
-        self._note(at, Stage.LIGHTHOUSE_KILLED)
+        self._add_milestone(at, Stage.LIGHTHOUSE_KILLED)
 
-    def lighthouse_back(self, at: float) -> None:
+    def lighthouse_restarted(self, at: float) -> None:
         assert self.outage is not None
-        self.outage.back_at = at
-        self._note(at, Stage.LIGHTHOUSE_BACK)
+        self.outage.restarted_at = at
+        self._add_milestone(at, Stage.LIGHTHOUSE_RESTARTED)
 
     # --- journal entries ---
 
     def add_entry(self, entry: Entry) -> None:
-        if isinstance(entry, Stepped):
-            self._stepped(entry)
+        if isinstance(entry, StepFinished):
+            self._on_step(entry)
         elif isinstance(entry, Notified):
             self._on_notified(entry)
         else:
-            self.ends[entry.name] = entry
-            if len(self.ends) == len(self.names):
-                self._note(entry.at, Stage.ENDED)
+            self.final_entries[entry.name] = entry
+            if len(self.final_entries) == len(self.names):
+                self._add_milestone(entry.at, Stage.ENDED)
 
-    def _stepped(self, entry: Stepped) -> None:
-        incident, name = self._open, entry.name
+    def _on_step(self, entry: StepFinished) -> None:
+        incident, name = self._current_incident, entry.name
         if self.outage is not None:
-            self.outage.stepped(entry)
+            self.outage.record_step(entry)
         if entry.committed:
             self.steps[name] = entry.step
             self._quorums[name] = entry.quorum
-            if not self.milestones and self.training:
-                self._note(entry.at, Stage.TRAINING)
+            if not self.milestones and self.all_training:
+                self._add_milestone(entry.at, Stage.TRAINING)
         if incident is None or entry.at <= incident.at:
-            self._stepped_undisturbed(entry)
+            self._on_step_outside_incident(entry)
         elif name in incident.survivors:
-            self._survived(incident, entry)
+            self._on_survivor_step(incident, entry)
         elif self._has_healed(incident, entry):
             incident.healed.add(name)
             if len(incident.healed) == len(incident.victims):
                 incident.healed_at = entry.at
-                self._note(entry.at, Stage.HEALED, incident)
+                self._add_milestone(entry.at, Stage.HEALED, incident)
 
-    def _stepped_undisturbed(self, entry: Stepped) -> None:
-        incident = self._open
+    def _on_step_outside_incident(self, entry: StepFinished) -> None:
+        incident = self._current_incident
         if not entry.committed:
             if self.milestones:
                 self._unexplained_lost_steps[entry.step][entry.name] += 1
@@ -248,7 +253,7 @@ class RunHistory:
             if entry.name == incident.victims[incident.fault.rank]:
                 incident.step = entry.step + 1
 
-    def _survived(self, incident: Incident, entry: Stepped) -> None:
+    def _on_survivor_step(self, incident: Incident, entry: StepFinished) -> None:
         name = entry.name
         if entry.committed and entry.quorum == incident.quorum:
             return
@@ -256,36 +261,36 @@ class RunHistory:
             self._record_detection(incident, name, entry.at)
         if entry.committed:
             incident.steps_without_victim[name] += 1
-            if name not in incident.resumed:
-                incident.resumed[name] = entry.at
-                if len(incident.resumed) == len(incident.survivors):
-                    self._note(max(incident.resumed.values()), Stage.RESUMED, incident)
-        elif name not in incident.resumed:
+            if name not in incident.resumed_at:
+                incident.resumed_at[name] = entry.at
+                if len(incident.resumed_at) == len(incident.survivors):
+                    self._add_milestone(max(incident.resumed_at.values()), Stage.RESUMED, incident)
+        elif name not in incident.resumed_at:
             incident.lost[name] += 1
         else:
             self._unexplained_lost_steps[entry.step][name] += 1
 
     @staticmethod
-    def _has_healed(incident: Incident, entry: Stepped) -> bool:
+    def _has_healed(incident: Incident, entry: StepFinished) -> bool:
         back = incident.returned_at is not None and entry.at > incident.returned_at
         return back and entry.committed and entry.step > incident.return_step
 
     def _on_notified(self, entry: Notified) -> None:
-        if entry.left:
+        if entry.left_gracefully:
             return
         for incident in reversed(self.incidents):
-            matches = entry.about == incident.fault.replica_id and entry.at > incident.at
-            if matches and entry.name in incident.survivors and entry.name not in incident.notified:
+            matches = entry.replica_id == incident.fault.replica_id and entry.at > incident.at
+            if matches and entry.name in incident.survivors and entry.name not in incident.notified_at:
                 self._record_detection(incident, entry.name, entry.at)
                 return
         self.false_notices += 1
 
     def _record_detection(self, incident: Incident, name: str, at: float) -> None:
-        if name in incident.notified:
+        if name in incident.notified_at:
             return
-        incident.notified[name] = at
-        if len(incident.notified) == len(incident.survivors):
-            self._note(max(incident.notified.values()), Stage.NOTIFIED, incident)
+        incident.notified_at[name] = at
+        if len(incident.notified_at) == len(incident.survivors):
+            self._add_milestone(max(incident.notified_at.values()), Stage.NOTIFIED, incident)
 
-    def _note(self, at: float, stage: Stage, incident: Incident | None = None) -> None:
+    def _add_milestone(self, at: float, stage: Stage, incident: Incident | None = None) -> None:
         self.milestones.append(Milestone(at, stage, incident))

@@ -16,7 +16,7 @@ from rich.text import Text
 from procguard.admin.query import Observer, read_snapshot
 from procguard.cli import incidents
 from procguard.demo.agreement import FinalSnapshot
-from procguard.demo.report import Result, headings, outcome, rows, timeline
+from procguard.demo.report import Result, headings, rows, summary_line, timeline
 from procguard.demo.timeline import Milestone, RunHistory
 from procguard.env import parse_address
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
@@ -25,9 +25,9 @@ from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, S
 PLAIN_WIDTH = 120
 """The table width when there is no terminal."""
 REDRAW_S = 0.15
-LINES_AROUND_TIMELINE = 9
+RESERVED_LINES = 9
 """The terminal lines taken up by borders, headings and status lines."""
-LINES_MIN = 5
+TIMELINE_LINES_MIN = 5
 MEMBER_COLUMNS = {
     "Replica": 7,
     "State": 7,
@@ -43,7 +43,7 @@ OPTIONAL_COLUMNS = ("Incarnation", "Pid", "Phase", "Cause")
 CAUSE_WIDTH_MIN = 17
 BORDER_WIDTH = 3
 """The characters that padding and a separator add to each column's width."""
-ROWS_WIDTH_MIN = 70
+WIDE_TABLE_WIDTH_MIN = 70
 """Narrower terminals show the result table with one value per line."""
 HEADING_WIDTH_MAX = 14
 STYLES = {
@@ -57,7 +57,7 @@ STYLES = {
 class View:
     """A context manager that displays a run in progress. This base class shows nothing."""
 
-    def watch(self, address: str) -> None:
+    def on_lighthouse_ready(self, address: str) -> None:
         """Called when the lighthouse is listening at ``address``."""
 
     def show(self, history: RunHistory, waiting_for: str) -> None:
@@ -94,7 +94,7 @@ class LiveView(LineView):
         self._redraw_at = 0.0
         self._milestones: Sequence[Milestone] = ()
 
-    def watch(self, address: str) -> None:
+    def on_lighthouse_ready(self, address: str) -> None:
         where = parse_address(address)
         self._lighthouse = Observer(ZmqMemberTransport(where.host, where.port))
 
@@ -111,11 +111,11 @@ class LiveView(LineView):
         self._live.update(self._render(self._job, f"{now - self._began_at:7.3f} s  ... until {waiting_for}"))
         self._live.refresh()
 
-    def _render(self, job: JobView | None, present: str) -> RenderableType:
+    def _render(self, job: JobView | None, status_line: str) -> RenderableType:
         members = job.members if job else ()
-        lines_max = self._console.height - LINES_AROUND_TIMELINE - len(members)
+        lines_max = self._console.height - RESERVED_LINES - len(members)
         milestones = timeline(self._milestones, self._began_at)
-        lines = [*milestones[-max(LINES_MIN, lines_max) :], present]
+        lines = [*milestones[-max(TIMELINE_LINES_MIN, lines_max) :], status_line]
         timeline_text = Text("\n".join(lines), no_wrap=True, overflow="ellipsis")
         table = _members_table(members, self._console.width)
         return Group(table, _quorum_line(job), Panel(timeline_text, title="Timeline"))
@@ -132,7 +132,7 @@ class LiveView(LineView):
             print_line(self._console, line)
 
 
-def chosen_view(*, silent: bool) -> View:
+def make_view(*, silent: bool) -> View:
     if silent:
         return View()
     console = Console()
@@ -146,9 +146,9 @@ def print_report(result: Result) -> None:
     title = f"Seed {result.seed}, proactive recovery {recovery}"
     console.print()
     console.print(
-        _wide_table(result, title) if console.width >= ROWS_WIDTH_MIN else _narrow_table(result, title)
+        _wide_table(result, title) if console.width >= WIDE_TABLE_WIDTH_MIN else _narrow_table(result, title)
     )
-    print_line(console, outcome(result))
+    print_line(console, summary_line(result))
     if result.final_snapshot:
         _print_incidents(console, result.final_snapshot, since_restart=result.history.outage is not None)
 
@@ -161,7 +161,9 @@ def _print_incidents(console: Console, final_snapshot: FinalSnapshot, *, since_r
     what = "the time since the lighthouse restarted" if since_restart else "it"
     print_line(console, f"`procguard failures` for {what}: {incidents.summary(final_snapshot.job)}")
     rows = [incidents.row(incident, at) for incident in notable]
-    for line in incidents.table_lines(incidents.HEADINGS, rows, incidents.NUMBERS, console.width):
+    for line in incidents.table_lines(
+        incidents.HEADINGS, rows, incidents.RIGHT_ALIGNED_COLUMNS, console.width
+    ):
         print_line(console, line)
     console.print()
 
@@ -189,7 +191,7 @@ def print_line(console: Console, line: str) -> None:
 
 
 def _members_table(members: tuple[MemberView, ...], width: int) -> Table:
-    shown = _columns_within(width)
+    shown = _columns_that_fit(width)
     table = Table(expand="Cause" in shown)
     for heading in shown:
         fixed = MEMBER_COLUMNS[heading]
@@ -209,7 +211,7 @@ def _members_table(members: tuple[MemberView, ...], width: int) -> Table:
     return table
 
 
-def _columns_within(width: int) -> list[str]:
+def _columns_that_fit(width: int) -> list[str]:
     shown = list(MEMBER_COLUMNS)
     for heading in OPTIONAL_COLUMNS:
         if 1 + sum((MEMBER_COLUMNS[name] or CAUSE_WIDTH_MIN) + BORDER_WIDTH for name in shown) <= width:

@@ -67,7 +67,7 @@ class AllWorkers:
         """Stop workers concurrently, each with its own reason. Return whether each one was stopped."""
         local = {worker_id: stop for worker_id, stop in stops.items() if self.is_local(worker_id)}
         remote = {worker_id: stop for worker_id, stop in stops.items() if worker_id not in local}
-        pending = self._remote.ask_to_stop(remote, force)
+        pending = self._remote.request_stop(remote, force)
         stopped = self._manager.stop_workers(local, force)
         return stopped | {worker_id: future.result().ok for worker_id, future in pending.items()}
 

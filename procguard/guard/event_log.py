@@ -19,7 +19,7 @@ EVENTS_KEPT_MAX = 1_000
 UNKILLABLE_TEXT = (
     "is still running after SIGKILL, probably in uninterruptible sleep (state D); no longer waiting for it"
 )
-_LIVING = (
+_RUNNING_STATUSES = (
     HealthStatus.HEALTHY,
     HealthStatus.STARTING,
     HealthStatus.UNHEALTHY,
@@ -35,7 +35,7 @@ class EventLog:
         self._lock = threading.Lock()
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT_MAX)
         self._seq = 0
-        self._ended: set[str] = set()
+        self._exited_workers: set[str] = set()
         self.ended_at: dict[str, float] = {}
         """The Unix time of each worker's latest exit since the guard started."""
 
@@ -48,11 +48,11 @@ class EventLog:
         """Record that a worker's process started, exited or survived SIGKILL."""
         with self._lock:
             if isinstance(event, WorkerStarted):
-                self._ended.discard(event.worker_id)
+                self._exited_workers.discard(event.worker_id)
                 how = "adopted" if event.adopted else "started"
                 self._add("started", f"{how}, pid {event.pid}", event.worker_id, event.at)
             elif isinstance(event, WorkerEnded):
-                self._ended.add(event.worker_id)
+                self._exited_workers.add(event.worker_id)
                 self.ended_at[event.worker_id] = event.at
                 self._add("ended", event.exit.text, event.worker_id, event.at)
             else:
@@ -62,7 +62,7 @@ class EventLog:
         """Record a health change. A stale status, such as ``HEALTHY`` after the worker exited, is dropped."""
         why = f": {'; '.join(reasons)}" if reasons else ""
         with self._lock:
-            if worker_id not in self._ended or status not in _LIVING:
+            if worker_id not in self._exited_workers or status not in _RUNNING_STATUSES:
                 self._add("health", f"{status.value}{why}", worker_id)
 
     def add_recovery(self, outcome: RecoveryOutcome) -> None:

@@ -57,11 +57,11 @@ class EventRouter:
         self._workers.subscribe(self.worker_event)
         self._remote.set_status_callback(self._event_log.add_health)
         self._remote.set_failure_callback(self.remote_failure)
-        self._remote.set_return_callback(self._recovery.worker_returned)
+        self._remote.set_connect_callback(self._recovery.worker_returned)
         self._monitor.set_status_callback(self._event_log.add_health)
         self._monitor.set_failure_details_callback(self.monitor_failures)
         self._recovery.subscribe(self._event_log.add_recovery)
-        self._adapter.set_heartbeat_callback(self._heartbeat)
+        self._adapter.set_heartbeat_callback(self._on_heartbeat)
         self._adapter.set_failure_callback(self.adapter_failures)
 
     def open_adapter(self, adapter_type: str, worker_ids: Iterable[str]) -> None:
@@ -100,7 +100,7 @@ class EventRouter:
 
     def monitor_failures(self, failures: Sequence[FailureDetails]) -> None:
         """Handle failures that the monitor detected, by starting a recovery or extending the current one."""
-        failures = [failure for failure in failures if not self._ended_for_restart(failure)]
+        failures = [failure for failure in failures if not self._stopped_for_restart(failure)]
         if failures:
             hung = {failure.worker_id: failure.text for failure in failures if failure.reason.hung}
             self._recover({failure.worker_id: failure.pid for failure in failures}, hung)
@@ -111,17 +111,17 @@ class EventRouter:
         If its launcher merely stopped sending heartbeats, the worker may still be running. In that case, a
         recovery starts only if the ``stop_all_on_failure`` setting is enabled.
         """
-        if failure.silent and not self._recovery.settings.stop_all_on_failure:
+        if failure.launcher_lost and not self._recovery.settings.stop_all_on_failure:
             return
         hung = {failure.worker_id: failure.text} if failure.hung else {}
         self._recover({failure.worker_id: failure.pid}, hung)
 
-    def _ended_for_restart(self, failure: FailureDetails) -> bool:
+    def _stopped_for_restart(self, failure: FailureDetails) -> bool:
         """Whether the worker was stopped for a restart that an earlier guard process did not finish."""
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)
 
-    def _heartbeat(self, worker_id: str) -> None:
+    def _on_heartbeat(self, worker_id: str) -> None:
         self._monitor.heartbeat(worker_id)
 
     def adapter_failures(self, failures: Sequence[WorkerFailure]) -> None:
@@ -138,9 +138,9 @@ class EventRouter:
         if hung:
             self._recover({worker_id: now_pids[worker_id] for worker_id in hung}, hung)
 
-    def _recover(self, pids: Mapping[str, int | None], hung: Mapping[str, str]) -> None:
+    def _recover(self, pids: Mapping[str, int | None], hang_reasons: Mapping[str, str]) -> None:
         self._event_log.add("recovery", f"recovery of {', '.join(pids)} is asked for")
         try:
-            self._recovery.report_failure(pids, pids=pids, hung=hung)
+            self._recovery.report_failure(pids, pids=pids, hung=hang_reasons)
         except UsageError as error:  # the failed workers are no longer registered
             _log.warning("Skipping recovery: %s", error)

@@ -26,7 +26,7 @@ from procguard.adapters.communication.base import CheckpointAdapter, Communicati
 from procguard.adapters.communication.registry import make_adapter
 from procguard.config.guard import GuardConfig
 from procguard.config.loader import ConfigLoader
-from procguard.config.problems import Problem, one_line_each
+from procguard.config.problems import Problem, format_problems
 from procguard.env import guard_folders
 from procguard.errors import ConfigError, GuardError, ProcGuardError, StateError, UsageError
 from procguard.guard.all_workers import AllWorkers
@@ -38,7 +38,7 @@ from procguard.guard.event_log import EventLog
 from procguard.guard.event_router import EventRouter
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler, OutcomeKind, RecoveryOutcome
-from procguard.guard.recovery.plan import longest_stop
+from procguard.guard.recovery.plan import max_stop_duration
 from procguard.guard.recovery.reload import Reload, ReloadResult
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.workers import DIRECTORY_SUFFIX
@@ -107,10 +107,10 @@ class ProcGuard:
         self._started = False
         self._has_adopted = threading.Event()
         self._terminal = Terminal()
-        self._outlives_terminal = False
-        self._reloading = threading.Lock()
+        self._is_under_nohup = False
+        self._reload_lock = threading.Lock()
         self._exit_code = 0
-        self._reason = ""
+        self._exit_reason = ""
         self._started_at = time.time()
         self._logging_is_set_up = False
 
@@ -125,7 +125,7 @@ class ProcGuard:
     def setup_logging(self) -> None:
         """Apply the configuration's ``logging`` section until :meth:`close` is called."""
         if not self._logging_is_set_up:
-            wanted = self._loaded().logging
+            wanted = self._get_config().logging
             fd = self._stack.enter_context(log_file(wanted.file))
             self._stack.enter_context(written_log(wanted.format, wanted.level, fd, wanted.file))
             self._logging_is_set_up = True
@@ -139,7 +139,7 @@ class ProcGuard:
         """
         if self._initialized:
             return
-        config = self._loaded()
+        config = self._get_config()
         for warning in self._config_warnings:
             _log.warning("%s", warning)
         raise_limit(OPEN_FILES_WANTED)
@@ -202,7 +202,7 @@ class ProcGuard:
             self.failure_handler,
             self.state_manager,
             self.communication_adapter,
-            is_known=lambda worker_id: worker_id in workers.statuses(),
+            worker_exists=lambda worker_id: worker_id in workers.statuses(),
         )
         self._commands = GuardCommands(
             workers=workers,
@@ -210,7 +210,7 @@ class ProcGuard:
             state=self.state_manager,
             event_log=self.event_log,
             reports=self.process_monitor.reports,
-            about=self._status,
+            get_guard_status=self._status,
             ended_at=self.event_log.ended_at,
             reload=lambda: self.reload()._asdict(),
         )
@@ -236,8 +236,8 @@ class ProcGuard:
         if self._started:
             return self.failure_handler.gave_up is None
         self._started = True
-        with self._reloading:
-            self._connect()
+        with self._reload_lock:
+            self._start_services()
             outcome = self.failure_handler.resume(self._worker_configs, first=self._adopt_workers)
             self._reload.finish()
             return bool(outcome)
@@ -252,17 +252,17 @@ class ProcGuard:
             ConfigError: The file is invalid or empty. No changes are applied.
             GuardError: The guard has not started or is shutting down.
         """
-        with self._reloading:
+        with self._reload_lock:
             if not self._started or self._stop_requested.is_set():
                 raise GuardError(
                     "cannot reload while the guard is starting or shutting down; the file is read at startup"
                 )
-            after, problems = checked(self._config_file, replaces=self._loaded(), warn=_log.warning)
+            after, problems = checked(self._config_file, replaces=self._get_config(), warn=_log.warning)
             if after is None or problems:
                 self.event_log.add("reload", "reload rejected: the configuration is invalid")
-                raise ConfigError(one_line_each(problems))
-            result = self._reload.apply(self._loaded(), after)
-            self.config = self._loaded().model_copy(update={"workers": after.workers})
+                raise ConfigError(format_problems(problems))
+            result = self._reload.apply(self._get_config(), after)
+            self.config = self._get_config().model_copy(update={"workers": after.workers})
             # If shutdown interrupts a reload, the reload is completed when the guard next starts.
             if not self._stop_requested.is_set():
                 self._reload.finish()
@@ -277,31 +277,31 @@ class ProcGuard:
         If called on the main thread, this also handles signals. SIGTERM and SIGINT stop the guard, as does
         closing its terminal (except under ``nohup``). SIGHUP from any other source reloads the configuration.
         """
-        self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+        self._is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         with contextlib.ExitStack() as at_exit:
             at_exit.enter_context(
                 stop_signals(self._on_signal, although_ignored=(signal.SIGHUP,))
             )  # keep the signal handlers during close(), so that a second signal can force-kill the workers
             at_exit.callback(self.close)
-            self._loaded()
+            self._get_config()
             self.setup_logging()
             self.initialize_components()
-            _log.info("Supervising %d workers from %s", len(self._loaded().workers), self.config_path)
+            _log.info("Supervising %d workers from %s", len(self._get_config().workers), self.config_path)
             self._jobs.call(self._start_all)
             while not self._stop_requested.is_set():
                 self._wake.wait(min(CHECK_INTERVAL_S, self._service.watchdog_interval_s or CHECK_INTERVAL_S))
                 self._wake.clear()
-                self._service.alive()
+                self._service.ping_watchdog()
                 self.state_manager.check_lock()
                 self._check_storage()
                 self._terminal.look()
-            self._service.stopping(self._reason or "stop requested")
+            self._service.stopping(self._exit_reason or "stop requested")
             self._log_stop()
         return self._exit_code
 
     def _check_storage(self) -> None:
         """Check for a full disk, and retry saving the state file if the last write failed."""
-        config = self._loaded()
+        config = self._get_config()
         directories = {Path(file).parent for file in (config.state.state_file, config.logging.file) if file}
         self._full_directories = [directory for directory in directories if is_disk_full(directory)]
         if self.state_manager.write_error:
@@ -321,16 +321,16 @@ class ProcGuard:
         timeouts = {
             worker_id: configs[worker_id].stop_timeout for worker_id in living if worker_id in configs
         }
-        longest_s = longest_stop(timeouts, {w: config.depends_on for w, config in configs.items()})
+        longest_s = max_stop_duration(timeouts, {w: config.depends_on for w, config in configs.items()})
         waits = f"; {', '.join(living[:NAMES_SHOWN_MAX])}{', ...' if len(living) > NAMES_SHOWN_MAX else ''} "
         waits += f"may take up to {longest_s:g} s to exit; repeat the signal to kill immediately"
         level = logging.ERROR if self._exit_code else logging.INFO
-        _log.log(level, "Shutting down: %s%s", self._reason or "stop requested", waits if living else "")
+        _log.log(level, "Shutting down: %s%s", self._exit_reason or "stop requested", waits if living else "")
 
     def stop(self) -> None:
         """Make :meth:`run` stop all workers and return. A second call force-kills them. Thread-safe."""
         if self._stop_requested.is_set() and self._started:
-            threading.Thread(target=self._force, name="procguard-force").start()
+            threading.Thread(target=self._force_kill_workers, name="procguard-force").start()
         self._stop_requested.set()
         self._wake.set()
 
@@ -355,23 +355,25 @@ class ProcGuard:
         try:
             self.communication_adapter.close()
         except Exception:  # noqa: BLE001 - a third-party adapter must not block shutdown
-            _log.exception("The adapter %s could not be closed", self._loaded().communication.adapter_type)
+            _log.exception(
+                "The adapter %s could not be closed", self._get_config().communication.adapter_type
+            )
 
     # --- startup
 
-    def _loaded(self) -> GuardConfig:
+    def _get_config(self) -> GuardConfig:
         return self.config or self.load_config()
 
-    def _connect(self) -> None:
+    def _start_services(self) -> None:
         self._events.connect()
-        self.process_manager.subscribe(self._worker_event)
-        self.failure_handler.subscribe(self._recovery_ended)
+        self.process_manager.subscribe(self._on_worker_event)
+        self.failure_handler.subscribe(self._on_recovery_ended)
         self.process_monitor.start()
-        if self._web or self._loaded().web.enabled:
+        if self._web or self._get_config().web.enabled:
             self._serve_web()
         control = ControlServer(
             self._commands,
-            Path(self._loaded().state.state_file),
+            Path(self._get_config().state.state_file),
             directories=guard_folders(),
             config=self._config_file,
             started_at=self._started_at,
@@ -392,7 +394,7 @@ class ProcGuard:
                 f"the web server (web.enabled, --web) requires {error.name}; run pip install "
                 "'procguard[web]', or disable it"
             ) from None
-        config, launchers = self._loaded(), self.remote_workers.launchers
+        config, launchers = self._get_config(), self.remote_workers.launchers
         directory, has_started = self.process_manager.state_dir, self._has_adopted.is_set
         self.web_server = guard_server(config, self._commands, launchers, directory, has_started)
         # Start the heartbeat timeouts of remote hosts as late as possible: they cannot send heartbeats until
@@ -420,7 +422,7 @@ class ProcGuard:
         # because opening the communication adapter can block until the lighthouse (the quorum server) is
         # reachable.
         desired.finish_end()
-        self._events.open_adapter(self._loaded().communication.adapter_type, self._worker_configs)
+        self._events.open_adapter(self._get_config().communication.adapter_type, self._worker_configs)
         # Signal readiness before the workers have started, because resuming a recovery can take a long time.
         self._has_adopted.set()
         self._service.ready(f"guarding {len(self._worker_configs)} workers")
@@ -430,21 +432,23 @@ class ProcGuard:
         try:
             self.start_workers()
         except ConfigError as error:
-            self._end(EXIT_USAGE, str(error))
+            self._request_exit(EXIT_USAGE, str(error))
         except ProcGuardError as error:
-            self._end(EXIT_FAILED, str(error))
+            self._request_exit(EXIT_FAILED, str(error))
         except Exception as error:
-            self._end(EXIT_FAILED, f"internal error, please report this bug: {type(error).__name__}: {error}")
+            self._request_exit(
+                EXIT_FAILED, f"internal error, please report this bug: {type(error).__name__}: {error}"
+            )
             raise
         self._stop_if_complete()
 
     # --- shutdown
 
-    def _worker_event(self, event: WorkerEvent) -> None:
+    def _on_worker_event(self, event: WorkerEvent) -> None:
         if isinstance(event, WorkerEnded):
             self._jobs.call(self._stop_if_complete)
 
-    def _recovery_ended(self, outcome: RecoveryOutcome) -> None:
+    def _on_recovery_ended(self, outcome: RecoveryOutcome) -> None:
         if outcome.kind is OutcomeKind.GAVE_UP:
             # Keep the guard running if it has remote workers, so that operators can still control them.
             if self.remote_workers.statuses():
@@ -453,7 +457,7 @@ class ProcGuard:
                     "restart them"
                 )
             else:
-                self._end(outcome.exit_code or EXIT_FAILED, f"recovery failed: {outcome.reason}")
+                self._request_exit(outcome.exit_code or EXIT_FAILED, f"recovery failed: {outcome.reason}")
         self._jobs.call(self._stop_if_complete)
 
     def _stop_if_complete(self) -> None:
@@ -461,11 +465,11 @@ class ProcGuard:
         if self.remote_workers.statuses():
             return
         if (completion := self.failure_handler.completion()) is not None:
-            self._end(EXIT_FAILED if completion.failed else 0, completion.text)
+            self._request_exit(EXIT_FAILED if completion.failed else 0, completion.text)
 
-    def _end(self, exit_code: int, reason: str) -> None:
+    def _request_exit(self, exit_code: int, reason: str) -> None:
         if not self._stop_requested.is_set():
-            self._exit_code, self._reason = exit_code, reason
+            self._exit_code, self._exit_reason = exit_code, reason
             self.stop()
 
     def _reload_by_signal(self) -> None:
@@ -481,15 +485,15 @@ class ProcGuard:
             if self._initialized:
                 self._jobs.call(self._reload_by_signal)
             return
-        if number == signal.SIGHUP and (self._outlives_terminal or self._stop_requested.is_set()):
+        if number == signal.SIGHUP and (self._is_under_nohup or self._stop_requested.is_set()):
             # When a terminal closes, both the shell and the kernel send SIGHUP. The second SIGHUP must not
             # count as a second stop request, which would kill the workers.
             return
         if not self._stop_requested.is_set():
-            self._reason = f"received {signal.Signals(number).name}"
+            self._exit_reason = f"received {signal.Signals(number).name}"
         self.stop()
 
-    def _force(self) -> None:
+    def _force_kill_workers(self) -> None:
         with contextlib.suppress(UsageError):  # the process manager is already closed
             self.process_manager.stop_all_workers(force=True, reason=StopReason.SHUTDOWN)
 
@@ -507,7 +511,7 @@ class ProcGuard:
             started_at=self._started_at,
             config=str(self._config_file),
             state=state,
-            reason=gave_up.reason if gave_up else self._reason,
+            reason=gave_up.reason if gave_up else self._exit_reason,
             exit_code=gave_up.exit_code if gave_up else self._exit_code,
             host=socket.gethostname(),
             warnings=self._storage_warnings(),

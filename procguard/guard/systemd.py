@@ -11,7 +11,7 @@ import os
 import socket
 from collections.abc import MutableMapping
 
-INTERVALS_PER_WATCHDOG = 3
+PINGS_PER_WATCHDOG_TIMEOUT = 3
 _VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
@@ -28,12 +28,12 @@ class ServiceManager:
         is_for_this_process = found["WATCHDOG_PID"] in ("", str(os.getpid()))
         usec = found["WATCHDOG_USEC"]
         watched = is_for_this_process and self._address and usec.isascii() and usec.isdecimal() and int(usec)
-        self.watchdog_interval_s = int(usec) / 1e6 / INTERVALS_PER_WATCHDOG if watched else None
+        self.watchdog_interval_s = int(usec) / 1e6 / PINGS_PER_WATCHDOG_TIMEOUT if watched else None
 
     def ready(self, status: str) -> None:
         self._notify(f"READY=1\nSTATUS={status}")
 
-    def alive(self) -> None:
+    def ping_watchdog(self) -> None:
         self._notify("WATCHDOG=1")
 
     def stopping(self, status: str) -> None:

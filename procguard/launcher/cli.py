@@ -120,7 +120,7 @@ def main(**options: Any) -> None:
 def worker_config(options: dict[str, Any]) -> WorkerConfig:
     settings: dict[str, Any] = {
         "command": options["command"],
-        "env": dict(_variable(text) for text in options["env"]),
+        "env": dict(_parse_env_option(text) for text in options["env"]),
         "log_file": str(Path(LOGS, f"{options['worker_id']}.log").absolute()),
     }
     if options["working_dir"]:
@@ -130,11 +130,11 @@ def worker_config(options: dict[str, Any]) -> WorkerConfig:
             settings[key] = options[key]
     config = parse_worker(options["worker_id"], settings)
     for missing in unmet_requirements(config):
-        raise UsageError(f"{config.worker_id}: {missing.key} = {str(missing.value)!r} {missing.phrase}")
+        raise UsageError(f"{config.worker_id}: {missing.key} = {str(missing.value)!r} {missing.explanation}")
     return config
 
 
-def _variable(text: str) -> tuple[str, str]:
+def _parse_env_option(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals or not name:
         raise UsageError(f"--env: {text!r} is invalid; use NAME=VALUE")

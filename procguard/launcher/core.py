@@ -39,12 +39,12 @@ from procguard.process.restart_policy import RestartHistory, RestartPolicy, deci
 
 EVENTS_WAITING_MAX = 1_000
 """The maximum number of events buffered while the guard is unreachable. The oldest are dropped first."""
-GUARD_DECIDES_S = 300.0
+GUARD_RESTART_TIMEOUT_S = 300.0
 """How long the launcher waits for a reachable guard to restart a failed worker.
 
 After that, the launcher assumes that the guard wants the worker to stay down.
 """
-INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
+SIGNAL_INTERRUPTED_ERROR = "the launcher was restarted; the signal may not have been sent"
 _FINAL_STOP_REASONS = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
 """A worker that is stopped for one of these reasons is not restarted automatically."""
 
@@ -198,7 +198,7 @@ class _Failure:
     at: float
     delay_s: float | None
     """The restart delay, or None if the restart limit has been reached."""
-    hung: str = ""
+    hang_reason: str = ""
     """Empty unless the worker is hung, in which case it must be stopped before it is restarted."""
     stopped_by_guard: bool = False
     """The guard stopped the worker as the first half of a restart.
@@ -225,7 +225,7 @@ class LauncherCore:
         self._policy = policy
         self._jitter = jitter
         self._guard: Registered | None = None
-        self._recovers = False
+        self._guard_has_recovery = False
         self._timeout_s = 0.0
         self._last_response_at = -inf
         self._failure: _Failure | None = None
@@ -241,19 +241,19 @@ class LauncherCore:
             case WorkerChanged():
                 self._on_worker_event(event.event, now)
             case GuardRegistered():
-                self._registered(event.answer, now)
+                self._on_registered(event.answer, now)
             case GuardAnswered():
-                self._answered(event.heartbeat, event.answer, now)
+                self._on_heartbeat_response(event.heartbeat, event.answer, now)
             case RegistrationLost():
                 if self._guard is not None and self._guard.epoch == event.epoch:
                     self._guard = None
             case CommandDone():
-                self._done(event)
+                self._on_command_done(event)
             case ShuttingDown():
                 self._shutting_down, self._failure = True, None
                 # After a clean shutdown, the next launcher reruns a finished worker
-                self._change(finished=False)
-        self._decide(now)
+                self._update_record(finished=False)
+        self._recover_if_needed(now)
         effects, self._effects = self._effects, []
         return (Save(self.record), *effects) if self.record != before else tuple(effects)
 
@@ -292,7 +292,7 @@ class LauncherCore:
         """Return when the next ``Tick`` is due."""
         if self._failure is None:
             return inf
-        return min(self._last_response_at + self._timeout_s, self._failure.at + GUARD_DECIDES_S)
+        return min(self._last_response_at + self._timeout_s, self._failure.at + GUARD_RESTART_TIMEOUT_S)
 
     def heartbeat(self, worker: WorkerReport, wait_s: float) -> Heartbeat | None:
         """Return the next heartbeat, or None if the launcher must register first."""
@@ -314,8 +314,10 @@ class LauncherCore:
         """Start the worker if it should be running, and resume the commands left by the previous launcher."""
         record = self.record
         signals = [command for command in record.pending if command.verb is CommandVerb.SIGNAL]
-        results = [CommandResult(number=each.number, ok=False, error=INTERRUPTED) for each in signals]
-        self._change(
+        results = [
+            CommandResult(number=each.number, ok=False, error=SIGNAL_INTERRUPTED_ERROR) for each in signals
+        ]
+        self._update_record(
             pending=tuple([each for each in record.pending if each not in signals]),
             results=(*record.results, *results),
         )
@@ -332,39 +334,39 @@ class LauncherCore:
     def _on_worker_event(self, event: RemoteEvent, now: float) -> None:
         event = event.model_copy(update={"seq": self.record.next_event})
         self.events = (*self.events, event)[-EVENTS_WAITING_MAX:]
-        self._change(next_event=event.seq + 1)
+        self._update_record(next_event=event.seq + 1)
         if event.kind is EventKind.STARTED:
             self._failure = None
-            self._change(finished=False)
+            self._update_record(finished=False)
         elif event.kind is EventKind.ENDED:
             is_clean = event.exit is not None and event.exit.kind is ExitKind.CLEAN
-            self._change(finished=is_clean and not self._shutting_down)
+            self._update_record(finished=is_clean and not self._shutting_down)
         elif event.kind is EventKind.FAILED and self.record.wanted and not self._shutting_down:
-            self._failed(event, now)
+            self._on_worker_failed(event, now)
 
-    def _failed(self, event: RemoteEvent, now: float) -> None:
+    def _on_worker_failed(self, event: RemoteEvent, now: float) -> None:
         """Add a failure to the local restart history, even if the guard handles the restart.
 
         The guard may be unreachable at the next failure, and the launcher then needs the full history.
         """
         history = RestartHistory(self.record.restarts_due, self.record.failures_in_a_row)
         decision = decide_restart(history, self._policy, now, self._jitter())
-        self._change(restarts_due=decision.restarts.due, failures_in_a_row=decision.restarts.in_a_row)
+        self._update_record(restarts_due=decision.restarts.due, failures_in_a_row=decision.restarts.in_a_row)
         self._failure = _Failure(now, decision.delay_s, event.text if event.hung else "")
 
-    def _decide(self, now: float) -> None:
+    def _recover_if_needed(self, now: float) -> None:
         failure = self._failure
         if failure is None:
             return
-        if not (self.is_connected(now) and (self._recovers or failure.stopped_by_guard)):
+        if not (self.is_connected(now) and (self._guard_has_recovery or failure.stopped_by_guard)):
             self._recover(failure)
-        elif now >= failure.at + GUARD_DECIDES_S:
+        elif now >= failure.at + GUARD_RESTART_TIMEOUT_S:
             self._failure = None
 
     def _recover(self, failure: _Failure) -> None:
         self._failure = None
-        if failure.hung:
-            self._effects.append(StopWorker(StopReason.WATCHDOG, failure.hung))
+        if failure.hang_reason:
+            self._effects.append(StopWorker(StopReason.WATCHDOG, failure.hang_reason))
         if failure.delay_s is None:
             self._effects.append(Log(f"the worker {self._policy.limit_text}", is_warning=True))
         else:
@@ -375,13 +377,13 @@ class LauncherCore:
 
     # --- the guard
 
-    def _registered(self, answer: Registered, now: float) -> None:
+    def _on_registered(self, answer: Registered, now: float) -> None:
         self._guard, self._last_response_at = answer, now
-        self._recovers, self._timeout_s = answer.recovers, answer.heartbeat_timeout_s
+        self._guard_has_recovery, self._timeout_s = answer.recovers, answer.heartbeat_timeout_s
         if answer.epoch != self.record.epoch:  # a restarted guard resets its command numbers
-            self._change(epoch=answer.epoch, received=0, pending=(), results=())
+            self._update_record(epoch=answer.epoch, received=0, pending=(), results=())
 
-    def _answered(self, heartbeat: Heartbeat, answer: HeartbeatAnswer, now: float) -> None:
+    def _on_heartbeat_response(self, heartbeat: Heartbeat, answer: HeartbeatAnswer, now: float) -> None:
         """Handle a heartbeat response. Responses may arrive out of order."""
         if self._guard is None or answer.epoch != self._guard.epoch or heartbeat.epoch != answer.epoch:
             return
@@ -389,10 +391,10 @@ class LauncherCore:
         self.events = tuple([event for event in self.events if event.seq > answer.event_seq])
         if heartbeat.results:
             confirmed = {result.number for result in heartbeat.results}
-            self._change(results=tuple([r for r in self.record.results if r.number not in confirmed]))
+            self._update_record(results=tuple([r for r in self.record.results if r.number not in confirmed]))
         for command in sorted(answer.commands, key=lambda each: each.number):
             if command.number > self.record.received and not self._shutting_down:
-                self._change(received=command.number, pending=(*self.record.pending, command))
+                self._update_record(received=command.number, pending=(*self.record.pending, command))
                 self._execute(command, now)
 
     def _execute(self, command: RemoteCommand, now: float) -> None:
@@ -401,7 +403,7 @@ class LauncherCore:
             self._effects.append(SignalWorker(command.signal or 0, epoch, number))
         elif command.verb is CommandVerb.START:
             self._failure = None
-            self._change(wanted=True, environment=command.environment, tasks=command.tasks)
+            self._update_record(wanted=True, environment=command.environment, tasks=command.tasks)
             start = StartWorker(command.delay_s, command.environment, command.tasks, epoch, number)
             self._effects.append(start)
         else:
@@ -409,15 +411,15 @@ class LauncherCore:
             # The guard may die between the stop and start commands of a restart. Record a failure, so that
             # the launcher starts the worker in that case.
             self._failure = None if is_final else _Failure(now, 0.0, stopped_by_guard=True)
-            self._change(wanted=not is_final)
+            self._update_record(wanted=not is_final)
             self._effects.append(StopWorker(command.reason, command.because, command.force, epoch, number))
 
-    def _done(self, done: CommandDone) -> None:
+    def _on_command_done(self, done: CommandDone) -> None:
         if done.epoch != self.record.epoch:
             return
         pending = tuple([command for command in self.record.pending if command.number != done.number])
         result = CommandResult(number=done.number, ok=done.ok, error=done.error[:TEXT_CHARS_MAX])
-        self._change(pending=pending, results=(*self.record.results, result))
+        self._update_record(pending=pending, results=(*self.record.results, result))
 
-    def _change(self, **changes: object) -> None:
+    def _update_record(self, **changes: object) -> None:
         self.record = self.record.model_copy(update=changes)

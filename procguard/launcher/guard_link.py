@@ -68,7 +68,7 @@ class GuardLink:
         self,
         path: str,
         body: bytes,
-        kind: type[M],
+        response_type: type[M],
         *,
         timeout_s: float = ANSWER_TIMEOUT_S,
         content_type: str = "application/json",
@@ -95,11 +95,11 @@ class GuardLink:
                 if is_reused and not isinstance(error, TimeoutError):
                     is_reused = False
                     continue
-                raise self._unreachable(error) from None
+                raise self._connection_error(error) from None
         if status != 200:
             raise self._error_for_status(status, answer)
         try:
-            return kind.model_validate_json(answer)
+            return response_type.model_validate_json(answer)
         except ValidationError:
             raise UsageError(
                 f"{self._url} is not a compatible ProcGuard guard; set --manager-url to the URL that the "
@@ -129,7 +129,7 @@ class GuardLink:
             raise http.client.IncompleteRead(content, answer.length)
         return answer.status, content
 
-    def _unreachable(self, error: Exception) -> Exception:
+    def _connection_error(self, error: Exception) -> Exception:
         if isinstance(error, http.client.BadStatusLine) and not isinstance(error, ConnectionError):
             return UsageError(
                 f"{self._url}: the response is not HTTP; set --manager-url to the URL that the guard "
@@ -151,15 +151,15 @@ class GuardLink:
         )
 
     def _error_for_status(self, status: int, answer: bytes) -> Exception:
-        text = _text_of(answer)
+        text = _error_message(answer)
         if text and status == 410:
             return NotRegistered(text)
         if text and status == 409:
             return Conflict(text)
         if status in (401, 403):
             return UsageError(
-                f"{self._url} rejected this launcher: {_text_of(answer, 'what') or f'status {status}'}; "
-                f"set {TOKEN_VARIABLE} to the guard's API token"
+                f"{self._url} rejected this launcher: {_error_message(answer, 'what') or f'status {status}'};"
+                f" set {TOKEN_VARIABLE} to the guard's API token"
             )
         if status in _TRANSIENT_STATUSES or (text and status >= 500):
             return GuardUnreachable(f"{self._url}: {text or f'status {status}'}")
@@ -171,7 +171,7 @@ class GuardLink:
         )
 
 
-def _text_of(answer: bytes, *keys: str) -> str:
+def _error_message(answer: bytes, *keys: str) -> str:
     """Return the guard's error message, or an empty string if the response is not from a guard."""
     try:
         fault = json.loads(answer)["error"]

@@ -57,23 +57,23 @@ from procguard.system.threads import JobThread
 
 _log = logging.getLogger(__name__)
 
-FIRST_ANSWER_S = 1.0
+INITIAL_REGISTRATION_TIMEOUT_S = 1.0
 """How long startup waits for the guard, which may reject the worker ID as a duplicate."""
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
 REJECTED_RETRY_S = 5.0
 """The maximum retry delay after the guard rejects a request. An operator usually has to fix the cause."""
-TIMEOUT_S_MAX = 120.0
+DEFAULT_HEARTBEAT_TIMEOUT_S = 120.0
 """Used until the guard has sent its own value."""
 SHUTDOWN_FLUSH_S = 2.0
 """Time allowed at shutdown for sending the remaining events and output."""
 TERMINAL_CHECK_INTERVAL_S = 5.0
 SHUTDOWN_REASON = "its launcher is shutting down"
-SHORT_WAIT_S = 0.01
+EMPTY_POLL_PAUSE_S = 0.01
 """Avoids a busy loop while the guard is shutting down, when long polls return immediately."""
-_CHARS_MAX = 2_000
+_TEXT_CHARS_MAX = 2_000
 _REASONS_COUNT_MAX = 20
-_SETTINGS = {
+_SETTINGS_SENT_TO_GUARD = {
     *("max_restarts", "restart_window", "restart_delay", "restart_delay_max", "restart"),
     *("stop_signal", "stop_timeout", "start_period"),
 }
@@ -109,7 +109,7 @@ class Launcher:
         self._url, self._token = url, token
         self._exit_reporter = exit_reporter
         self._records = RecordFile(directory, self._worker_id)
-        record = self._records.read(wanted=autostart)
+        record = self._records.read(autostart=autostart)
         policy = RestartPolicy(
             config.max_restarts, config.restart_window, config.restart_delay, config.restart_delay_max
         )
@@ -130,7 +130,7 @@ class Launcher:
         self._wake = threading.Event()
         self._report_due = threading.Event()
         self._last_error = ""
-        self._replaced_since = inf
+        self._conflict_since = inf
         """When the guard first reported that another launcher has this worker ID. ``inf`` if it has not."""
         self._exit_code = 0
 
@@ -143,7 +143,7 @@ class Launcher:
         """
         with stop_signals(self._on_signal):
             try:
-                self._begin()
+                self._start_up()
                 while not self._stop_requested.is_set():
                     self._wait()
                 _log.info("Shutting down and stopping %s", self._worker_id)
@@ -176,9 +176,9 @@ class Launcher:
 
     # --- the main thread
 
-    def _begin(self) -> None:
-        self._manager.subscribe(lambda event: self._jobs.call(partial(self._worker_event, event)))
-        self._monitor.set_failure_details_callback(self._failed, with_reports=True)
+    def _start_up(self) -> None:
+        self._manager.subscribe(lambda event: self._jobs.call(partial(self._on_worker_event, event)))
+        self._monitor.set_failure_details_callback(self._on_failures, with_reports=True)
         self._monitor.set_status_callback(lambda worker_id, status, reasons: self._report_due.set())
         self._monitor.start()
         adopted = bool(self._manager.adopt())
@@ -186,7 +186,7 @@ class Launcher:
             pid = self._manager.get_worker_status(self._worker_id).pid
             _log.info("Adopted %s from an earlier launcher (pid %s)", self._worker_id, pid)
         try:
-            self._register(self._new_link(), FIRST_ANSWER_S)
+            self._register(self._new_link(), INITIAL_REGISTRATION_TIMEOUT_S)
         except GuardUnreachable as error:
             self._log_error_once(error)
         except ProcGuardError as error:
@@ -253,7 +253,7 @@ class Launcher:
             _log.warning(
                 "Starting %s without the guard's environment variables %s; pass any that it needs with --env",
                 self._worker_id,
-                others[:_CHARS_MAX],
+                others[:_TEXT_CHARS_MAX],
             )
         environment = {
             **{name: value for name, value in start.environment.items() if name in REMOTE_VARIABLES},
@@ -262,14 +262,16 @@ class Launcher:
         }
         future = self._manager.begin_start(self._worker_id, start.delay_s, environment)
         if start.number is None:
-            future.add_done_callback(self._start_done)
+            future.add_done_callback(self._report_start_failure)
         else:
             self._report_result_when_done(future, start.epoch, start.number)
 
-    def _start_done(self, future: Future[bool]) -> None:
+    def _report_start_failure(self, future: Future[bool]) -> None:
         """Notify the guard if an automatic start or restart of the worker has failed."""
         if (error := future.exception()) is not None:
-            event = self._event(EventKind.FAILED, text=f"could not be started: {error}"[:_CHARS_MAX])
+            event = self._make_event(
+                EventKind.FAILED, text=f"could not be started: {error}"[:_TEXT_CHARS_MAX]
+            )
             _log.error("%s could not be started: %s", self._worker_id, error)
             self._jobs.call(lambda: self._step(core.WorkerChanged(event)))
 
@@ -285,41 +287,43 @@ class Launcher:
         def answer(future: Future[bool]) -> None:
             error = future.exception()
             ok = error is None and future.result()
-            why = str(error)[:_CHARS_MAX] if error else ""
+            why = str(error)[:_TEXT_CHARS_MAX] if error else ""
             self._jobs.call(lambda: self._step(core.CommandDone(epoch, number, ok, why)))
 
         future.add_done_callback(answer)
 
-    def _worker_event(self, event: WorkerEvent) -> None:
+    def _on_worker_event(self, event: WorkerEvent) -> None:
         if isinstance(event, WorkerStarted):
             _log.info("%s runs (pid %d)", self._worker_id, event.pid)
             if self._exit_reporter:
-                self._exit_reporter.started(event.pid)
-            remote_event = self._event(EventKind.STARTED, pid=event.pid, adopted=event.adopted, at=event.at)
+                self._exit_reporter.record_start(event.pid)
+            remote_event = self._make_event(
+                EventKind.STARTED, pid=event.pid, adopted=event.adopted, at=event.at
+            )
         elif isinstance(event, WorkerEnded):
             _log.info("%s exited: %s", self._worker_id, event.exit.text)
             if self._exit_reporter:
-                self._exit_reporter.ended(event.exit)
-            remote_event = self._event(EventKind.ENDED, exit=_exit_report(event.exit), at=event.at)
+                self._exit_reporter.report_exit(event.exit)
+            remote_event = self._make_event(EventKind.ENDED, exit=_exit_report(event.exit), at=event.at)
         else:
             _log.error("%s (pid %s) is still running after SIGKILL", self._worker_id, event.pid)
-            remote_event = self._event(EventKind.UNKILLABLE, pid=event.pid, at=event.at)
+            remote_event = self._make_event(EventKind.UNKILLABLE, pid=event.pid, at=event.at)
         self._step(core.WorkerChanged(remote_event))
 
-    def _failed(self, failures: list[FailureDetails]) -> None:
+    def _on_failures(self, failures: list[FailureDetails]) -> None:
         """Runs on the ``ProcessMonitor`` callback thread."""
         for failure in failures:
-            event = self._event(
+            event = self._make_event(
                 EventKind.FAILED,
                 at=failure.at,
                 pid=failure.pid,
-                text=failure.text[:_CHARS_MAX],
+                text=failure.text[:_TEXT_CHARS_MAX],
                 hung=failure.reason.hung,
                 report=_trimmed_report(failure.report),
             )
             self._jobs.call(partial(self._step, core.WorkerChanged(event)))
 
-    def _event(self, kind: EventKind, at: float | None = None, **fields: Any) -> RemoteEvent:
+    def _make_event(self, kind: EventKind, at: float | None = None, **fields: Any) -> RemoteEvent:
         return RemoteEvent(seq=1, kind=kind, at=time.time() if at is None else at, **fields)
 
     def _worker_report(self) -> WorkerReport:
@@ -332,7 +336,7 @@ class Launcher:
             health=self._monitor.get_status(self._worker_id),
             reasons=tuple(
                 [
-                    text[:_CHARS_MAX]
+                    text[:_TEXT_CHARS_MAX]
                     for text in self._monitor.get_reasons(self._worker_id)[:_REASONS_COUNT_MAX]
                 ]
             ),
@@ -360,19 +364,21 @@ class Launcher:
                 launcher_id=self._core.record.launcher_id,
                 host=socket.gethostname(),
                 pid=os.getpid(),
-                command=tuple([word[:_CHARS_MAX] for word in self._config.command]),
-                settings=self._config.model_dump(mode="json", include=_SETTINGS, exclude_defaults=True),
+                command=tuple([word[:_TEXT_CHARS_MAX] for word in self._config.command]),
+                settings=self._config.model_dump(
+                    mode="json", include=_SETTINGS_SENT_TO_GUARD, exclude_defaults=True
+                ),
                 worker=self._worker_report(),
                 next_event=self._core.next_event,
             )
         body = registration.model_dump_json().encode()
         answer = link.post("/api/workers/register", body, Registered, timeout_s=timeout_s)
         self._step(core.GuardRegistered(answer))
-        self._last_error, self._replaced_since = "", inf
+        self._last_error, self._conflict_since = "", inf
         _log.info("Registered at %s", self._url)
         self._report_due.set()
 
-    def _exchange(self, link: GuardLink, wait_s: float) -> bool:
+    def _send_heartbeat(self, link: GuardLink, wait_s: float) -> bool:
         """Return whether the guard's reply contains a command."""
         with self._lock:  # the worker status must not be older than the events that are sent with it
             heartbeat = self._core.heartbeat(self._worker_report(), wait_s)
@@ -397,13 +403,13 @@ class Launcher:
                     self._register(link)
                     continue
                 begun = time.monotonic()
-                has_command = self._exchange(link, guard.heartbeat_interval_s)
+                has_command = self._send_heartbeat(link, guard.heartbeat_interval_s)
                 if self._last_error:
                     self._last_error = ""
                     _log.info("Reconnected to %s", self._url)
                 failures = 0
-                if not has_command and time.monotonic() - begun < SHORT_WAIT_S:
-                    self._shutting_down.wait(SHORT_WAIT_S)
+                if not has_command and time.monotonic() - begun < EMPTY_POLL_PAUSE_S:
+                    self._shutting_down.wait(EMPTY_POLL_PAUSE_S)
             except ProcGuardError as error:
                 self._log_error_once(error)
                 if isinstance(error, Conflict):
@@ -420,7 +426,7 @@ class Launcher:
             self._report_due.clear()
             is_last = self._shutting_down.is_set()
             with suppress(ProcGuardError):
-                self._exchange(link, 0.0)
+                self._send_heartbeat(link, 0.0)
             if is_last:
                 return
 
@@ -431,7 +437,7 @@ class Launcher:
             is_last = self._shutting_down.wait(pause_s)
             guard, pause_s = self._core.guard, RETRY_S
             if guard is not None and guard is not known:
-                self._sender.registered(guard.log_ends)
+                self._sender.resume_from(guard.log_ends)
             known = guard
             try:
                 if guard is not None:
@@ -447,9 +453,9 @@ class Launcher:
         last for two heartbeat timeouts.
         """
         now = time.monotonic()
-        self._replaced_since = min(self._replaced_since, now)
-        timeout_s = 2 * (self._core.timeout_s or TIMEOUT_S_MAX)
-        if now - self._replaced_since > timeout_s and not self._stop_requested.is_set():
+        self._conflict_since = min(self._conflict_since, now)
+        timeout_s = 2 * (self._core.timeout_s or DEFAULT_HEARTBEAT_TIMEOUT_S)
+        if now - self._conflict_since > timeout_s and not self._stop_requested.is_set():
             _log.error("Stopping %s because it now runs elsewhere: %s", self._worker_id, error)
             self._exit_code = USAGE
             self.stop()
@@ -468,7 +474,7 @@ def _exit_report(exit_: Exit) -> ExitReport:
         code=exit_.code,
         signal=exit_.signal,
         core_dumped=exit_.core_dumped,
-        text=exit_.text[:_CHARS_MAX],
+        text=exit_.text[:_TEXT_CHARS_MAX],
     )
 
 

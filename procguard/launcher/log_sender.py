@@ -14,10 +14,10 @@ from procguard.process.manager import ProcessManager
 from procguard.process.output.follower import LogFollower
 from procguard.process.remote_messages import LogEnd
 
-PART_BYTES = 256 << 10
+CHUNK_BYTES = 256 << 10
 POLL_INTERVAL_S = 0.1
 BYTES_PER_S_MAX = 16 << 20
-FULL_PAUSE_S = 1.0
+NO_PROGRESS_RETRY_S = 1.0
 """Retry delay when the guard stored none of a chunk, for example because its disk is full."""
 
 
@@ -32,7 +32,7 @@ class LogSender:
         self.can_send_more = False
         """Whether the last ``send`` made progress on a stream that still has a backlog."""
 
-    def registered(self, ends: Mapping[str, int]) -> None:
+    def resume_from(self, ends: Mapping[str, int]) -> None:
         """Resume each stream's upload at ``ends[stream]``, the byte offset that the guard has reached.
 
         A local log that is shorter than this must have been recreated, so all of it is appended to the
@@ -41,7 +41,7 @@ class LogSender:
         for stream, end in ends.items():
             self._manager.advance_log(self._worker_id, stream, end)
             read = partial(self._manager.read_log, self._worker_id, stream)
-            self._followers[stream] = LogFollower(f"{self._worker_id} {stream}", read, PART_BYTES)
+            self._followers[stream] = LogFollower(f"{self._worker_id} {stream}", read, CHUNK_BYTES)
             self._followers[stream].offset = end
 
     def send(self, launcher_id: str) -> float:
@@ -61,7 +61,7 @@ class LogSender:
                 path, content, LogEnd, content_type="application/octet-stream"
             ).end
             if follower.offset <= offset:
-                pause_s = FULL_PAUSE_S
+                pause_s = NO_PROGRESS_RETRY_S
             elif follower.offset < follower.end:
                 self.can_send_more = True
                 pause_s = min(pause_s, len(content) / BYTES_PER_S_MAX)

@@ -28,8 +28,8 @@ from procguard.wire.messages import Ack, Cause, CauseKind, Obituary, Process
 _log = logging.getLogger(__name__)
 
 DEFAULT_JOB = "default"
-REPORT_S = 10.0
-REPEAT_S = 0.2
+REPORT_TIMEOUT_S = 10.0
+RETRY_INTERVAL_S = 0.2
 _STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")
 
 
@@ -53,7 +53,7 @@ class ExitReporter:
         self._process: Process | None = None
         self._jobs = JobThread("procguard-obituary")
 
-    def started(self, pid: int) -> None:
+    def record_start(self, pid: int) -> None:
         """Record the identity of a newly started worker process, for use in ``report_exit``."""
         stat = proc.find_stat(pid) if self._lighthouse else None
         if stat is None:
@@ -63,7 +63,7 @@ class ExitReporter:
             socket.gethostname(), proc.boot_id(), pid, stat.start_ticks, proc.pid_namespace()
         )
 
-    def ended(self, exit_: Exit) -> None:
+    def report_exit(self, exit_: Exit) -> None:
         process, self._process = self._process, None
         if process is not None and self._lighthouse is not None:
             obituary = Obituary(self._job_id, b"", process, cause_of(exit_))
@@ -83,12 +83,12 @@ def cause_of(exit_: Exit) -> Cause:
 
 
 def _report(address: Address, keys: MemberKeys | None, obituary: Obituary) -> None:
-    until = time.monotonic() + REPORT_S
+    until = time.monotonic() + REPORT_TIMEOUT_S
     try:
         with closing(ZmqMemberTransport(address.host, address.port, keys)) as transport:
             while time.monotonic() < until:
                 transport.send(encode(obituary))
-                transport.wait(REPEAT_S)
+                transport.wait(RETRY_INTERVAL_S)
                 if any(_is_ack(frame) for frame in transport.receive(count_max=100)):
                     return
                 transport.reconnect()  # alternate between IPv4 and IPv6 if the host has both

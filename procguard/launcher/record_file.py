@@ -45,7 +45,7 @@ class RecordFile:
                 "directory"
             ) from None
 
-    def read(self, *, wanted: bool) -> LauncherRecord:
+    def read(self, *, autostart: bool) -> LauncherRecord:
         """Load the saved record. If it is missing or unreadable, return a new one that uses ``autostart``."""
         record = None
         try:
@@ -56,7 +56,7 @@ class RecordFile:
             _log.warning("%s cannot be read; starting with an empty state: %s", self._path, error)
         boot_id = proc.boot_id()
         if record is None:
-            return LauncherRecord(launcher_id=secrets.token_hex(16), wanted=wanted, boot_id=boot_id)
+            return LauncherRecord(launcher_id=secrets.token_hex(16), wanted=autostart, boot_id=boot_id)
         if record.boot_id != boot_id:  # monotonic times are invalid after a reboot
             return record.model_copy(update={"boot_id": boot_id, "restarts_due": (), "failures_in_a_row": 0})
         return record

@@ -63,7 +63,7 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     if hello.claim is None:
         return _admit_without_claim(hello, live)
     claimed = hello.claim.incarnation
-    if live is not None and _has_its_slot(hello, live) and claimed <= live.incarnation:
+    if live is not None and _is_same_process(hello, live) and claimed <= live.incarnation:
         return Admission.RESUME if claimed == live.incarnation else Admission.REJOIN
     # If this lighthouse issued the sender's incarnation and no longer tracks it, the incarnation has ended.
     is_from_this_epoch = claimed.epoch >= epoch
@@ -82,7 +82,7 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
 def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
     if live is None:
         return Admission.JOIN
-    if _has_its_slot(hello, live):
+    if _is_same_process(hello, live):
         return Admission.RESUME
     gathering = (
         bool(live.slots) and not live.has_requested
@@ -91,16 +91,16 @@ def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
     if gathering and hello.group_rank not in live.slots:
         # A fresh process must not join ranks that are mid-training. Ranks that were launched together differ
         # by at most one quorum request, so a larger gap means that the sender was restarted.
-        if live.rounds and not hello.rounds and (live.rounds > 1 or not is_same_run):
+        if live.prior_requests and not hello.rounds and (live.prior_requests > 1 or not is_same_run):
             return Admission.SUPERSEDE_AND_JOIN
-        if is_same_run and (live.rounds or hello.rounds <= 1):
+        if is_same_run and (live.prior_requests or hello.rounds <= 1):
             return Admission.JOIN_GROUP
     if hello.rounds and live.slots and not is_same_run:
         return Admission.ID_IN_USE
     return Admission.SUPERSEDE_AND_JOIN if live.state is MemberState.SUSPECT else Admission.ID_IN_USE
 
 
-def _has_its_slot(hello: Hello, live: Member) -> bool:
+def _is_same_process(hello: Hello, live: Member) -> bool:
     slot = live.slots.get(hello.group_rank)
     return slot is not None and slot.token == hello.token
 
@@ -133,7 +133,7 @@ def size_mismatch(hello: Hello, holder: Member) -> Rejected:
     )
 
 
-def unsupported(hello: Hello) -> Rejected | None:
+def validate_hello(hello: Hello) -> Rejected | None:
     """Return a rejection if the job ID, group rank or group size is invalid, and None otherwise."""
     if "\0" in hello.job_id:
         return _rejected(Rejection.UNSUPPORTED, "job_id must not contain a NUL character")
@@ -151,7 +151,7 @@ def reported_dead(cause: Cause) -> Rejected:
     return _rejected(Rejection.BURIED, f"this process was reported dead: {cause}")
 
 
-def full(what: str, limit: int) -> Rejected:
+def limit_reached(what: str, limit: int) -> Rejected:
     return _rejected(Rejection.FULL, f"the lighthouse has reached its limit of {limit} {what}")
 
 

@@ -39,7 +39,7 @@ from procguard.lighthouse.page_process import page_process
 from procguard.lighthouse.service import Service
 from procguard.system.helper_process import linger_after_parent_exit
 from procguard.system.logs import written_log
-from procguard.system.promptness import run_promptly, stay_in_memory
+from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
 from procguard.system.webhook import Webhook
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.transport.zmq.key_files import read_server
@@ -49,7 +49,7 @@ from procguard.wire.messages import Settings
 logger = logging.getLogger("procguard.lighthouse")  # __name__ is "__main__" under python -m
 
 
-_TICKS = ("quorum_tick_ms", "failure_tick_ms")
+_IGNORED_TORCHFT_FLAGS = ("quorum_tick_ms", "failure_tick_ms")
 
 
 class _CannotStart(click.ClickException):
@@ -129,7 +129,7 @@ def main(config: Path | None, **flags: object) -> None:
     Each setting is also available as an environment variable (PROCGUARD_LIGHTHOUSE_MIN_REPLICAS=2) and as a
     key in the --config file. Durations are in milliseconds.
     """
-    ticks = [f"--{key}" for key in _TICKS if flags.pop(key) is not None]
+    ticks = [f"--{key}" for key in _IGNORED_TORCHFT_FLAGS if flags.pop(key) is not None]
     try:
         settings = load_lighthouse_config(config, flags)
         with ctrl_c.Working(), written_log(settings.log_format, settings.log_level):
@@ -141,7 +141,7 @@ def main(config: Path | None, **flags: object) -> None:
 
 
 def _serve(config: LighthouseConfig) -> None:
-    run_promptly()
+    request_short_time_slice()
     WIRE.prepare()
     # Exclude imported objects from garbage collection. Scanning them could delay replies by 5 ms.
     gc.freeze()
@@ -161,7 +161,7 @@ def _serve(config: LighthouseConfig) -> None:
             _health_options(config),
         )
         core = Core(options, epoch, time.monotonic())
-        stay_in_memory()
+        lock_mapped_pages()
         # An elastic agent may have spawned this lighthouse. If the agent is killed, stay up long enough to
         # broadcast that its workers have exited.
         linger_after_parent_exit(0.2)
@@ -170,7 +170,7 @@ def _serve(config: LighthouseConfig) -> None:
             alert = stack.enter_context(contextlib.closing(Webhook(config.webhook_url))).send
         service = Service(core, transport, state.persist if state else lambda epoch: None, alert=alert)
         with _stop_signals(transport.wake) as received:
-            _announce(config, transport, epoch)
+            _log_startup(config, transport, epoch)
             directory = state.path.parent if state else None
             with page_process(config, transport.port, directory):
                 service.run(stop=lambda: bool(received))
@@ -196,10 +196,10 @@ def _open_state(config: LighthouseConfig) -> EpochFile | None:
 
 def _open_epoch_file(directory: Path) -> EpochFile:
     state = EpochFile(directory, _wall_clock_ms())
-    if state.set_aside:
-        logger.warning("%s could not be parsed and was moved to %s", state.path, state.set_aside)
-    if state.unsaved:
-        logger.warning("Failed to save epoch %d: %s", state.epoch, state.unsaved)
+    if state.corrupt_file_path:
+        logger.warning("%s could not be parsed and was moved to %s", state.path, state.corrupt_file_path)
+    if state.save_error:
+        logger.warning("Failed to save epoch %d: %s", state.epoch, state.save_error)
     return state
 
 
@@ -246,7 +246,7 @@ def _stop_signals(wake: Callable[[], None]) -> Iterator[list[int]]:
     yield received
 
 
-def _announce(config: LighthouseConfig, transport: ZmqLighthouseTransport, epoch: int) -> None:
+def _log_startup(config: LighthouseConfig, transport: ZmqLighthouseTransport, epoch: int) -> None:
     is_wildcard = ipaddress.ip_address(config.bind).is_unspecified
     address = Address(socket.gethostname() if is_wildcard else config.bind, transport.port)
     fields = {"address": str(address), "port": transport.port, "notice_port": transport.notice_port}

@@ -38,7 +38,7 @@ from procguard.lighthouse.outcome.launchers import Launchers
 from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.quorum.requests import QuorumRequests
 from procguard.lighthouse.rendezvous.requests import RendezvousRequests
-from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
+from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.wire.diagnosis_messages import Diagnosis, Vitals
 from procguard.wire.messages import (
     AnswerWanted,
@@ -94,20 +94,20 @@ class Core:
         self.rendezvous = RendezvousRequests(
             options.settings, self.members, self._leases, self._ids, self.timers, self._outbox
         )
-        self._leases.postpones = self.rendezvous.postpones_eviction
+        self._leases.should_postpone_eviction = self.rendezvous.should_postpone_eviction
         launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
         self._started_at = now
-        self._handle: dict[type, Callable[[bytes, Any, float], None]] = {
+        self._handlers: dict[type, Callable[[bytes, Any, float], None]] = {
             Hello: self._joins.hello,
             QuorumRequest: self._quorums.request,
             AnswerWanted: self._quorums.repeat_answer,
             Leave: self.members.leave,
             Obituary: self.members.exit_report,
-            Blocked: self.members.blocked,
+            Blocked: self.members.evict_blocked,
             LaunchReport: launchers.report,
             Resync: self._resync,
-            Diagnosis: self._health.diagnosed,
-            Vitals: self._health.vitals,
+            Diagnosis: self._health.on_diagnosis,
+            Vitals: self._health.on_vitals,
             Lookup: self._lookup,
             NodeReport: self.rendezvous.report,
             StoreRequest: self.rendezvous.store,
@@ -115,7 +115,7 @@ class Core:
         }
         self.timers.start(Timer.BEACON, None, now, BEACON_INTERVAL_S)
         if options.restarted:
-            self.timers.start(Timer.SETTLE, None, now, return_timeout_s(options.settings))
+            self.timers.start(Timer.SETTLE, None, now, reconnect_timeout_s(options.settings))
 
     @property
     def epoch(self) -> int:
@@ -129,7 +129,7 @@ class Core:
             if type(event.message) is Heartbeat:
                 self._leases.heartbeat(event.peer, event.message, now)
             else:
-                self._message(event, now)
+                self._dispatch_message(event, now)
         elif type(event) is TurnEnded:
             self._end_turn(now)
         elif type(event) is BatchEnded:
@@ -160,7 +160,7 @@ class Core:
         self._outbox.run_deferred()
         jobs = [job for job in self.members.jobs.values() if job_id in ("", job.job_id)]
         for job in jobs:
-            self._health.refresh(job, now)
+            self._health.refresh_stragglers(job, now)
         uptime_s = now - self._started_at
         return snapshot.snapshot(
             self.epoch,
@@ -174,9 +174,9 @@ class Core:
 
     # --- messages
 
-    def _message(self, event: MessageReceived, now: float) -> None:
+    def _dispatch_message(self, event: MessageReceived, now: float) -> None:
         message = event.message
-        handle = self._handle.get(type(message))
+        handle = self._handlers.get(type(message))
         if handle is not None:
             handle(event.peer, message, now)
         elif isinstance(message, (Kill, Drain)):
@@ -196,7 +196,11 @@ class Core:
         self._outbox.send(
             peer, job.notices.since(resync.seq, self.epoch, resync.epoch == self.epoch, asked_at)
         )
-        if asked_at and job.standing is not None and job.standing.has(member.replica_id, member.incarnation):
+        if (
+            asked_at
+            and job.standing is not None
+            and job.standing.has_member(member.replica_id, member.incarnation)
+        ):
             job.standing.renew(now)
 
     def _lookup(self, peer: bytes, lookup: Lookup, now: float) -> None:
@@ -205,7 +209,7 @@ class Core:
             return
         member = slot.member
         if member.live:
-            peer_step = member.launch.replaceable_below(member) if member.launch else 0
+            peer_step = member.launch.recoverable_step_bound(member) if member.launch else 0
             self._outbox.send(peer, LookedUp(member.incarnation, member.group_address, peer_step))
         else:
             self.members.send_rejoin(peer, slot, member.incarnation)
@@ -236,27 +240,27 @@ class Core:
             jobs = [job for job in self.members.jobs.values() if job.job_id not in self.rendezvous.runs]
             self._health.check(jobs, now)
             for job in self.members.jobs.values():
-                self._quorums.watch_standing(job, now)
+                self._quorums.poll_standing_quorum(job, now)
                 self._quorums.answer_quarantined(job, now)
         self._end_batch(now)
         if beacon_due:
-            self._beacon(now)
+            self._publish_beacons(now)
 
     def _expire(self, timer: Timer, subject: Any, now: float) -> None:
         if timer is Timer.REQUEST:
             self._quorums.expire(subject, now)
         elif timer is Timer.JOIN:
             subject.join_timeout_expired = not self._health.extends_join_timeout(subject, now)
-            self.members.changed(subject.job_id)
-        elif timer is Timer.CLAIMED_QUORUM:
-            self._quorums.invalidate_claimed(subject)
+            self.members.mark_changed(subject.job_id)
+        elif timer is Timer.RESTORED_QUORUM:
+            self._quorums.invalidate_restored_quorum(subject)
         elif timer is Timer.NODES_AWAITED:
             self.rendezvous.wait_expired(subject)
         elif timer is Timer.RESTART_LIMIT:
             self.rendezvous.confirm_failure(subject)
-        elif timer is Timer.NODES_RETURN or timer is Timer.BACKOFF:
-            self.members.changed(subject.job_id)
-        elif timer is Timer.RETURN:
+        elif timer is Timer.NODES_RECONNECT or timer is Timer.BACKOFF:
+            self.members.mark_changed(subject.job_id)
+        elif timer is Timer.RECONNECT:
             self._joins.expire(subject, now)
         elif timer is Timer.SETTLE:
             self.members.changed_jobs.update(dict.fromkeys(self.members.jobs))
@@ -273,13 +277,13 @@ class Core:
             batch = job.notices.flush(self._ids.epoch, now)
             if batch:
                 self._outbox.effects.append(Publish(job_id, batch))
-                self._outbox.defer(self.members.note_incidents, job, batch, job.previous, now)
+                self._outbox.defer(self.members.record_incidents, job, batch, job.previous, now)
             self._quorums.decide(job, now)
             if self.rendezvous.runs:
                 self.rendezvous.decide(job, now)
         self._outbox.release_acks()
 
-    def _beacon(self, now: float) -> None:
+    def _publish_beacons(self, now: float) -> None:
         """Broadcast each job's latest sequence number, so that subscribers can detect lost notifications.
 
         Also tell replicas that are waiting for a quorum why it has not formed.

@@ -51,9 +51,9 @@ class EpochFile:
     epoch: int
     restarted: bool
     """Whether an epoch file already existed."""
-    set_aside: Path | None = None
+    corrupt_file_path: Path | None = None
     """Where the epoch file was moved if it could not be parsed."""
-    unsaved: StateError | None = None
+    save_error: StateError | None = None
     """Set if the new epoch could not be written, which is tolerated on a restart."""
 
     def __init__(self, directory: Path, wall_clock_ms: int) -> None:
@@ -61,17 +61,17 @@ class EpochFile:
         self.path = directory / FILE_NAME
         with self._as_state_error():
             directory.mkdir(parents=True, exist_ok=True)
-            self._lock = self._locked()
+            self._lock = self._acquire_lock()
         try:
             stored = self._read(wall_clock_ms)
-            self.restarted = stored is not None or self.set_aside is not None
+            self.restarted = stored is not None or self.corrupt_file_path is not None
             self.epoch = first_epoch(wall_clock_ms, stored)
             try:
                 self.persist(self.epoch)
             except StateError as error:
                 if not self.restarted:
                     raise
-                self.unsaved = error
+                self.save_error = error
         except BaseException:
             self.close()
             raise
@@ -86,7 +86,7 @@ class EpochFile:
         """Unlock the directory."""
         os.close(self._lock)
 
-    def _locked(self) -> int:
+    def _acquire_lock(self) -> int:
         try:
             return lock_file(self._directory / LOCK_NAME, 0o644)
         except Locked as error:
@@ -104,13 +104,13 @@ class EpochFile:
                     content = os.read(file, FILE_BYTES_MAX + 1)
             except FileNotFoundError:
                 return None
-        epoch = self._parsed(content)
+        epoch = self._parse(content)
         if epoch is None:
             with self._as_state_error():
-                self.set_aside = self._renamed(wall_clock_ms)
+                self.corrupt_file_path = self._rename_corrupt_file(wall_clock_ms)
         return epoch
 
-    def _parsed(self, content: bytes) -> int | None:
+    def _parse(self, content: bytes) -> int | None:
         try:
             stored = json.loads(content) if len(content) <= FILE_BYTES_MAX else None
         except (ValueError, RecursionError):
@@ -126,7 +126,7 @@ class EpochFile:
         # Treat ``EPOCH_MAX`` as corrupt, because it cannot be incremented.
         return epoch if type(epoch) is int and 0 < epoch < EPOCH_MAX else None
 
-    def _renamed(self, wall_clock_ms: int) -> Path:
+    def _rename_corrupt_file(self, wall_clock_ms: int) -> Path:
         names = (self.path.with_name(f"{FILE_NAME}.broken-{number}") for number in count(wall_clock_ms))
         free = next(name for name in names if not os.path.lexists(name))
         return self.path.rename(free)

@@ -135,11 +135,11 @@ class Outbox:
         replica_id: str,
         step: int,
         level: int = logging.WARNING,
-        **more: str,
+        **extra_fields: str,
     ) -> None:
         """Log ``text`` and post it to the alert webhook."""
         fields = {"event": event, "job_id": job_id, "replica_id": replica_id, "step": step, "text": text}
-        self.effects.append(Log(level, text, job_id, replica_id, {**fields, **more}))
+        self.effects.append(Log(level, text, job_id, replica_id, {**fields, **extra_fields}))
 
     def defer(self, work: Callable[..., None], *arguments: Any) -> None:
         """Run ``work`` in a later ``Core.step`` call, so that it does not delay replies or notifications."""

@@ -27,7 +27,7 @@ class IdSequence:
 
     def next(self) -> tuple[int, int]:
         if self._last_number >= NUMBER_MAX:
-            self._raise_epoch(self.epoch + 1, "its ID range is exhausted")
+            self._advance_epoch(self.epoch + 1, "its ID range is exhausted")
             self._last_number = 0
         self._last_number += 1
         return self.epoch, self._last_number
@@ -39,9 +39,9 @@ class IdSequence:
         if epoch > EPOCH_MAX - EPOCHS_RESERVED:
             self._outbox.counters["absurd epochs claimed"] += 1
             return
-        self._raise_epoch(epoch + 1, f"{replica_id} has seen epoch {epoch}")
+        self._advance_epoch(epoch + 1, f"{replica_id} has seen epoch {epoch}")
 
-    def _raise_epoch(self, epoch: int, why: str) -> None:
+    def _advance_epoch(self, epoch: int, why: str) -> None:
         self.epoch = epoch
         self._outbox.effects.append(PersistEpoch(epoch))
         self._outbox.log(f"Epoch raised to {epoch}: {why}", level=logging.WARNING)

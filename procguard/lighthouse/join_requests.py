@@ -22,7 +22,7 @@ from procguard.lighthouse.member_list import MemberList, drop_oldest
 from procguard.lighthouse.members import Job, Member, Slot, Trigger
 from procguard.lighthouse.quorum.standing import StandingQuorum
 from procguard.lighthouse.rendezvous.requests import JOB_PREFIX
-from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
+from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.wire.messages import (
     Cause,
     CauseKind,
@@ -59,17 +59,17 @@ class JoinRequests:
         self._ids = ids
         self._timers = timers
         self._outbox = outbox
-        self._subscribed: dict[bytes, None] = {}
-        self._welcomes: dict[bytes, tuple[bytes, Hello]] = {}
+        self._subscribed_topics: dict[bytes, None] = {}
+        self._deferred_welcomes: dict[bytes, tuple[bytes, Hello]] = {}
         """Maps a topic to the connection and Hello of a listener that has not subscribed to it yet."""
 
     def hello(self, peer: bytes, hello: Hello, now: float) -> None:
         self._ids.observe(hello.epoch, hello.replica_id)
         known = self._members.by_token.get(hello.token)
-        if known is not None and _names(known) != (hello.job_id, hello.replica_id, hello.group_rank):
+        if known is not None and _rank_key(known) != (hello.job_id, hello.replica_id, hello.group_rank):
             self._outbox.counters["hellos of a token under a second name"] += 1
             return
-        rejected = self._rejection(hello)
+        rejected = self._precheck(hello)
         if rejected:
             self._outbox.send(peer, rejected)
             return
@@ -79,23 +79,23 @@ class JoinRequests:
             self._members.jobs[hello.job_id] = job
         self._admit(peer, hello, job, now)
 
-    def _rejection(self, hello: Hello) -> Rejected | None:
+    def _precheck(self, hello: Hello) -> Rejected | None:
         """Check for a dead or unsupported process, a conflicting ``min_replicas``, and capacity limits."""
         if hello.token in self._members.dead_tokens:
             return admission.reported_dead(self._members.dead_tokens[hello.token])
-        unsupported = admission.unsupported(hello)
+        unsupported = admission.validate_hello(hello)
         if unsupported:
             return unsupported
         job = self._members.jobs.get(hello.job_id)
         if job is None:
             full = len(self._members.jobs) >= admission.JOBS_MAX
-            return admission.full("jobs", admission.JOBS_MAX) if full else None
+            return admission.limit_reached("jobs", admission.JOBS_MAX) if full else None
         requested = self._min_replicas(hello)
         others = any(m.live and m.replica_id != hello.replica_id for m in job.members.values())
         if others and hello.min_replicas and requested != job.min_replicas:
             return admission.min_replicas_conflict(job.job_id, requested, job.min_replicas)
         if hello.replica_id not in job.members and len(job.members) >= admission.MEMBERS_MAX:
-            return admission.full("members of this job", admission.MEMBERS_MAX)
+            return admission.limit_reached("members of this job", admission.MEMBERS_MAX)
         return None
 
     def _min_replicas(self, hello: Hello) -> int:
@@ -103,7 +103,7 @@ class JoinRequests:
 
     def _admit(self, peer: bytes, hello: Hello, job: Job, now: float) -> None:
         holder = job.members.get(hello.replica_id)
-        admitted = admission.admit(hello, holder, job.notices.last_of(hello.replica_id), self._ids.epoch)
+        admitted = admission.admit(hello, holder, job.notices.latest_for(hello.replica_id), self._ids.epoch)
         rejected = admission.rejection(admitted, hello, holder)
         if rejected:
             self._outbox.send(peer, rejected)
@@ -122,21 +122,21 @@ class JoinRequests:
         else:
             earlier = self._members.by_token.get(hello.token)
             if job.standing is not None and earlier is not None:
-                job.standing.rejoins(earlier.member.replica_id, earlier.member.incarnation)
+                job.standing.on_member_rejoin(earlier.member.replica_id, earlier.member.incarnation)
             member = self._new_member(hello, now)
             if earlier is not None:
                 member.health.first_steps_s = earlier.member.health.first_steps_s
             if not job.job_id.startswith(JOB_PREFIX):
                 self._members.launches.joined(job, member, hello, earlier.member if earlier else None)
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
-        self._update(slot, hello, peer)
+        self._update_slot(slot, hello, peer)
         self._leases.grant(slot, now)
         # The job's only member overrides any ``min_replicas`` left over from an earlier run.
         if hello.min_replicas or len(job.members) == 1:
             job.min_replicas = self._min_replicas(hello)
         if hello.claim and hello.claim.quorum:
-            self._learn_quorum(job, hello.claim.quorum, member, now)
-        self._members.changed(job.job_id)
+            self._restore_quorum(job, hello.claim.quorum, member, now)
+        self._members.mark_changed(job.job_id)
         self._welcome(peer, hello, member)
 
     def _new_member(self, hello: Hello, now: float) -> Member:
@@ -147,7 +147,7 @@ class JoinRequests:
         state = MemberState.SUSPECT if awaits_ranks else MemberState.ALIVE
         member = Member(hello.job_id, hello.replica_id, incarnation, state, now)
         member.group_run, member.group_world_size = hello.group_run, hello.group_world_size
-        member.provenance, member.rounds = hello.provenance, hello.rounds
+        member.provenance, member.prior_requests = hello.provenance, hello.rounds
         member.has_auto_timeout = hello.has_auto_timeout
         self._members.add(member)
         return member
@@ -157,18 +157,18 @@ class JoinRequests:
         self._members.by_token[hello.token] = slot
         reconnected = hello.claim is not None
         if reconnected:
-            self._timers.reconnected(now, return_timeout_s(self._options.settings))
+            self._timers.reconnected(now, reconnect_timeout_s(self._options.settings))
         if member.complete:
-            self._timers.stop(Timer.RETURN, member)
+            self._timers.stop(Timer.RECONNECT, member)
             verb = "reconnected as" if reconnected else "joined as"
             size = f", {member.group_world_size} ranks" if member.group_world_size > 1 else ""
             text = f"Replica {member.replica_id} {verb} incarnation {member.incarnation}{size}"
             self._outbox.log(text, member.job_id, member.replica_id)
-        elif reconnected and not self._timers.runs(Timer.RETURN, member):
-            self._await_return(member, now)
+        elif reconnected and not self._timers.is_running(Timer.RECONNECT, member):
+            self._start_reconnect_timer(member, now)
         return slot
 
-    def _update(self, slot: Slot, hello: Hello, peer: bytes) -> None:
+    def _update_slot(self, slot: Slot, hello: Hello, peer: bytes) -> None:
         """Update a rank from a Hello, unless the Hello comes from a stale listener.
 
         Each listener has its own connection, so an exited listener's Hello can arrive after its
@@ -176,10 +176,10 @@ class JoinRequests:
         """
         if hello.topic:
             is_subscribed, current_is_subscribed = (
-                hello.topic in self._subscribed,
-                slot.topic in self._subscribed,
+                hello.topic in self._subscribed_topics,
+                slot.topic in self._subscribed_topics,
             )
-            if any(listener.topic == hello.topic for listener in slot.earlier):
+            if any(listener.topic == hello.topic for listener in slot.previous_listeners):
                 if is_subscribed and not current_is_subscribed:
                     self._restore_listener(slot)
                 return
@@ -197,9 +197,9 @@ class JoinRequests:
         new listener process. If their Hellos arrive out of order, the lighthouse takes the thread for the
         current listener, and must switch back to the process when the thread exits.
         """
-        while slot.earlier:
-            listener = slot.earlier.pop()
-            if listener.topic in self._subscribed:
+        while slot.previous_listeners:
+            listener = slot.previous_listeners.pop()
+            if listener.topic in self._subscribed_topics:
                 self._members.set_topic(slot, listener.topic)
                 slot.topic, slot.listener_peer = listener.topic, listener.peer
                 slot.member.group_address = listener.group_address or slot.member.group_address
@@ -211,9 +211,9 @@ class JoinRequests:
         For a listener, defer it until it has subscribed, so it misses no notification.
         """
         topic = hello.topic
-        if topic and topic not in self._subscribed:
-            self._welcomes[topic] = peer, hello
-            drop_oldest(self._welcomes, TOPICS_MAX)
+        if topic and topic not in self._subscribed_topics:
+            self._deferred_welcomes[topic] = peer, hello
+            drop_oldest(self._deferred_welcomes, TOPICS_MAX)
         else:
             self._send_welcome(peer, member)
 
@@ -225,30 +225,30 @@ class JoinRequests:
 
     def subscribed(self, topic: bytes) -> None:
         """Record a new subscription, and send the listener's deferred ``Welcome``, if any."""
-        self._subscribed[topic] = None
-        drop_oldest(self._subscribed, TOPICS_MAX)
-        if topic not in self._welcomes:
+        self._subscribed_topics[topic] = None
+        drop_oldest(self._subscribed_topics, TOPICS_MAX)
+        if topic not in self._deferred_welcomes:
             return
-        peer, hello = self._welcomes.pop(topic)
+        peer, hello = self._deferred_welcomes.pop(topic)
         slot = self._members.by_token.get(hello.token)
         if slot is not None and slot.member.live:
-            self._update(slot, hello, peer)
+            self._update_slot(slot, hello, peer)
             self._send_welcome(peer, slot.member)
 
     def unsubscribed(self, topic: bytes) -> None:
         """Handle the end of a subscription, which means that the listener has exited."""
-        self._subscribed.pop(topic, None)
+        self._subscribed_topics.pop(topic, None)
         slot = self._members.by_topic.get(topic)
         if slot is not None:
             self._restore_listener(slot)
 
     # --- recovery after a lighthouse restart
 
-    def _learn_quorum(self, job: Job, quorum: QuorumClaim, claimant: Member, now: float) -> None:
+    def _restore_quorum(self, job: Job, quorum: QuorumClaim, reporter: Member, now: float) -> None:
         """Restore the quorum that ``reporter`` was in before the restart, unless a newer one is known."""
-        if not claimant.has_requested and claimant.launch is not None and not claimant.launch.has_trained:
-            claimant.launch.holders[claimant.replica_id] = claimant
-        claimant.has_requested = True
+        if not reporter.has_requested and reporter.launch is not None and not reporter.launch.has_trained:
+            reporter.launch.holders[reporter.replica_id] = reporter
+        reporter.has_requested = True
         known = job.previous or QuorumClaim(QuorumId(0, 0), ())
         if quorum.quorum_id.epoch >= self._ids.epoch:
             return
@@ -257,32 +257,32 @@ class JoinRequests:
             return
         if quorum.quorum_id == known.quorum_id:
             if quorum.formation > known.formation:
-                self._learn_standing(job, quorum, now)
+                self._set_last_quorum(job, quorum, now)
             return
         if known.formation:
             self._invalidate(job, known)
-        job.claimed = True
-        job.claim_invalidated = False
+        job.is_quorum_restored = True
+        job.is_restored_quorum_invalid = False
         job.formed_at = now
-        self._learn_standing(job, quorum, now)
+        self._set_last_quorum(job, quorum, now)
         for replica_id, incarnation in quorum.members:
             is_from_this_epoch = incarnation.epoch >= self._ids.epoch
             if not is_from_this_epoch and not job.has_ended(replica_id, incarnation):
-                self._learn_member(job, replica_id, incarnation, claimant, now)
+                self._restore_member(job, replica_id, incarnation, reporter, now)
 
-    def _learn_standing(self, job: Job, quorum: QuorumClaim, now: float) -> None:
+    def _set_last_quorum(self, job: Job, quorum: QuorumClaim, now: float) -> None:
         job.previous, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
-            job.standing.is_end_published = any(job.has_ended(*member) for member in quorum.members)
+            job.standing.is_departure_published = any(job.has_ended(*member) for member in quorum.members)
 
     def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
         """If ``quorum`` is a standing quorum, notify its members that they must request a new one."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
 
-    def _learn_member(
-        self, job: Job, replica_id: str, incarnation: Incarnation, claimant: Member, now: float
+    def _restore_member(
+        self, job: Job, replica_id: str, incarnation: Incarnation, reporter: Member, now: float
     ) -> None:
         """Add a member of a restored quorum as suspect, unless it has already reconnected.
 
@@ -295,7 +295,7 @@ class JoinRequests:
             if holder.incarnation > incarnation:
                 job.notices.add(Notice(replica_id, incarnation, superseded, 0))
                 return
-            if holder.incarnation == incarnation or holder is claimant:
+            if holder.incarnation == incarnation or holder is reporter:
                 return
             self._members.end(holder, Trigger.SUPERSEDED, superseded, now)
         if holder is None and len(job.members) >= admission.MEMBERS_MAX:
@@ -303,15 +303,15 @@ class JoinRequests:
         absent = Member(job.job_id, replica_id, incarnation, MemberState.SUSPECT, now)
         absent.has_requested = True
         self._members.add(absent)
-        self._await_return(absent, now)
+        self._start_reconnect_timer(absent, now)
 
-    def _await_return(self, member: Member, now: float) -> None:
-        self._timers.start(Timer.RETURN, member, now, return_timeout_s(self._options.settings))
+    def _start_reconnect_timer(self, member: Member, now: float) -> None:
+        self._timers.start(Timer.RECONNECT, member, now, reconnect_timeout_s(self._options.settings))
 
     def expire(self, member: Member, now: float) -> None:
         """Mark a member as failed because some of its ranks did not reconnect in time."""
-        self._members.end(member, Trigger.NOT_RETURNED, Cause(CauseKind.LOST_IN_RESTART), now)
+        self._members.end(member, Trigger.RECONNECT_EXPIRED, Cause(CauseKind.LOST_IN_RESTART), now)
 
 
-def _names(slot: Slot) -> tuple[str, str, int]:
+def _rank_key(slot: Slot) -> tuple[str, str, int]:
     return slot.member.job_id, slot.member.replica_id, slot.group_rank

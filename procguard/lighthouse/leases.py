@@ -21,19 +21,19 @@ from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot, Trigger
 from procguard.lighthouse.timers import Timer, Timers
 from procguard.system.progress import Signal
-from procguard.system.text import listed
+from procguard.system.text import join_names
 from procguard.wire.messages import PHASE_SIGNALS, Cause, CauseKind, Heartbeat, Phase, Settings
 from procguard.wire.snapshot_messages import MemberState
 
 _SUSPECT = MemberState.SUSPECT
-RETURN_S_MAX = 12.0
+RECONNECT_EXTRA_S_MAX = 12.0
 """The maximum extra time that a rank gets to reconnect after a network outage.
 
 This covers the client's reconnect interval, which is at most 10 s.
 """
-INTERVALS_TOGETHER = 2
+SIMULTANEOUS_INTERVALS = 2
 """Ranks whose last heartbeats are within this many heartbeat intervals went silent simultaneously."""
-RECHECK_S = 1.0
+EVICTION_RECHECK_S = 1.0
 
 
 class Leases:
@@ -44,12 +44,12 @@ class Leases:
         self._members = members
         self._timers = timers
         self._outbox = outbox
-        self.postpones: Callable[[Slot, float], bool] = lambda slot, now: False
+        self.should_postpone_eviction: Callable[[Slot, float], bool] = lambda slot, now: False
 
     def grant(self, slot: Slot, now: float) -> None:
         """Start or restart the lease of a rank that has joined or reconnected."""
         self._recover(slot, Trigger.HELLO, now)
-        self._start(slot, now)
+        self._start_lease(slot, now)
 
     def heartbeat(self, peer: bytes, heartbeat: Heartbeat, now: float) -> None:
         """Handle ``Heartbeat``. This is the lighthouse's hot path and must stay cheap."""
@@ -67,8 +67,8 @@ class Leases:
         if slot.group_rank == 0 and heartbeat.step != member.step:
             member.step = heartbeat.step
             job = self._members.jobs[member.job_id]
-            job.incidents.stepped(member.replica_id, heartbeat.step, member.answer, now)
-            job.saw_step(member, heartbeat.step, now)
+            job.incidents.record_heartbeat(member.replica_id, heartbeat.step, member.answer, now)
+            job.record_step(member, heartbeat.step, now)
         if peer:
             slot.listener_peer = peer
         if member.state is _SUSPECT:
@@ -77,15 +77,15 @@ class Leases:
             self._timers.leases.renew(slot, now)
         else:
             slot.threaded = heartbeat.threaded
-            self._start(slot, now)
+            self._start_lease(slot, now)
         if heartbeat.stopped is not slot.stopped:
             slot.stopped, slot.returned_at = heartbeat.stopped, now
-            length_s = self._stopped_s(slot)
+            length_s = self._stopped_timeout_s(slot)
             self._timers.run_while(heartbeat.stopped, Timer.STOPPED, slot, now, length_s)
-        if heartbeat.stops > member.stops:
-            self._members.stop_wanted(member, heartbeat.stops)
+        if heartbeat.stops > member.stop_scope:
+            self._members.schedule_stop(member, heartbeat.stops)
         if heartbeat.progress != slot.progress or heartbeat.phase is not slot.phase:
-            self._progress(slot, heartbeat, now)
+            self._record_progress(slot, heartbeat, now)
 
     def connection_lost(self, topic: bytes, now: float) -> None:
         """Mark a rank as suspect, because its subscription to ``topic`` was disconnected."""
@@ -98,7 +98,7 @@ class Leases:
                 Timer.GRACE, slot, now, max(self._settings.disconnect_grace_s, slot.min_grace_s)
             )
         slot.member.transition(Trigger.CONNECTION_LOST, now)
-        self._members.changed(slot.member.job_id)
+        self._members.mark_changed(slot.member.job_id)
 
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """Handle an expired timer. Evict the rank's member, unless the eviction must be postponed."""
@@ -110,7 +110,7 @@ class Leases:
             if due is None or due > now:
                 self._timers.start(timer, slot, now, slot.progress_timeout_s if due is None else due - now)
                 return
-        if self.postpones(slot, now):
+        if self.should_postpone_eviction(slot, now):
             self._postpone(timer, slot, now)
             return
         if timer in (Timer.LEASE, Timer.GRACE) and self._is_quorum_unreachable(slot, now):
@@ -133,8 +133,8 @@ class Leases:
     def _postpone(self, timer: Timer, slot: Slot, now: float) -> None:
         if timer is not Timer.STOPPED:
             slot.suspect, timer = True, Timer.GRACE
-            slot.member.transition(Trigger.SILENT_TOGETHER, now)
-        self._timers.start(timer, slot, now, RECHECK_S)
+            slot.member.transition(Trigger.EVICTION_POSTPONED, now)
+        self._timers.start(timer, slot, now, EVICTION_RECHECK_S)
 
     def _is_quorum_unreachable(self, slot: Slot, now: float) -> bool:
         """Return whether all members of this rank's standing quorum went silent simultaneously.
@@ -143,13 +143,14 @@ class Leases:
         """
         job = self._members.jobs[slot.member.job_id]
         standing = job.standing
-        if standing is None or standing.is_end_published or not standing.may_be_training(now):
+        if standing is None or standing.is_departure_published or not standing.may_be_training(now):
             return False
-        if not standing.has(slot.member.replica_id, slot.member.incarnation):
+        if not standing.has_member(slot.member.replica_id, slot.member.incarnation):
             return False
-        together_until = slot.heartbeat_at + INTERVALS_TOGETHER * self._settings.heartbeat_interval_s
+        together_until = slot.heartbeat_at + SIMULTANEOUS_INTERVALS * self._settings.heartbeat_interval_s
         return standing.is_unreachable or (
-            now > together_until and all(s.heartbeat_at <= together_until for s in self._standing_ranks(job))
+            now > together_until
+            and all(s.heartbeat_at <= together_until for s in self._standing_quorum_ranks(job))
         )
 
     def _keep_suspect(self, slot: Slot, now: float) -> None:
@@ -158,15 +159,15 @@ class Leases:
         assert job.standing is not None
         if not job.standing.is_unreachable:
             job.standing.is_unreachable = True
-            names = listed(job.standing.members)
+            names = join_names(job.standing.members)
             text = (
                 f"No heartbeats from any member of the standing quorum ({names}); they may still be training"
             )
             self._outbox.log(text, job.job_id, level=logging.WARNING)
         slot.suspect = True
-        slot.member.transition(Trigger.SILENT_TOGETHER, now)
-        self._start(slot, now)
-        self._members.changed(job.job_id)
+        slot.member.transition(Trigger.EVICTION_POSTPONED, now)
+        self._start_lease(slot, now)
+        self._members.mark_changed(job.job_id)
 
     def _extend_quorum_leases(self, job: Job, now: float) -> None:
         """Give the ranks of a standing quorum extra time to reconnect once the first of them is back.
@@ -176,30 +177,30 @@ class Leases:
         """
         assert job.standing is not None
         job.standing.is_unreachable = False
-        for slot in self._standing_ranks(job):
-            self._start(slot, now, min(now - slot.heartbeat_at, RETURN_S_MAX))
+        for slot in self._standing_quorum_ranks(job):
+            self._start_lease(slot, now, min(now - slot.heartbeat_at, RECONNECT_EXTRA_S_MAX))
 
-    def _standing_ranks(self, job: Job) -> list[Slot]:
+    def _standing_quorum_ranks(self, job: Job) -> list[Slot]:
         assert job.standing is not None
         members = [job.members[name] for name in job.standing.members if name in job.members]
         return [slot for member in members if member.live for slot in member.slots.values()]
 
-    def set_minimums(self, slot: Slot, timeout_s: float, grace_s: float, now: float) -> None:
+    def set_min_timeouts(self, slot: Slot, timeout_s: float, grace_s: float, now: float) -> None:
         """Set lower bounds on a rank's heartbeat timeout and disconnect grace period."""
         if timeout_s != slot.min_timeout_s:
             slot.min_timeout_s = timeout_s
-            self._start(slot, now)
+            self._start_lease(slot, now)
             if slot.stopped:
-                self._timers.start(Timer.STOPPED, slot, now, self._stopped_s(slot))
+                self._timers.start(Timer.STOPPED, slot, now, self._stopped_timeout_s(slot))
         if grace_s != slot.min_grace_s:
             slot.min_grace_s = grace_s
             if slot.suspect:
                 self._timers.start(Timer.GRACE, slot, now, max(self._settings.disconnect_grace_s, grace_s))
 
-    def _stopped_s(self, slot: Slot) -> float:
+    def _stopped_timeout_s(self, slot: Slot) -> float:
         return max(self._settings.heartbeat_timeout_s, slot.min_timeout_s)
 
-    def _start(self, slot: Slot, now: float, extra_s: float = 0.0) -> None:
+    def _start_lease(self, slot: Slot, now: float, extra_s: float = 0.0) -> None:
         settings = self._settings
         length_s = settings.thread_heartbeat_timeout_s if slot.threaded else settings.heartbeat_timeout_s
         self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + extra_s)
@@ -211,25 +212,27 @@ class Leases:
         if (
             standing is not None
             and standing.is_unreachable
-            and standing.has(member.replica_id, member.incarnation)
+            and standing.has_member(member.replica_id, member.incarnation)
         ):
             self._extend_quorum_leases(self._members.jobs[member.job_id], now)
         if slot.suspect:
             slot.suspect = False
             self._timers.stop(Timer.GRACE, slot)
-            self._start(slot, now)
-        if any(other.suspect for other in member.slots.values()) or self._timers.runs(Timer.RETURN, member):
+            self._start_lease(slot, now)
+        if any(other.suspect for other in member.slots.values()) or self._timers.is_running(
+            Timer.RECONNECT, member
+        ):
             return
         if member.state is _SUSPECT:
-            self._members.changed(member.job_id)
+            self._members.mark_changed(member.job_id)
         member.transition(trigger, now)
 
-    def _progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
+    def _record_progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
         """Record the rank's progress. A fixed progress timeout applies only to the compute phase."""
         if heartbeat.phase is not slot.phase:
             slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
         elif heartbeat.phase is Phase.HEAL:
-            slot.healed_at = now
+            slot.heal_progress_at = now
         slot.member.watchdog.step(Signal.ARM, now)
         slot.progress, slot.phase = heartbeat.progress, heartbeat.phase
         if not slot.progress_timeout_s or slot.member.has_auto_timeout:

@@ -89,17 +89,17 @@ class MemberList:
         self._remove_topic(slot)
         self.by_topic[topic] = slot
 
-    def changed(self, job_id: str) -> None:
+    def mark_changed(self, job_id: str) -> None:
         """Mark a job as dirty, so that its notifications are flushed and its quorum is reevaluated.
 
         Both happen once per batch of incoming messages.
         """
         self.changed_jobs[job_id] = None
 
-    def send_rejoin(self, peer: bytes, slot: Slot, claimed: Incarnation) -> None:
+    def send_rejoin(self, peer: bytes, slot: Slot, incarnation: Incarnation) -> None:
         """Notify a process that its incarnation has ended and that it must rejoin."""
-        cause = self.jobs[slot.member.job_id].cause_of_end(slot.member.replica_id, claimed)
-        self._outbox.send(peer, Rejoin(slot.token, claimed, cause))
+        cause = self.jobs[slot.member.job_id].cause_of_end(slot.member.replica_id, incarnation)
+        self._outbox.send(peer, Rejoin(slot.token, incarnation, cause))
 
     def leave(self, peer: bytes, leave: Leave, now: float) -> None:
         slot = self.by_token.get(leave.token)
@@ -118,10 +118,10 @@ class MemberList:
         elif slot is not None and not slot.member.live:  # the member was evicted before its Leave arrived
             slot.member.step = max(slot.member.step, leave.step)
             self.launches.departed(slot.member, leave.reason)
-            self.changed(slot.member.job_id)
+            self.mark_changed(slot.member.job_id)
         self._outbox.acknowledge(peer, Ack(KIND_OF[Leave], leave.token))
 
-    def blocked(self, peer: bytes, blocked: Blocked, now: float) -> None:
+    def evict_blocked(self, peer: bytes, blocked: Blocked, now: float) -> None:
         """Evict a replica whose ranks are stuck in a failed step, unless it is the job's only live member."""
         slot = self.by_token.get(blocked.token)
         if slot is None or not slot.member.live or slot.member.incarnation != blocked.incarnation:
@@ -136,7 +136,7 @@ class MemberList:
             self._outbox.counters["obituaries in an operator's name"] += 1
             return
         trigger = Trigger.LEAVE if cause.kind is CauseKind.LEFT else Trigger.OBITUARY
-        for slot in self._named_by(exit_report):
+        for slot in self._matching_ranks(exit_report):
             member = slot.member
             if not member.has_exited:
                 member.step = max(member.step, exit_report.step)
@@ -145,13 +145,13 @@ class MemberList:
                 self.end_rank(slot, trigger, cause, now)
             # An evicted member may have kept training. Its exit proves that it has stopped.
             elif (standing := self.jobs[member.job_id].standing) is not None:
-                standing.ended(member.replica_id, member.incarnation, cause.kind)
+                standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:
             self.dead_tokens[exit_report.token] = cause
             drop_oldest(self.dead_tokens, DEAD_TOKENS_MAX)
         self._outbox.acknowledge(peer, Ack(KIND_OF[Obituary], exit_report.token))
 
-    def _named_by(self, exit_report: Obituary) -> list[Slot]:
+    def _matching_ranks(self, exit_report: Obituary) -> list[Slot]:
         """Return the ranks that an exit report refers to.
 
         A report without a token is matched by process identity. It can match several ranks, because a process
@@ -187,15 +187,15 @@ class MemberList:
             return OperatorResult.DONE
         if isinstance(command, Kill):
             self.end(member, Trigger.OPERATOR, Cause(CauseKind.OPERATOR, text=operator), now)
-        elif command.scope > member.stops:
+        elif command.scope > member.stop_scope:
             reason = f"{operator}: {command.reason}" if command.reason else f"requested by {operator}"
-            self.stop_wanted(member, command.scope, reason[:TEXT_MAX])
+            self.schedule_stop(member, command.scope, reason[:TEXT_MAX])
         return OperatorResult.DONE
 
-    def stop_wanted(self, member: Member, scope: StopScope, reason: str = "") -> None:
+    def schedule_stop(self, member: Member, scope: StopScope, reason: str = "") -> None:
         """Schedule a graceful stop of a member or its whole job. The next quorum announces the stop."""
-        member.stops, member.stop_reason, member.stop_sent_step = scope, reason, None
-        self.changed(member.job_id)
+        member.stop_scope, member.stop_reason, member.stop_sent_step = scope, reason, None
+        self.mark_changed(member.job_id)
         who = f"Replica {member.replica_id} is" if scope is StopScope.GROUP else "All replicas are"
         why = f": {reason}" if reason else ""
         self._outbox.log(f"{who} scheduled to stop after a step{why}", member.job_id, member.replica_id)
@@ -222,10 +222,10 @@ class MemberList:
         notice = Notice(member.replica_id, member.incarnation, cause, member.step)
         job = self.jobs[member.job_id]
         job.notices.add(notice)
-        job.note_end(member, notice, now)
+        job.record_end(member, notice, now)
         if job.standing is not None:
-            job.standing.ended(member.replica_id, member.incarnation, cause.kind)
-        self.changed(member.job_id)
+            job.standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
+        self.mark_changed(member.job_id)
         self._outbox.counters["members that left" if notice.left else "members that failed"] += 1
         slot = slot or next(iter(member.slots.values()), None)
         self._outbox.defer(self._log_end, member, cause, slot, member.step)
@@ -244,7 +244,7 @@ class MemberList:
             text = f"{name} {verb}: {cause}{where}, sending failure notification"
             self._outbox.alert("replica_failed", text, member.job_id, member.replica_id, step)
 
-    def note_incidents(self, job: Job, batch: NoticeBatch, last: QuorumClaim | None, now: float) -> None:
+    def record_incidents(self, job: Job, batch: NoticeBatch, last: QuorumClaim | None, now: float) -> None:
         """Add an entry to the job's failure history for each notification in ``batch``.
 
         ``last`` is the job's quorum at the time the notifications were published.
@@ -254,16 +254,16 @@ class MemberList:
         for notice in batch.notices:
             member = job.members.get(notice.replica_id)
             slots = member.slots.values() if member and member.incarnation == notice.incarnation else ()
-            job.incidents.ended(
+            job.incidents.record_incident(
                 notice,
                 last,
                 now,
                 silent_s=now - min([slot.heartbeat_at for slot in slots], default=now),
-                told_count=told_count,
+                notified_ranks=told_count,
                 hosts=tuple(sorted({slot.process.host for slot in slots}))[:NAMED_MAX],
             )
         if batch.notices and not live:
-            job.incidents.all_ended(batch.notices[-1].left, now)
+            job.incidents.record_no_members(batch.notices[-1].left, now)
 
     def forget_ended(self, job: Job, now: float) -> None:
         """Garbage-collect old failed or departed members, and the job itself once it is empty.
@@ -277,7 +277,7 @@ class MemberList:
                 self._forget(member)
                 del job.members[member.replica_id]
         if not job.members:
-            job.incidents.all_ended(gracefully=True, now=now)  # close this run's failure history
+            job.incidents.record_no_members(gracefully=True, now=now)  # close this run's failure history
             if len(self.jobs) > ENDED_JOBS_MAX or not job.incidents.is_worth_keeping(now):
                 del self.jobs[job.job_id]
 

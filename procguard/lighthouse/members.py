@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from procguard.lighthouse.outcome.launch import Launch
 
 LISTENERS_KEPT_MAX = 8
-STEPS_OVERDUE = 10
+OVERDUE_FACTOR = 10
 """A member is overdue once it has been idle for this multiple of its longest step time.
 
 Idle means neither requesting a quorum nor completing a step. With 30 s steps, for example, the limit is 300
@@ -71,9 +71,9 @@ class Trigger(Enum):
     """A rank made no progress, or kept its peers waiting, for too long."""
     SUPERSEDED = auto()
     """A newer incarnation took the member's replica ID."""
-    SILENT_TOGETHER = auto()
+    EVICTION_POSTPONED = auto()
     """A rank timed out but is not evicted yet, for example because its whole quorum is unreachable."""
-    NOT_RETURNED = auto()
+    RECONNECT_EXPIRED = auto()
     """The member did not reconnect with all of its ranks in time after a lighthouse restart."""
     OPERATOR = auto()
     """An operator evicted the member with a ``Kill`` request."""
@@ -90,8 +90,8 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
     (_SUSPECT, Trigger.HEARTBEAT): _ALIVE,
     (_ALIVE, Trigger.CONNECTION_LOST): _SUSPECT,
     (_SUSPECT, Trigger.CONNECTION_LOST): _SUSPECT,
-    (_ALIVE, Trigger.SILENT_TOGETHER): _SUSPECT,
-    (_SUSPECT, Trigger.SILENT_TOGETHER): _SUSPECT,
+    (_ALIVE, Trigger.EVICTION_POSTPONED): _SUSPECT,
+    (_SUSPECT, Trigger.EVICTION_POSTPONED): _SUSPECT,
     (_SUSPECT, Trigger.GRACE_EXPIRED): _FAILED,
     (_ALIVE, Trigger.LEASE_EXPIRED): _FAILED,
     (_SUSPECT, Trigger.LEASE_EXPIRED): _FAILED,
@@ -103,7 +103,7 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
     (_SUSPECT, Trigger.STALLED): _FAILED,
     (_ALIVE, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.SUPERSEDED): _FAILED,
-    (_SUSPECT, Trigger.NOT_RETURNED): _FAILED,
+    (_SUSPECT, Trigger.RECONNECT_EXPIRED): _FAILED,
     (_ALIVE, Trigger.OPERATOR): _FAILED,
     (_SUSPECT, Trigger.OPERATOR): _FAILED,
     (_ALIVE, Trigger.LEAVE): _LEFT,
@@ -125,9 +125,8 @@ class Slot:
 
     __slots__ = (
         "compute_us",
-        "earlier",
         "group_rank",
-        "healed_at",
+        "heal_progress_at",
         "heartbeat_at",
         "listener_peer",
         "member",
@@ -135,6 +134,7 @@ class Slot:
         "min_timeout_s",
         "nonfinite_steps",
         "phase",
+        "previous_listeners",
         "process",
         "progress",
         "progress_timeout_s",
@@ -157,7 +157,7 @@ class Slot:
         self.progress_timeout_s = hello.progress_timeout_s
         self.listener_peer = b""
         self.topic = b""
-        self.earlier: deque[ListenerInfo] = deque(maxlen=LISTENERS_KEPT_MAX)
+        self.previous_listeners: deque[ListenerInfo] = deque(maxlen=LISTENERS_KEPT_MAX)
         self.suspect = False
         self.min_timeout_s = self.min_grace_s = 0.0
         """Lower bounds for this rank's heartbeat timeout and disconnect grace period."""
@@ -174,7 +174,7 @@ class Slot:
         self.compute_us = self.nonfinite_steps = 0
         self.saved: tuple[SavedState, float] | None = None
         """The rank's latest report on its snapshots and checkpoints, and the time that the report arrived."""
-        self.healed_at = -inf
+        self.heal_progress_at = -inf
         """When the rank last made progress in loading state from a peer."""
 
     def update(self, hello: Hello, peer: bytes) -> None:
@@ -183,7 +183,7 @@ class Slot:
         if hello.topic:
             if self.topic and self.topic != hello.topic:
                 address = self.member.group_address if self.group_rank == 0 else ""
-                self.earlier.append(ListenerInfo(self.topic, self.listener_peer, address))
+                self.previous_listeners.append(ListenerInfo(self.topic, self.listener_peer, address))
             self.listener_peer = peer
             self.topic = hello.topic
 
@@ -205,25 +205,25 @@ class Member:
         "has_requested",
         "health",
         "idle_since",
+        "idle_since_step",
         "incarnation",
         "is_restarting",
         "job_id",
         "launch",
         "longest_step_s",
+        "prior_requests",
         "provenance",
         "replica_id",
         "request",
         "request_expires_at",
         "request_peer",
-        "rounds",
         "slots",
         "state",
         "state_since",
         "step",
-        "step_seen",
         "stop_reason",
+        "stop_scope",
         "stop_sent_step",
-        "stops",
         "watchdog",
     )
 
@@ -248,7 +248,7 @@ class Member:
         """The address at which the group's other ranks connect to rank 0, or empty if not yet known."""
         self.step = 0
         """The step in the member's last heartbeat or request."""
-        self.step_seen = 0
+        self.idle_since_step = 0
         self.cause: Cause | None = None
         """Why the member failed or left."""
         self.request: Participant | None = None
@@ -270,7 +270,7 @@ class Member:
 
         If either has changed, a retried request is answered again immediately.
         """
-        self.stops = StopScope.NONE
+        self.stop_scope = StopScope.NONE
         """What to stop gracefully after the next step: nothing, this member, or the whole job."""
         self.stop_reason = ""
         self.stop_sent_step: int | None = None
@@ -282,7 +282,7 @@ class Member:
         self.watchdog = Watchdog(now)
         self.has_auto_timeout = False  # whether the member's progress_timeout is "auto"
         self.request_expires_at = inf
-        self.rounds = 0
+        self.prior_requests = 0
         """The number of quorum requests made before this incarnation joined. 0 for a new process."""
         self.provenance: Provenance | None = None
         self.launch: Launch | None = None
@@ -297,9 +297,9 @@ class Member:
         return (self.provenance and self.provenance.group) or self.replica_id
 
     @property
-    def is_regathering(self) -> bool:
+    def is_rejoining(self) -> bool:
         """Whether the group is rejoining in-process (without a restart) and still waits for some ranks."""
-        return self.rounds > 0 and not self.has_requested and not self.complete
+        return self.prior_requests > 0 and not self.has_requested and not self.complete
 
     @property
     def compute_s(self) -> float:
@@ -329,32 +329,34 @@ class Member:
 
     def begin_request(self, participant: Participant, now: float) -> None:
         """Update ``longest_step_s`` when a new quorum request arrives."""
-        steps = max(1, participant.step - self.step_seen)
+        steps = max(1, participant.step - self.idle_since_step)
         self.longest_step_s = max(self.longest_step_s, (now - self.idle_since) / steps)
 
     @property
     def unsent_stop(self) -> StopScope:
         """``stop_scope`` if the member has not been told to stop yet, otherwise ``StopScope.NONE``."""
-        return self.stops if self.stop_sent_step is None else StopScope.NONE
+        return self.stop_scope if self.stop_sent_step is None else StopScope.NONE
 
     @property
     def is_leaving(self) -> bool:
         """Whether the member has taken its last step and is shutting down or saving a final checkpoint."""
-        return self.stops is not StopScope.NONE and self.stop_sent_step is not None and self.request is None
+        return (
+            self.stop_scope is not StopScope.NONE and self.stop_sent_step is not None and self.request is None
+        )
 
     def end_request(self, now: float) -> None:
         """Clear the pending quorum request and reset the idle time."""
         self.request = None
-        self.idle_since, self.step_seen = now, self.step
+        self.idle_since, self.idle_since_step = now, self.step
 
-    def note_step(self, now: float) -> None:
+    def update_idle_time(self, now: float) -> None:
         """Reset the idle time if the step has changed, since a standing quorum trains without requests."""
-        if self.step != self.step_seen and self.request is None:
-            self.idle_since, self.step_seen = now, self.step
+        if self.step != self.idle_since_step and self.request is None:
+            self.idle_since, self.idle_since_step = now, self.step
 
     def overdue(self, now: float, join_timeout_s: float) -> bool:
         """Return whether the member has been idle for so long that it no longer counts toward a majority."""
-        limit_s = max(join_timeout_s, STEPS_OVERDUE * self.longest_step_s)
+        limit_s = max(join_timeout_s, OVERDUE_FACTOR * self.longest_step_s)
         return self.request is None and now - self.idle_since > limit_s
 
 
@@ -372,15 +374,15 @@ class Job:
         """The latest launch. A launch is one run of the job, including all replica restarts."""
         self.previous: QuorumClaim | None = None
         """The most recent quorum."""
-        self.claimed = False
+        self.is_quorum_restored = False
         """Whether ``previous`` predates a lighthouse restart and was restored from a member's report."""
-        self.claim_invalidated = False
+        self.is_restored_quorum_invalid = False
         """Whether the restored quorum was invalidated because some of its members never received it."""
         self.formed_at = 0.0
         """When ``previous`` was formed or restored."""
         self.standing: StandingQuorum | None = None
         """The state of ``previous`` if it is a standing quorum, otherwise None."""
-        self.formations = 0
+        self.standing_quorum_count = 0
         self.shrink_only = False
         """Whether the last quorum admits no new replicas."""
         self.divergence: Divergence | None = None
@@ -397,46 +399,46 @@ class Job:
         """Set when ``join_timeout`` expires, and cleared when the quorum rules are next evaluated."""
 
     @property
-    def stands(self) -> bool:
+    def has_standing_quorum(self) -> bool:
         return self.standing is not None and not self.standing.is_over
 
     def live(self) -> list[Member]:
         """Return the alive and suspect members, sorted by replica ID."""
         return sorted([m for m in self.members.values() if m.state <= _SUSPECT], key=_REPLICA_ID)
 
-    def saw_step(self, member: Member, step: int, now: float) -> None:
+    def record_step(self, member: Member, step: int, now: float) -> None:
         """Record a member's step as job progress, but only if the member is in the last quorum."""
         progress = self.health.progress
         if (step <= progress.step and progress.has_started) or member.answer is not self.health.quorum:
             return
         if member.answer is not None:
-            progress.saw(step, now)
+            progress.record_step(step, now)
         elif self.previous is not None and (member.replica_id, member.incarnation) in self.previous.members:
             if progress.has_started:
-                progress.saw(step, now)
+                progress.record_step(step, now)
             else:
                 progress.resume(step, len(self.previous.members), now)
 
-    def note_end(self, member: Member, notice: Notice, now: float) -> None:
+    def record_end(self, member: Member, notice: Notice, now: float) -> None:
         """Update the job's health statistics after a member has failed or left."""
         progress, quarantine = self.health.progress, member.health.quarantine
         if quarantine is not None:
             quarantine.incident.ended_at = now
         elif member.answer is not None and member.answer is self.health.quorum:
             if notice.left_in_good_order:
-                progress.saw(notice.step, now)
+                progress.record_step(notice.step, now)
                 progress.replica_left()
             else:
-                progress.disturb()
+                progress.mark_disrupted()
 
     def has_ended(self, replica_id: str, incarnation: Incarnation) -> bool:
         """Return whether this incarnation is known to have failed or left."""
-        last = self.notices.last_of(replica_id)
+        last = self.notices.latest_for(replica_id)
         return last is not None and incarnation <= last.incarnation
 
     def cause_of_end(self, replica_id: str, incarnation: Incarnation) -> Cause:
         """Return why an incarnation ended. If that is no longer known, report it as superseded."""
-        last = self.notices.last_of(replica_id)
+        last = self.notices.latest_for(replica_id)
         if last is not None and last.incarnation == incarnation:
             return last.cause
         return Cause(CauseKind.SUPERSEDED)

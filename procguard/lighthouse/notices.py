@@ -77,7 +77,7 @@ class NoticeLog:
         is_new = self._regroup_seq > (seq if same_epoch else 0)
         return NoticeBatch(epoch, self.seq, tuple(notices), self._regroup if is_new else None, asked_at)
 
-    def last_of(self, replica_id: str) -> Notice | None:
+    def latest_for(self, replica_id: str) -> Notice | None:
         return self._last.get(replica_id)
 
     def newest(self, count_max: int) -> list[tuple[float, Notice]]:

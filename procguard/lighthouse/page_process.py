@@ -40,7 +40,7 @@ def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> It
     if not config.http_port:
         yield
         return
-    _check(config)
+    _check_requirements(config)
     with listening_socket(
         config.http_host,
         config.http_port,
@@ -64,7 +64,7 @@ def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> It
             yield
 
 
-def _check(config: LighthouseConfig) -> None:
+def _check_requirements(config: LighthouseConfig) -> None:
     if find_spec("fastapi") is None or find_spec("uvicorn") is None:
         raise ConfigError(
             f"http_port = {config.http_port} requires FastAPI; run pip install 'procguard[web]', or unset "

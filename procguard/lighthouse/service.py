@@ -73,13 +73,13 @@ NOISY_BATCH_COUNT_MAX = 50
 """Replaces ``BATCH_COUNT_MAX`` after an invalid frame, because invalid frames are slow to handle."""
 INTERVALS_PER_WAIT_MAX = 0.5
 INTERVALS_PER_READ_MAX = 0.5
-FAST_RATE_PER_S = 2_000
-COLLECT_S = 0.001
+BURST_HEARTBEATS_PER_S = 2_000
+BURST_POLL_INTERVAL_S = 0.001
 LOG_INTERVAL_S = 1.0
 YIELD_S = 0.003
 """How long the loop idles after sending, to leave the CPU to the recipients."""
 REFUSALS_KEPT_MAX = 100
-DESCRIPTORS_LOW = (
+DESCRIPTORS_LOW_MESSAGE = (
     "The lighthouse is using %d of %d file descriptors (three per trainer process). Trainers that cannot "
     "connect are marked as failed. Raise the hard limit (ulimit -Hn; LimitNOFILE= in systemd; --ulimit "
     "nofile= in Docker) and restart the lighthouse; training continues during the restart"
@@ -120,10 +120,10 @@ class Service:
         self._pause = pause
         self._interval_s = core.settings.heartbeat_interval_s
         self._counters = core.counters
-        self._turned_at = clock()
-        self._rate = _Rate(self._turned_at)
-        self._invalid_frames, self._failed_handshakes = _LimitedLog(), _LimitedLog()
-        self._refused_keys, self._internal_errors = _LimitedLog(), _LimitedLog()
+        self._turn_started_at = clock()
+        self._burst = _BurstDetector(self._turn_started_at)
+        self._invalid_frames, self._failed_handshakes = _RateLimitedLog(), _RateLimitedLog()
+        self._refused_keys, self._internal_errors = _RateLimitedLog(), _RateLimitedLog()
         self._levels = PeerLevels()
         self._refused: dict[str, None] = {}
         """The rejection messages that were already logged, oldest first."""
@@ -131,7 +131,7 @@ class Service:
         self._saw_invalid = False
         self._has_sent = False
         """Whether a message was sent since the last call of ``_yield_cpu``."""
-        self._perform: dict[type, Callable[[Any], None]] = {
+        self._effect_handlers: dict[type, Callable[[Any], None]] = {
             SendMessage: self._send,
             Publish: self._publish,
             PersistEpoch: self._persist,
@@ -149,15 +149,15 @@ class Service:
         """Run one turn. Waits for a message or a timer for at most half a heartbeat interval."""
         deadline = self._core.next_deadline()
         wait_s = min(max(deadline - self._clock(), 0.0), INTERVALS_PER_WAIT_MAX * self._interval_s)
-        if self._rate.fast:
-            wait_s = min(wait_s, COLLECT_S)
+        if self._burst.is_active:
+            wait_s = min(wait_s, BURST_POLL_INTERVAL_S)
             self._pause(wait_s)
             self._transport.wait(0.0)  # poll again for frames that arrived during the pause
         else:
             self._transport.wait(wait_s)
         now = self._check_clock(wait_s)
-        self._turned_at = now
-        if not self._rate.fast:
+        self._turn_started_at = now
+        if not self._burst.is_active:
             if self._handle_first_frame(now, deadline):
                 return
             now = self._check_clock()
@@ -169,9 +169,9 @@ class Service:
     def _check_clock(self, waited_s: float = 0.0) -> float:
         """Return the current time, after reporting any stall of this process to the core."""
         now = self._clock()
-        gap_s = now - self._turned_at - waited_s
+        gap_s = now - self._turn_started_at - waited_s
         if gap_s > self._interval_s:
-            self._turned_at = now
+            self._turn_started_at = now
             self._step(LoopStalled(gap_s), now)
         return now
 
@@ -185,7 +185,7 @@ class Service:
         batch = self._transport.drain(1)
         for inbound in batch:
             is_heartbeat = self._receive(inbound, now)
-        self._rate.count(is_heartbeat, now)
+        self._burst.count(is_heartbeat, now)
         has_effects = self._has_sent or self._log_lines or self._core.has_pending_work
         if is_heartbeat and now < deadline and not has_effects:
             return True
@@ -200,7 +200,7 @@ class Service:
             count_max = NOISY_BATCH_COUNT_MAX if self._saw_invalid else BATCH_COUNT_MAX
             self._saw_invalid = False
             batch = self._transport.drain(count_max)
-            self._rate.count(sum([self._receive(inbound, now) for inbound in batch]), now)
+            self._burst.count(sum([self._receive(inbound, now) for inbound in batch]), now)
             if len(batch) < count_max or now >= read_until:
                 return now
             self._step(BatchEnded(), now)
@@ -239,7 +239,7 @@ class Service:
             self._counters["failed handshakes"] += 1
             self._failed_handshakes.write(now, f"Handshake failed: {inbound.text}")
         elif type(inbound) is DescriptorsLow:
-            logger.error(DESCRIPTORS_LOW, *inbound)
+            logger.error(DESCRIPTORS_LOW_MESSAGE, *inbound)
         elif type(inbound) is KeyRefused:
             self._counters[inbound.counter] += 1
             self._log_refusal(inbound.text, now)
@@ -284,7 +284,7 @@ class Service:
     def _step(self, event: Event, now: float) -> None:
         try:
             for effect in self._core.step(event, now):
-                self._perform[type(effect)](effect)
+                self._effect_handlers[type(effect)](effect)
         except Exception as error:  # noqa: BLE001 - a bug, logged in full; see the module's docstring
             self._counters["errors of the lighthouse itself"] += 1
             text = f"Internal error: {type(event).__name__} failed and was dropped; please report this bug"
@@ -319,20 +319,20 @@ class Service:
         self._log_lines.clear()
 
 
-class _Rate:
+class _BurstDetector:
     """Detects heartbeat bursts, in which waking the loop for each heartbeat would be wasteful."""
 
     def __init__(self, now: float) -> None:
-        self.fast = False
+        self.is_active = False
         self._last_at = now
 
     def count(self, heartbeats: int, now: float) -> None:
-        self.fast = heartbeats > FAST_RATE_PER_S * (now - self._last_at)
+        self.is_active = heartbeats > BURST_HEARTBEATS_PER_S * (now - self._last_at)
         if heartbeats:
             self._last_at = now
 
 
-class _LimitedLog:
+class _RateLimitedLog:
     """Logs at most one message per second, so that clients cannot flood the log."""
 
     def __init__(self) -> None:

@@ -43,25 +43,27 @@ def snapshot(
         epoch,
         uptime_s,
         settings,
-        tuple([_job(job, runs.get(job.job_id), now) for job in sorted(jobs, key=lambda job: job.job_id)]),
+        tuple(
+            [_job_view(job, runs.get(job.job_id), now) for job in sorted(jobs, key=lambda job: job.job_id)]
+        ),
         tuple([Counter(name, value) for name, value in sorted(counters.items())]),
     )
 
 
-def _job(job: Job, run: RunView | None, now: float) -> JobView:
+def _job_view(job: Job, run: RunView | None, now: float) -> JobView:
     members = sorted(job.members.values(), key=lambda member: member.replica_id)
     quorum = None
     waiting = job.waiting.message() if job.waiting else None
-    if job.stands and waiting and waiting.reason is Reason.NOBODY_ASKED:
+    if job.has_standing_quorum and waiting and waiting.reason is Reason.NOBODY_ASKED:
         waiting = None  # a job that reuses its quorum is not waiting for quorum requests
     if job.previous:
         names = tuple([replica_id for replica_id, _ in job.previous.members])
-        quorum = QuorumView(job.previous.quorum_id, now - job.formed_at, names, job.stands)
+        quorum = QuorumView(job.previous.quorum_id, now - job.formed_at, names, job.has_standing_quorum)
     return JobView(
         job.job_id,
         job.min_replicas,
         job.notices.seq,
-        tuple([_member(member, now) for member in members]),
+        tuple([_member_view(member, now) for member in members]),
         quorum,
         waiting,
         tuple([NoticeView(now - when, notice) for when, notice in job.notices.newest(NOTICES_SHOWN_MAX)]),
@@ -71,11 +73,11 @@ def _job(job: Job, run: RunView | None, now: float) -> JobView:
         run,
         None if run else health_view(job, now),
         job.launch.view(now) if job.launch and not run else None,
-        _saved(job, now),
+        _saved_state(job, now),
     )
 
 
-def _saved(job: Job, now: float) -> SavedState | None:
+def _saved_state(job: Job, now: float) -> SavedState | None:
     slots = [slot for member in job.members.values() for slot in member.slots.values()]
     reports = [(*slot.saved, slot.member.live) for slot in slots if slot.saved]
     if not reports:
@@ -91,7 +93,7 @@ def _saved(job: Job, now: float) -> SavedState | None:
     return SavedState(min(snapshots, default=None), age_s, step, is_failing)
 
 
-def _member(member: Member, now: float) -> MemberView:
+def _member_view(member: Member, now: float) -> MemberView:
     return MemberView(
         member.replica_id,
         member.state,
@@ -99,17 +101,17 @@ def _member(member: Member, now: float) -> MemberView:
         member.step,
         member.incarnation,
         member.group_world_size,
-        tuple([_rank(slot, now) for _, slot in sorted(member.slots.items())]),
+        tuple([_rank_view(slot, now) for _, slot in sorted(member.slots.items())]),
         member.request is not None,
         member.cause,
         member.stop_reason if member.live else "",
         (member.compute_s or None) if member.live else None,
         member.health.straggler if member.live else None,
-        _quarantine(member, now),
+        _quarantine_view(member, now),
     )
 
 
-def _quarantine(member: Member, now: float) -> QuarantineView | None:
+def _quarantine_view(member: Member, now: float) -> QuarantineView | None:
     quarantine = member.health.quarantine
     if quarantine is None or not member.live:
         return None
@@ -118,6 +120,6 @@ def _quarantine(member: Member, now: float) -> QuarantineView | None:
     return QuarantineView(clipped(quarantine.blame.reason), age_s, member.health.strikes, retry_in_s)
 
 
-def _rank(slot: Slot, now: float) -> RankView:
+def _rank_view(slot: Slot, now: float) -> RankView:
     age_s = now - slot.heartbeat_at
     return RankView(slot.group_rank, slot.suspect, age_s, slot.step, slot.phase, slot.process)

@@ -15,14 +15,14 @@ from procguard.lighthouse.members import Member, Slot
 from procguard.system.deadlines import Timeouts
 from procguard.wire.messages import Settings
 
-RETURN_TIMEOUTS = 2
+RECONNECT_TIMEOUT_FACTOR = 2
 """The reconnect timeout after a lighthouse restart, as a multiple of the heartbeat timeout."""
-RETURNS_S_MAX = 60.0
+RECONNECT_WINDOW_S_MAX = 60.0
 """The reconnect timeout is not extended once this much time has passed since the first reconnect."""
 
 
-def return_timeout_s(settings: Settings) -> float:
-    return RETURN_TIMEOUTS * settings.heartbeat_timeout_s
+def reconnect_timeout_s(settings: Settings) -> float:
+    return RECONNECT_TIMEOUT_FACTOR * settings.heartbeat_timeout_s
 
 
 class Timer(IntEnum):
@@ -36,19 +36,19 @@ class Timer(IntEnum):
     """Waits for a rank that was suspended with SIGSTOP to continue."""
     STALLED = auto()
     """Waits for a rank to make progress."""
-    RETURN = auto()
+    RECONNECT = auto()
     """Waits for all ranks of a member to reconnect after a lighthouse restart."""
     REQUEST = auto()
     """Times out a member's quorum request."""
     JOIN = auto()
     """Waits for a job's remaining members, once enough have requested a quorum."""
-    CLAIMED_QUORUM = auto()
+    RESTORED_QUORUM = auto()
     """After a lighthouse restart, waits for the rest of the previous quorum to request a new one."""
     NODES_AWAITED = auto()
     """Waits for more nodes, once an elastic rendezvous has the minimum number."""
     RESTART_LIMIT = auto()
     """Delays failing a run for too many restarts, in case a lost node caused the last worker failure."""
-    NODES_RETURN = auto()
+    NODES_RECONNECT = auto()
     """Waits for the nodes of the last elastic rendezvous to reconnect after a lighthouse restart."""
     SETTLE = auto()
     """The grace period after a lighthouse restart, during which members may still be reconnecting."""
@@ -58,17 +58,17 @@ class Timer(IntEnum):
     """Delays a job's next quorum after repeated step failures."""
 
 
-_MEMBER_TIMERS = (Timer.RETURN, Timer.REQUEST)
+_MEMBER_TIMERS = (Timer.RECONNECT, Timer.REQUEST)
 _SLOT_TIMERS = (Timer.GRACE, Timer.STOPPED, Timer.STALLED)
-_RETURN_TIMERS = frozenset({Timer.RETURN, Timer.CLAIMED_QUORUM, Timer.NODES_RETURN, Timer.SETTLE})
+_RECONNECT_TIMERS = frozenset({Timer.RECONNECT, Timer.RESTORED_QUORUM, Timer.NODES_RECONNECT, Timer.SETTLE})
 
 
 class Timers:
     def __init__(self) -> None:
         self.leases: Timeouts[Slot] = Timeouts()
         self.others: Timeouts[tuple[Timer, Any]] = Timeouts()
-        self._first_return_at = self._last_return_at = -inf
-        self._return_wait_s = 0.0
+        self._first_reconnect_at = self._last_reconnect_at = -inf
+        self._reconnect_wait_s = 0.0
 
     def start(self, timer: Timer, subject: Any, now: float, length_s: float) -> None:
         """Start or restart the timer for ``subject``, such as a member. Use None for a global timer."""
@@ -77,14 +77,14 @@ class Timers:
     def stop(self, timer: Timer, subject: Any) -> None:
         self.others.remove((timer, subject))
 
-    def runs(self, timer: Timer, subject: Any = None) -> bool:
+    def is_running(self, timer: Timer, subject: Any = None) -> bool:
         return (timer, subject) in self.others
 
-    def run_while(self, wanted: bool, timer: Timer, subject: Any, now: float, length_s: float) -> None:
+    def run_while(self, condition: bool, timer: Timer, subject: Any, now: float, length_s: float) -> None:
         """Keep the timer running (without restarting it) if ``condition`` is true. Otherwise stop it."""
-        if not wanted:
+        if not condition:
             self.stop(timer, subject)
-        elif not self.runs(timer, subject):
+        elif not self.is_running(timer, subject):
             self.start(timer, subject, now, length_s)
 
     def stop_all_of(self, member: Member) -> None:
@@ -107,10 +107,10 @@ class Timers:
         timeout therefore grows: if clients have been reconnecting for 20 s, the lighthouse waits another 20 s
         for the next one. It always waits at least ``timeout_s``.
         """
-        if now > self._last_return_at + self._return_wait_s:
-            self._first_return_at = now
-        self._last_return_at = now
-        self._return_wait_s = max(timeout_s, now - self._first_return_at)
+        if now > self._last_reconnect_at + self._reconnect_wait_s:
+            self._first_reconnect_at = now
+        self._last_reconnect_at = now
+        self._reconnect_wait_s = max(timeout_s, now - self._first_reconnect_at)
 
     def next(self) -> float:
         """Return the earliest time at which a timer may expire."""
@@ -119,13 +119,13 @@ class Timers:
     def expired(self, now: float) -> Iterator[tuple[Timer, Any]]:
         """Yield each timer that has expired, with its subject; leases come last."""
         for timer, subject in self.others.due(now):
-            if timer in _RETURN_TIMERS and self._are_returning(now):
-                self.start(timer, subject, self._last_return_at, self._return_wait_s)
+            if timer in _RECONNECT_TIMERS and self._expects_more_reconnects(now):
+                self.start(timer, subject, self._last_reconnect_at, self._reconnect_wait_s)
             else:
                 yield timer, subject
         for slot in self.leases.due(now):
             yield Timer.LEASE, slot
 
-    def _are_returning(self, now: float) -> bool:
-        is_late = now >= self._first_return_at + RETURNS_S_MAX
-        return now < self._last_return_at + self._return_wait_s and not is_late
+    def _expects_more_reconnects(self, now: float) -> bool:
+        is_late = now >= self._first_reconnect_at + RECONNECT_WINDOW_S_MAX
+        return now < self._last_reconnect_at + self._reconnect_wait_s and not is_late

@@ -19,9 +19,9 @@ from procguard.system import proc
 
 _log = logging.getLogger(__name__)
 
-INTENT_WAIT_S = 0.5
+PID_SEARCH_TIMEOUT_S = 0.5
 """How long to search for the process of a worker whose record has no PID."""
-INTENT_PAUSE_S = 0.02
+PID_SEARCH_INTERVAL_S = 0.02
 
 
 class Survivors:
@@ -40,12 +40,12 @@ class Survivors:
             book.remove(worker_id)
             del records[worker_id]
         intents = {workers[name].key for name, one in records.items() if one.pid is None and name in workers}
-        deadline = time.monotonic() + INTENT_WAIT_S
+        deadline = time.monotonic() + PID_SEARCH_TIMEOUT_S
         while True:
             self._carriers = orphans.find_by_token({worker.key for worker in workers.values()})
             if intents <= self._carriers.keys() or time.monotonic() >= deadline:
                 break
-            time.sleep(INTENT_PAUSE_S)
+            time.sleep(PID_SEARCH_INTERVAL_S)
 
     def adopt(self, worker_ids: Iterable[str]) -> Iterable[str]:
         """Adopt those of ``worker_ids`` that are running, and yield their IDs.

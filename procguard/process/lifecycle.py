@@ -196,8 +196,8 @@ class Lifecycle:
         """The state to report when no process is running and no start is scheduled."""
         self._queue: deque[StartRequested | StopRequested] = deque()
         self._spawning: StartRequested | None = None
-        self._stopping: list[int] = []
-        self._stop: Stop | None = None
+        self._pending_stop_ids: list[int] = []
+        self._stop_cause: Stop | None = None
         self._killed = False
         self._main_process_running = False
         self._deadline = inf
@@ -208,7 +208,7 @@ class Lifecycle:
         if self.stage is Stage.IDLE:
             return WorkerState.STARTING if self._spawning else self._idle_state
         if self.stage is Stage.CLEANUP:
-            return self._idle_state if self._stop is None else WorkerState.STOPPING
+            return self._idle_state if self._stop_cause is None else WorkerState.STOPPING
         return {
             Stage.WAITING: WorkerState.WAITING,
             Stage.RUNNING: WorkerState.RUNNING,
@@ -232,7 +232,7 @@ class Lifecycle:
     def _step(self, event: Event, now: float) -> Iterator[Effect]:
         if isinstance(event, StopRequested):
             self._queue.append(event)
-            if event.force and self._stopping and not self._killed:
+            if event.force and self._pending_stop_ids and not self._killed:
                 yield from self._kill(now)
         elif isinstance(event, StartRequested):
             self._queue.append(event)
@@ -246,11 +246,11 @@ class Lifecycle:
             yield from self._orphans_found(event.count)
         elif now >= self.next_deadline():
             yield from self._deadline_passed(now)
-        yield from self._take_commands(now)
+        yield from self._run_queued_commands(now)
 
     # --- commands ---
 
-    def _take_commands(self, now: float) -> Iterator[Effect]:
+    def _run_queued_commands(self, now: float) -> Iterator[Effect]:
         while self._queue and not self._spawning:
             command = self._queue[0]
             if isinstance(command, StartRequested):
@@ -285,9 +285,9 @@ class Lifecycle:
             yield CommandDone(command.command, False)
             yield self._kill_all()  # retry SIGKILL on the stuck process
         else:
-            self._stopping.append(command.command)
+            self._pending_stop_ids.append(command.command)
             if self.stage is Stage.RUNNING:
-                self._stop = command.stop
+                self._stop_cause = command.stop
                 self.stage = Stage.STOPPING
                 self._deadline = now + self.stop_timeout_s
                 if not command.force:
@@ -307,7 +307,7 @@ class Lifecycle:
 
     def _spawned(self) -> Iterator[Effect]:
         self.stage, self._idle_state = Stage.RUNNING, WorkerState.STOPPED
-        self._main_process_running, self._stop, self._killed, self._deadline = True, None, False, inf
+        self._main_process_running, self._stop_cause, self._killed, self._deadline = True, None, False, inf
         yield PublishStarted()
         if self._spawning and self._spawning.command:
             yield CommandDone(self._spawning.command, True)
@@ -323,10 +323,10 @@ class Lifecycle:
 
     def _main_process_exited(self, event: MainProcessExited, now: float) -> Iterator[Effect]:
         self._main_process_running = False
-        self.last_exit = classify(event.status, stop=self._stop, oom=event.oom, message=event.message)
+        self.last_exit = classify(event.status, stop=self._stop_cause, oom=event.oom, message=event.message)
         self._idle_state = state_after(self.last_exit)
         yield PublishExit(self.last_exit)
-        graceful = self._stop is not None and not self._killed and now < self._deadline
+        graceful = self._stop_cause is not None and not self._killed and now < self._deadline
         self.stage = Stage.CLEANUP
         if not graceful:
             self._killed = True
@@ -338,10 +338,10 @@ class Lifecycle:
             return
         self.stage, self._deadline = Stage.IDLE, inf
         yield CleanUp()
-        yield from self._answer_stops(True)
+        yield from self._complete_pending_stops(True)
 
-    def _answer_stops(self, ok: bool) -> Iterator[Effect]:
-        commands, self._stopping = self._stopping, []
+    def _complete_pending_stops(self, ok: bool) -> Iterator[Effect]:
+        commands, self._pending_stop_ids = self._pending_stop_ids, []
         for command in commands:
             yield CommandDone(command, ok)
 
@@ -349,8 +349,8 @@ class Lifecycle:
         if self.stage is Stage.WAITING:
             yield from self._start(StartRequested(command=0), now)
         elif not self._killed:
-            if self._main_process_running and self._stop is not None:
-                self._stop = killed_late(self._stop, self.stop_timeout_s)
+            if self._main_process_running and self._stop_cause is not None:
+                self._stop_cause = killed_late(self._stop_cause, self.stop_timeout_s)
             yield from self._kill(now)
         else:
             self.stage, self._deadline = Stage.UNKILLABLE, inf
@@ -360,4 +360,4 @@ class Lifecycle:
                     text="still running after SIGKILL, in uninterruptible sleep (state D)",
                 )
             yield PublishUnkillable()
-            yield from self._answer_stops(False)
+            yield from self._complete_pending_stops(False)

@@ -63,7 +63,7 @@ class LogFile:
         self._run_start = 0
         """Where the current run's output begins in the file. Negative if that part was rotated out."""
         self._position: Position | None = None
-        self._size_known = 0
+        self._last_observed_size = 0
         self._open_log: OpenLog | None = None
         """The file that the running worker has open, even if it was deleted or renamed."""
 
@@ -89,7 +89,7 @@ class LogFile:
             detached = self._open_log is not None and not self._open_log.is_attached
         if detached:
             with self._lock:
-                self._settled(is_final=True)
+                self._refresh_position(is_final=True)
         with self._run_lock:
             if self._open_log is not None:
                 self._open_log.close()
@@ -103,7 +103,7 @@ class LogFile:
         if not self._lock.acquire(blocking=wait):
             return b""
         try:
-            self._settled()
+            self._refresh_position()
             size = size_of(self.path)
             wanted = max(0, min(bytes_max, size - self._run_start))
             last = _last_bytes(self.path, min(wanted, size))
@@ -114,7 +114,7 @@ class LogFile:
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
         """Read from a log offset, skipping any bytes that no longer exist. None reads the end of the log."""
         with self._lock:
-            return read_part(self.path, self._settled(), offset, bytes_max)
+            return read_part(self.path, self._refresh_position(), offset, bytes_max)
 
     def advance(self, offset: int) -> None:
         """Keep log offsets monotonic after the log was deleted and recreated.
@@ -123,13 +123,13 @@ class LogFile:
         its bytes are renumbered to start there.
         """
         with self._lock:
-            if self._settled().start + size_of(self.path) < offset:
+            if self._refresh_position().start + size_of(self.path) < offset:
                 self._save_position(Position(offset, offset))
 
     def settle(self) -> None:
         """Finish an interrupted rotation, and detect changes that other programs made to the file."""
         with self._lock:
-            self._settled()
+            self._refresh_position()
 
     def cut_front(self, *, keep: bool) -> None:
         """Rotate the file. With ``keep=False``, discard the removed output instead of backing it up.
@@ -138,25 +138,25 @@ class LogFile:
             OSError: The file was not cut.
         """
         with self._lock, opened(self.path, os.O_RDWR) as source:
-            self._settled()
+            self._refresh_position()
             size = os.fstat(source).st_size
             whole = (size - 1) // BLOCK_BYTES * BLOCK_BYTES
             if keep and whole > 0:
-                with opened(self._unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as target:
+                with opened(self._temp_backup_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as target:
                     copy(source, target, 0, whole)
-                self._mark(source)
-                self._cut_copied(source)
+                self._write_marker(source)
+                self._cut_with_backup(source)
                 with contextlib.suppress(OSError):  # ``settle`` retries the rename
-                    self._name_backup()
+                    self._rename_temp_backup()
             elif not keep and size >= BLOCK_BYTES:
-                self._mark(source, size // BLOCK_BYTES * BLOCK_BYTES)
-                self._cut_uncopied(source)
-            self._size_known = 0
-            self._follow_external_changes()
+                self._write_marker(source, size // BLOCK_BYTES * BLOCK_BYTES)
+                self._cut_without_backup(source)
+            self._last_observed_size = 0
+            self._handle_external_changes()
 
     def drop_unfinished_backup(self) -> None:
         with contextlib.suppress(OSError):
-            self._unfinished.unlink()
+            self._temp_backup_path.unlink()
 
     def drop_oldest_backup(self) -> None:
         for number in range(self.backups, 0, -1):
@@ -168,19 +168,19 @@ class LogFile:
     # --- The methods below require ``_lock`` ---
 
     @property
-    def _unfinished(self) -> Path:
+    def _temp_backup_path(self) -> Path:
         return self.path.with_name(f"{self.path.name}.tmp")
 
-    def _settled(self, *, is_final: bool = False) -> Position:
+    def _refresh_position(self, *, is_final: bool = False) -> Position:
         """Implements ``settle``. Pass ``is_final`` when the worker has exited."""
         if self._position is None:
             self._position = read_position(self.path)
         if self._position.stage is not Stage.IDLE:
             self._finish_rotation()
-        self._follow_external_changes(is_final=is_final)
+        self._handle_external_changes(is_final=is_final)
         return self._position
 
-    def _follow_external_changes(self, *, is_final: bool = False) -> None:
+    def _handle_external_changes(self, *, is_final: bool = False) -> None:
         """Handle truncation, deletion or renaming of the file by another program, such as logrotate."""
         assert self._position is not None
         with self._run_lock:
@@ -190,14 +190,14 @@ class LogFile:
                 size = size_of(self.path)  # the earlier stat may have raced with a delete or rename
             elif log is not None:
                 log.mark_attached(size)
-            if size < self._size_known:
-                self._save_position(self._position.after_cut(self._size_known, kept=False))
+            if size < self._last_observed_size:
+                self._save_position(self._position.after_cut(self._last_observed_size, kept=False))
                 self._run_start = 0
             if detached is not None:
                 with contextlib.suppress(OSError):  # ``settle`` retries the move
                     detached.move_output(0 if is_final else self.bytes_max or 0)
                 size = size_of(self.path)
-            self._size_known = size
+            self._last_observed_size = size
 
     def _finish_rotation(self) -> None:
         assert self._position is not None
@@ -206,7 +206,7 @@ class LogFile:
                 with opened(self.path, os.O_RDWR) as source:
                     self._finish_cut(source)
             if self._position.stage is Stage.MOVING:
-                self._name_backup()
+                self._rename_temp_backup()
         except OSError as error:
             _log.warning("%s: could not finish log rotation (%s)", self.path, error.strerror)
             self._save_position(Position(self._position.start, self._position.start))
@@ -216,16 +216,16 @@ class LogFile:
         assert position is not None
         mark = position.mark.encode()
         if position.stage is Stage.MARKED and os.pread(source, len(mark), 0) != mark:
-            size = position.cut or size_of(self._unfinished)
+            size = position.cut or size_of(self._temp_backup_path)
             self._save_position(position.after_cut(size, kept=not position.cut))
             return
-        self._mark(source, position.cut)
+        self._write_marker(source, position.cut)
         if position.cut:
-            self._cut_uncopied(source)
+            self._cut_without_backup(source)
         else:
-            self._cut_copied(source)
+            self._cut_with_backup(source)
 
-    def _mark(self, source: int, cut: int = 0) -> None:
+    def _write_marker(self, source: int, cut: int = 0) -> None:
         """Write the marker. ``cut`` is the number of bytes to discard, or 0 if they are backed up."""
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
@@ -234,14 +234,14 @@ class LogFile:
         os.pwrite(source, mark.encode(), 0)
         self._save_position(marking._replace(stage=Stage.MARKED))
 
-    def _cut_copied(self, source: int) -> None:
+    def _cut_with_backup(self, source: int) -> None:
         assert self._position is not None
-        size = size_of(self._unfinished)
+        size = size_of(self._temp_backup_path)
         if not self._collapse(source, size):
             size = self._copy_rest_and_truncate(source, size)
         self._save_position(self._position.after_cut(size, kept=True))
 
-    def _cut_uncopied(self, source: int) -> None:
+    def _cut_without_backup(self, source: int) -> None:
         assert self._position is not None
         size = self._position.cut
         if not self._collapse(source, size):
@@ -254,7 +254,7 @@ class LogFile:
         self._run_start = max(0, self._run_start)
 
     def _copy_rest_and_truncate(self, source: int, copied: int) -> int:
-        with opened(self._unfinished, os.O_WRONLY) as target:
+        with opened(self._temp_backup_path, os.O_WRONLY) as target:
             for _ in range(CATCH_UP_ROUNDS_MAX):
                 size = os.fstat(source).st_size
                 if size <= copied:
@@ -273,9 +273,9 @@ class LogFile:
             self._run_start -= size
             return True
 
-    def _name_backup(self) -> None:
+    def _rename_temp_backup(self) -> None:
         assert self._position is not None
-        keep_as_backup(self._unfinished, self.path, max(1, self.backups))
+        keep_as_backup(self._temp_backup_path, self.path, max(1, self.backups))
         self._save_position(self._position._replace(stage=Stage.IDLE))
 
     def _save_position(self, position: Position) -> None:

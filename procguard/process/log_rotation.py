@@ -61,7 +61,7 @@ class LogFiles:
             descriptor = open_for_appending(path)
         except OSError as error:
             if error.errno in _NO_SPACE:
-                self._report(str(path), f"{path}: no space left; discarding the worker's output")
+                self._log_throttled(str(path), f"{path}: no space left; discarding the worker's output")
                 return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
             raise UsageError(
                 f"log_file: {str(path)!r} cannot be written ({error.strerror}); specify a writable file"
@@ -182,7 +182,7 @@ class LogFiles:
             try:
                 file.cut_front(keep=file.backups > 0)
             except OSError as error:
-                self._report(
+                self._log_throttled(
                     str(file.path),
                     f"{file.path}: could not be rotated ({error.strerror}); discarding its oldest output",
                 )
@@ -191,14 +191,16 @@ class LogFiles:
                     file.drop_oldest_backup()
                 file.cut_front(keep=False)
         except OSError as error:
-            self._report(str(file.path), f"{file.path}: cannot enforce the size limit: {error.strerror}")
+            self._log_throttled(
+                str(file.path), f"{file.path}: cannot enforce the size limit: {error.strerror}"
+            )
 
     def _check_free_space(self, folders: set[Path]) -> None:
         self.full_directories = tuple(sorted(filter(is_disk_full, folders)))
         for folder in self.full_directories:
-            self._report(f"space {folder}", f"{folder}: the disk is full; worker output may be lost")
+            self._log_throttled(f"space {folder}", f"{folder}: the disk is full; worker output may be lost")
 
-    def _report(self, about: str, text: str) -> None:
+    def _log_throttled(self, about: str, text: str) -> None:
         """Log ``text`` as an error, at most once per minute for each ``about`` key."""
         now = self._clock()
         if now >= self._next_report_at.get(about, now):

@@ -100,11 +100,11 @@ class ProcessManager:
         self._subscribers: list[Callable[[WorkerEvent], None]] = []
         self._sweeper = OrphanSweeper(lambda: self._context, lambda: list(self._workers.values()))
         self._closed = False
-        self._made_context: WorkerContext | None = None
+        self._cached_context: WorkerContext | None = None
         try:
             # Use an absolute state_dir, because the working directory may differ or change.
             self.state_dir = Path(state_dir or tempfile.mkdtemp(prefix="procguard-")).absolute()
-            self._book = RecordBook(self.state_dir)
+            self._records = RecordBook(self.state_dir)
         except OSError as error:
             raise StateError(
                 f"{state_dir}: cannot store process records ({error.strerror}); specify a writable directory"
@@ -270,7 +270,7 @@ class ProcessManager:
 
     def full_log_directories(self) -> tuple[Path, ...]:
         """Return the worker log directories whose disk was full at the last check. Does not block."""
-        return self._made_context.log_files.full_directories if self._made_context else ()
+        return self._cached_context.log_files.full_directories if self._cached_context else ()
 
     def tail(self, worker_id: str, bytes_max: int = TAIL_BYTES, stream: str = "stderr") -> bytes:
         """Return the last ``bytes_max`` bytes of the worker's output since its latest start."""
@@ -317,7 +317,7 @@ class ProcessManager:
         Returns:
             The IDs of the adopted workers.
         """
-        return self._adopt_among(list(self._workers))
+        return self._adopt_workers(list(self._workers))
 
     def adopt_strangers(self) -> dict[str, WorkerConfig]:
         """Adopt unregistered workers that a previous guard with the same ``state_dir`` left running.
@@ -325,11 +325,11 @@ class ProcessManager:
         Returns:
             A partial configuration per worker ID, sufficient to stop the worker but not to restart it.
         """
-        unregistered = unregistered_workers(self._book, self._workers)
+        unregistered = unregistered_workers(self._records, self._workers)
         for worker_id, config in unregistered.items():
             self.register_worker_config(worker_id, config)
         if unregistered:
-            self._adopt_among(unregistered)
+            self._adopt_workers(unregistered)
         return unregistered
 
     def close(self, stop: bool = True) -> None:
@@ -342,7 +342,7 @@ class ProcessManager:
             orphans.wait_for_listeners([worker.key for worker in self._workers.values()], LISTENERS_WAIT_S)
         with self._lock:
             self._closed = True
-        if (context := self._made_context) is not None:
+        if (context := self._cached_context) is not None:
             context.loop.call_soon(partial(self._release_all, context))
             context.loop.close()
             context.log_files.close()
@@ -367,10 +367,10 @@ class ProcessManager:
             except Exception:  # noqa: BLE001 - log it and notify the remaining subscribers
                 _log.exception("A worker event subscriber raised an exception for %s", event)
 
-    def _adopt_among(self, worker_ids: Collection[str]) -> list[str]:
+    def _adopt_workers(self, worker_ids: Collection[str]) -> list[str]:
         with self._lock:
             workers = dict(self._workers)
-        survivors = Survivors(self._book, workers)
+        survivors = Survivors(self._records, workers)
         adopted: list[str] = []
         self._run_on_loop(lambda: adopted.extend(survivors.adopt(worker_ids)))
         return adopted
@@ -378,13 +378,13 @@ class ProcessManager:
     @property
     def _context(self) -> WorkerContext:
         with self._lock:
-            if self._made_context is None:
+            if self._cached_context is None:
                 if self._closed:
                     raise UsageError("this ProcessManager is closed; create a new one")
                 loop = EventLoop("procguard-processes", self._sweeper.sweep)
-                self._made_context = WorkerContext(
+                self._cached_context = WorkerContext(
                     loop=loop,
-                    book=self._book,
+                    book=self._records,
                     log_files=LogFiles(),
                     reaper=Reaper(loop),
                     oom=OomWatch(),
@@ -396,7 +396,7 @@ class ProcessManager:
                     wall_clock=time.time,
                 )
                 loop.call_soon(self._sweeper.reap)
-            return self._made_context
+            return self._cached_context
 
     def _worker(self, worker_id: str) -> Worker:
         with self._lock:

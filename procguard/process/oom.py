@@ -22,8 +22,10 @@ class OomWatch:
     """
 
     def __init__(self, files: Sequence[Path] | None = None) -> None:
-        self._descriptor = next(filter(None, map(_opened, counter_files() if files is None else files)), None)
-        self._seen = self._now()
+        self._descriptor = next(
+            filter(None, map(_open_counter_file, counter_files() if files is None else files)), None
+        )
+        self._last_count = self._current_count()
 
     def close(self) -> None:
         if self._descriptor is not None:
@@ -32,11 +34,11 @@ class OomWatch:
 
     def has_risen(self) -> bool:
         """Return whether an OOM kill occurred since the previous call. False if no counter is available."""
-        before, self._seen = self._seen, self._now()
-        return self._seen > before
+        before, self._last_count = self._last_count, self._current_count()
+        return self._last_count > before
 
-    def _now(self) -> int:
-        return 0 if self._descriptor is None else _count(self._descriptor) or 0
+    def _current_count(self) -> int:
+        return 0 if self._descriptor is None else _read_counter(self._descriptor) or 0
 
 
 def counter_files(cgroups: Path = Path("/proc/self/cgroup")) -> list[Path]:
@@ -56,19 +58,19 @@ def counter_files(cgroups: Path = Path("/proc/self/cgroup")) -> list[Path]:
     return [*files, Path("/proc/vmstat")]
 
 
-def _opened(file: Path) -> int | None:
+def _open_counter_file(file: Path) -> int | None:
     """Open ``file`` and return its descriptor, or None if it has no readable counter."""
     try:
         descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError:
         return None
-    if _count(descriptor) is None:
+    if _read_counter(descriptor) is None:
         os.close(descriptor)
         return None
     return descriptor
 
 
-def _count(descriptor: int) -> int | None:
+def _read_counter(descriptor: int) -> int | None:
     try:
         content = b"\n" + os.pread(descriptor, COUNTERS_BYTES_MAX, 0)
         begin = content.index(_COUNTER) + len(_COUNTER)

@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from procguard.process.reaper_program import TORCH_MANAGER, TRACKER
 from procguard.process.records import KEY_LENGTH
 from procguard.system.proc import ProcStat, all_pids, children_of, find_stat, read_entry
-from procguard.wire.guard_messages import LISTENER, START_VARIABLE
+from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ LISTENERS_PAUSE_S = 0.01
 _KTHREADD = 2
 """The PID of the parent of all kernel threads."""
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
-_VARIABLE = START_VARIABLE.encode() + b"="
+_TOKEN_ENV_PREFIX = START_VARIABLE.encode() + b"="
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,14 +87,14 @@ def tokens_of(pid: int) -> tuple[str, ...] | None:
     content = read_entry(f"{pid}/environ")
     if not content:
         return () if content is None else None
-    for variable in content.split(b"\0") if _VARIABLE in content else ():
-        if variable.startswith(_VARIABLE):
-            return tuple(variable[len(_VARIABLE) :].decode("ascii", "replace").split(":"))
+    for variable in content.split(b"\0") if _TOKEN_ENV_PREFIX in content else ():
+        if variable.startswith(_TOKEN_ENV_PREFIX):
+            return tuple(variable[len(_TOKEN_ENV_PREFIX) :].decode("ascii", "replace").split(":"))
     return ()
 
 
 def is_listener(tokens: tuple[str, ...] | None) -> bool:
-    return tokens is not None and tokens[-1:] == (LISTENER,)
+    return tokens is not None and tokens[-1:] == (LISTENER_TAG,)
 
 
 TokenCarriers = dict[str, list[tuple[str, ProcessId]]]
@@ -189,9 +189,9 @@ class OrphanFinder:
             del self._orphans[pid]
         for pid in children.difference(excluded):
             if stat := find_stat(pid):
-                self._note_or_reap(pid, stat)
+                self._track_or_reap(pid, stat)
 
-    def _note_or_reap(self, pid: int, stat: ProcStat) -> None:
+    def _track_or_reap(self, pid: int, stat: ProcStat) -> None:
         known = self._orphans.get(pid) == stat.start_ticks
         if stat.ended:
             if known or stat.session not in (pid, os.getsid(0)):
@@ -220,7 +220,7 @@ class OrphanFinder:
                 if stat is None:
                     continue
                 if stat.parent == me:
-                    self._note_or_reap(pid, stat)
+                    self._track_or_reap(pid, stat)
                 yield pid, stat
                 below = [child for child in children_of(pid) or () if child not in seen]
                 seen.update(below)
@@ -244,12 +244,12 @@ class _Owners:
             for search in searches
             if (stat := find_stat(search.pid)) is None or stat.start_ticks == search.start_ticks
         }
-        self._known: dict[int, str] = {}
+        self._key_by_pid: dict[int, str] = {}
 
     def key_of(self, pid: int, stat: ProcStat) -> str:
         """Return the key of the worker that owns the process, or an empty string."""
         if key := self._find_key(pid, stat):
-            self._known[pid] = key
+            self._key_by_pid[pid] = key
         return key
 
     def _find_key(self, pid: int, stat: ProcStat) -> str:
@@ -261,7 +261,7 @@ class _Owners:
         for token in tokens or ():
             if token[:KEY_LENGTH] in self._keys:
                 return token[:KEY_LENGTH]
-        key = self._known.get(stat.parent, "")
+        key = self._key_by_pid.get(stat.parent, "")
         process_id = ProcessId(pid, stat.start_ticks)
         if tokens is None and not key and not stat.ended and process_id not in self._without_environment:
             self.in_exec.add(process_id)

@@ -22,7 +22,7 @@ class PidFile:
     def __init__(self, worker_id: str, path: Path) -> None:
         self._worker_id = worker_id
         self._path = path
-        self._unfinished = path.with_name(f"{path.name}.tmp")
+        self._temp_path = path.with_name(f"{path.name}.tmp")
 
     def prepare(self) -> None:
         """Check that the file is writable before the worker starts, by creating a temporary file.
@@ -31,12 +31,12 @@ class PidFile:
             UsageError: The file cannot be written, for any reason other than a full disk.
         """
         if self._path.is_dir():
-            raise self._unusable("it is a directory")
+            raise self._unwritable_error("it is a directory")
         try:
-            self._unfinished.write_bytes(b"")
+            self._temp_path.write_bytes(b"")
         except OSError as error:
             if error.errno != errno.ENOSPC:
-                raise self._unusable(str(error.strerror)) from None
+                raise self._unwritable_error(str(error.strerror)) from None
 
     def write(self, pid: int) -> None:
         """Write the PID, and log an error on failure."""
@@ -56,9 +56,9 @@ class PidFile:
     def withdraw(self) -> None:
         """Remove the temporary file from ``prepare`` if the worker failed to start."""
         with contextlib.suppress(OSError):
-            self._unfinished.unlink()
+            self._temp_path.unlink()
 
-    def _unusable(self, why: str) -> UsageError:
+    def _unwritable_error(self, why: str) -> UsageError:
         return UsageError(
             f"{self._worker_id}: pid_file: {str(self._path)!r} cannot be written ({why}); specify a file "
             "in a writable directory"

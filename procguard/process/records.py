@@ -66,11 +66,11 @@ class RecordBook:
     def __init__(self, directory: Path) -> None:
         self._directory = directory / FOLDER
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._owner = os.path.realpath(directory)
+        self._state_dir_realpath = os.path.realpath(directory)
 
     def key_of(self, worker_id: str) -> str:
         """Return the prefix that all of this worker's tokens share."""
-        return hashlib.sha256(f"{self._owner}\0{worker_id}".encode()).hexdigest()[:KEY_LENGTH]
+        return hashlib.sha256(f"{self._state_dir_realpath}\0{worker_id}".encode()).hexdigest()[:KEY_LENGTH]
 
     def new_token(self, worker_id: str) -> str:
         return self.key_of(worker_id) + secrets.token_hex(KEY_LENGTH // 2)

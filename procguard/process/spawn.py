@@ -192,7 +192,9 @@ def spawn(
                 start_new_session=True,
             )
     except (OSError, ValueError) as error:
-        raise UsageError(f"{worker_id}: {_explain(command, working_dir, environment, error)}") from None
+        raise UsageError(
+            f"{worker_id}: {_spawn_error_message(command, working_dir, environment, error)}"
+        ) from None
     restore_limit(popen.pid)
     try:
         stat = proc.find_stat(popen.pid)
@@ -230,13 +232,13 @@ def _pidfd_of(pid: int) -> int:
         return os.eventfd(1, os.EFD_CLOEXEC)
 
 
-def _explain(
+def _spawn_error_message(
     command: Sequence[str], working_dir: str | None, environment: Mapping[str, str], error: Exception
 ) -> str:
     program = command[0]
     number = error.errno if isinstance(error, OSError) else None
     text = f"command: {program!r}"
-    if number == errno.ENOENT and _exists(program, working_dir, environment):
+    if number == errno.ENOENT and _program_exists(program, working_dir, environment):
         return f"{text}: the interpreter in its #! line was not found; correct that line"
     if number in (errno.ENOENT, errno.ENOTDIR):
         where = "no such file" if "/" in program else f"not found in PATH={environment.get('PATH', '')}"
@@ -254,7 +256,7 @@ def _explain(
     return f"{text}: cannot be started: {error}"
 
 
-def _exists(program: str, working_dir: str | None, environment: Mapping[str, str]) -> bool:
+def _program_exists(program: str, working_dir: str | None, environment: Mapping[str, str]) -> bool:
     here = working_dir or os.curdir
     if "/" in program:
         return os.path.isfile(os.path.join(here, program))

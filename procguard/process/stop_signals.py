@@ -68,17 +68,17 @@ class Terminal:
     """
 
     def __init__(self, is_there: Callable[[], bool] = lambda: _can_be_opened("/dev/tty")) -> None:
-        self._is_there = is_there
+        self._has_terminal = is_there
         self._recent_checks = deque([is_there()], maxlen=2)
 
     def look(self) -> None:
         """Record whether the terminal is present. Call this every few seconds."""
-        self._recent_checks.append(self._is_there())
+        self._recent_checks.append(self._has_terminal())
 
     @property
     def hung_up(self) -> bool:
         """Whether the terminal has just closed."""
-        return any(self._recent_checks) and not self._is_there()
+        return any(self._recent_checks) and not self._has_terminal()
 
 
 def _can_be_opened(path: str) -> bool:

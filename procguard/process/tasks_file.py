@@ -28,7 +28,7 @@ def tasks_environment(
     """Write the tasks to ``path``, and return the environment variables that refer to them."""
     line = json.dumps([task.get("task_id") for task in tasks])
     environment = {TASKS_VARIABLE: line} if len(line) <= TASKS_VARIABLE_BYTES_MAX else {}
-    if path is not None and _write(path, json.dumps(list(tasks), indent=1)):
+    if path is not None and _write_if_changed(path, json.dumps(list(tasks), indent=1)):
         environment[TASKS_FILE_VARIABLE] = str(path)
     if not environment:
         _log.error(
@@ -39,7 +39,7 @@ def tasks_environment(
     return environment
 
 
-def _write(path: Path, text: str) -> bool:
+def _write_if_changed(path: Path, text: str) -> bool:
     """Return False if the write fails. Skips an unchanged file, which saves 1 ms per restart."""
     try:
         with suppress(FileNotFoundError, ValueError):

@@ -25,12 +25,12 @@ _NONFATAL_PREFIXES = ("Exception in thread ", "Exception ignored in", "--- Loggi
 """Lines that introduce a traceback that does not terminate the process."""
 _EXCEPTION = re.compile(r"(?:\w+\.)*(\w+(?:: .*)?)")
 _ERROR = re.compile(r"(?:\S+: )?(?:fatal )?\w*error: .+|\S*python[\d.]*: .+", re.IGNORECASE)
-_TERMINATE = "terminate called after throwing an instance of "
-_WHAT = "what():"
-_WATCHDOG = "watchdog thread terminated with exception: "
-_PLACE = re.compile(r" in: \S+:\d+,")
+_CPP_TERMINATE_PREFIX = "terminate called after throwing an instance of "
+_CPP_WHAT_PREFIX = "what():"
+_NCCL_WATCHDOG_PREFIX = "watchdog thread terminated with exception: "
+_SOURCE_LOCATION = re.compile(r" in: \S+:\d+,")
 """The PyTorch source location in an NCCL error."""
-_ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
+_ANSI_ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 
 _ROOT_CAUSE = "Root Cause (first observed failure):"
 _FIELD = re.compile(r"  (\w+) *: (.*)")
@@ -45,16 +45,16 @@ def termination_message(stderr: bytes) -> str:
     Args:
         stderr: The end of the process's stderr, such as the last 64 KiB.
     """
-    lines = [_ESCAPE.sub("", line).rstrip() for line in stderr.decode(errors="replace").split("\n")]
+    lines = [_ANSI_ESCAPE.sub("", line).rstrip() for line in stderr.decode(errors="replace").split("\n")]
     while lines and not lines[-1]:
         del lines[-1]
-    reason = _torchrun_root_cause(lines) or _python_exception(lines) or _cpp_exception(lines)
+    reason = _torchrun_root_cause(lines) or _python_exception(lines) or _uncaught_cpp_exception(lines)
     if not reason and lines and _TRACEBACK not in lines and _ERROR.fullmatch(lines[-1]):
         reason = lines[-1]
-    return _shortened(reason)
+    return _sanitize_and_truncate(reason)
 
 
-def _shortened(reason: str) -> str:
+def _sanitize_and_truncate(reason: str) -> str:
     visible = "".join(character if character.isprintable() else " " for character in reason)
     text = " ".join(visible.split()).rstrip(".")
     return text if len(text) <= LENGTH_MAX else text[: LENGTH_MAX - 1].rstrip() + "…"
@@ -70,14 +70,14 @@ def _python_exception(lines: Sequence[str]) -> str:
             (number for number, line in enumerate(after) if line.startswith(_NONFATAL_PREFIXES)), len(after)
         )
         exception = _EXCEPTION.fullmatch(after[0]) if 0 < end <= 1 + LINES_AFTER_MAX else None
-        return _PLACE.sub(":", exception[1]) if exception else ""
+        return _SOURCE_LOCATION.sub(":", exception[1]) if exception else ""
     return ""
 
 
-def _cpp_exception(lines: Sequence[str]) -> str:
+def _uncaught_cpp_exception(lines: Sequence[str]) -> str:
     for line, after in zip(lines[-2::-1], lines[:0:-1], strict=True):
-        if line.startswith(_TERMINATE):
-            return after.strip().removeprefix(_WHAT).rpartition(_WATCHDOG)[2]
+        if line.startswith(_CPP_TERMINATE_PREFIX):
+            return after.strip().removeprefix(_CPP_WHAT_PREFIX).rpartition(_NCCL_WATCHDOG_PREFIX)[2]
     return ""
 
 
@@ -94,11 +94,11 @@ def _torchrun_root_cause(lines: Sequence[str]) -> str:
     number, host = int(code[0]), fields.get("host", "")
     who = f"rank {rank}" + (f" on {host}" if host not in ("", "localhost") else "")
     how = f"killed by {signal_name(-number)}" if number < 0 else f"exited with code {number}"
-    error = _recorded_exception(block) or (_rank_exception(lines[:start], rank) if number == 1 else "")
+    error = _exception_in_root_cause(block) or (_rank_exception(lines[:start], rank) if number == 1 else "")
     return f"{who} {how}" + (f": {error}" if error else "")
 
 
-def _recorded_exception(block: Sequence[str]) -> str:
+def _exception_in_root_cause(block: Sequence[str]) -> str:
     for number, line in enumerate(block):
         if line.endswith(f" : {_TRACEBACK}"):
             return _python_exception(

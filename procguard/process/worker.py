@@ -111,15 +111,15 @@ class Worker:
 
     def __init__(self, config: WorkerConfig, context: WorkerContext) -> None:
         self._context = context
-        self._numbers = count(1)  # command ID 0 is reserved for delayed starts
+        self._command_ids = count(1)  # command ID 0 is reserved for delayed starts
         self._futures: dict[int, Future[bool]] = {}
         self._process: MainProcess | None = None
         self.orphan_search: OrphanSearch | None = None
         """The criteria for finding the worker's processes. None when the worker has no processes."""
         self._token = ""
         self._started_at: float | None = None
-        self._started_with = ""
-        self._starts = 0
+        self._config_hash_at_start = ""
+        self._start_count = 0
         self.environment: Mapping[str, str] = {}
         self.output: Output | None = None
         self._orphans: dict[ProcessId, int] = {}
@@ -128,7 +128,7 @@ class Worker:
         self._killing = False
         self._orphan_count = 0
         self._group_signaled = False
-        self._search_is_due = False
+        self._orphan_search_scheduled = False
         self._pid_file: PidFile | None = None
         self.stopped_with_all = False
         """Whether the worker was stopped by ``ProcessManager.stop_all_workers``.
@@ -152,7 +152,7 @@ class Worker:
         self.lifecycle.stop_timeout_s = config.stop_timeout
         if not self.lifecycle.stoppable:
             self._set_log_paths()
-        self._refresh()
+        self._update_status()
 
     def _set_log_paths(self) -> None:
         self._stream: Path | None = None
@@ -175,14 +175,14 @@ class Worker:
         output: Output | None = None,
     ) -> None:
         """Request a start. ``future`` completes when the worker is running or scheduled, or cannot start."""
-        self._check_main_process()
+        self._handle_pending_exit()
         self.environment, self.output = environment, output
-        self._step(lifecycle.StartRequested(self._command(future), delay_s))
+        self._handle_event(lifecycle.StartRequested(self._register_command(future), delay_s))
 
     def stop(self, future: Future[bool], stop: Stop, *, force: bool) -> None:
         """Request a stop. ``future`` completes when all processes have exited or one is unkillable."""
-        self._check_main_process()
-        self._step(lifecycle.StopRequested(self._command(future), stop, force))
+        self._handle_pending_exit()
+        self._handle_event(lifecycle.StopRequested(self._register_command(future), stop, force))
 
     def send_signal(self, number: int) -> bool:
         """Signal the main process. Return False if there is none."""
@@ -216,11 +216,11 @@ class Worker:
         self._process, self._token = process, token
         self.orphan_search = _orphan_search(self.key, process, adopted=True)
         self._started_at = record.started_at if record else None
-        self._starts += 1
+        self._start_count += 1
         self._forward_output()
         if process is None:
-            self._step(lifecycle.Spawned())
-            self._step(lifecycle.MainProcessExited(None))
+            self._handle_event(lifecycle.Spawned())
+            self._handle_event(lifecycle.MainProcessExited(None))
             return False
         self._watch(process, record)
         return True
@@ -264,7 +264,7 @@ class Worker:
                     proc.send_signal(pidfd, signals.SIGCONT)
         if kill:
             self._kill_orphans()
-        self._step(lifecycle.OrphansFound(len(self._orphans)))
+        self._handle_event(lifecycle.OrphansFound(len(self._orphans)))
 
     def _kill_orphans(self) -> None:
         """Send SIGKILL to the orphans. Resource trackers are spared for ``TRACKER_GRACE_S``."""
@@ -286,24 +286,24 @@ class Worker:
         # search per exit is too slow with many orphans.
         if not self._orphans:
             self._context.end_orphans(self, self._killing)
-        elif not self._search_is_due:
-            self._search_is_due = True
+        elif not self._orphan_search_scheduled:
+            self._orphan_search_scheduled = True
             due = self._context.clock() + ORPHAN_SEARCH_INTERVAL_S
             self._context.loop.call_at((self, "orphans"), due, self._search_again)
 
     def _search_again(self) -> None:
-        self._search_is_due = False
+        self._orphan_search_scheduled = False
         if self._orphans:
             self._context.end_orphans(self, self._killing)
 
-    def _step(self, event: lifecycle.Event) -> None:
+    def _handle_event(self, event: lifecycle.Event) -> None:
         effects = self.lifecycle.step(event, self._context.clock())
         for effect in effects:
             self._perform(effect)
         self._context.loop.call_at(
-            self, self.lifecycle.next_deadline(), partial(self._step, lifecycle.Tick())
+            self, self.lifecycle.next_deadline(), partial(self._handle_event, lifecycle.Tick())
         )
-        self._refresh()
+        self._update_status()
 
     def _perform(self, effect: lifecycle.Effect) -> None:
         if isinstance(effect, lifecycle.Spawn):
@@ -330,7 +330,7 @@ class Worker:
     def _publish(
         self, effect: lifecycle.PublishStarted | lifecycle.PublishExit | lifecycle.PublishUnkillable
     ) -> None:
-        self._refresh()
+        self._update_status()
         now = self._context.wall_clock()
         if isinstance(effect, lifecycle.PublishExit):
             self._context.publish(WorkerEnded(self._name, effect.exit, now))
@@ -343,37 +343,37 @@ class Worker:
             self._context.publish(WorkerUnkillable(self._name, self.main_pid, now))
 
     def _command_done(self, done: lifecycle.CommandDone) -> None:
-        self._refresh()
+        self._update_status()
         future = self._futures.pop(done.command)
         if done.error:
             future.set_exception(UsageError(done.error))
         else:
             future.set_result(done.ok)
 
-    def _command(self, future: Future[bool]) -> int:
-        number = next(self._numbers)
+    def _register_command(self, future: Future[bool]) -> int:
+        number = next(self._command_ids)
         self._futures[number] = future
         return number
 
     def _spawn(self) -> None:
         self._group_signaled = False
         self._set_log_paths()
-        self._refresh()
+        self._update_status()
         try:
-            process, record = self._spawn_recorded()
+            process, record = self._spawn_and_write_record()
         except UsageError as error:
-            self._step(lifecycle.SpawnFailed(str(error)))
+            self._handle_event(lifecycle.SpawnFailed(str(error)))
             return
         except Exception as error:  # noqa: BLE001 - log the bug and fail the start
             _log.exception("Internal error while starting %s; please report this bug", self._name)
-            self._step(lifecycle.SpawnFailed(f"{self._name}: {error!r}"))
+            self._handle_event(lifecycle.SpawnFailed(f"{self._name}: {error!r}"))
             return
-        self._starts += 1
+        self._start_count += 1
         self._watch(process, record)
 
-    def _spawn_recorded(self) -> tuple[MainProcess, Record]:
+    def _spawn_and_write_record(self) -> tuple[MainProcess, Record]:
         config, book = self.config, self._context.book
-        pid_file = self._named_pid_file()
+        pid_file = self._configured_pid_file()
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
             if pid_file:
                 pid_file.prepare()
@@ -409,18 +409,18 @@ class Worker:
 
     def _watch(self, process: MainProcess, record: Record | None) -> None:
         self._process, self._orphan_count, self.stopped_with_all = process, 0, False
-        self._started_with = record.config_hash if record else self._config_hash
+        self._config_hash_at_start = record.config_hash if record else self._config_hash
         self._context.loop.add_reader(process.pidfd, self._main_process_exited)
         if process.is_adopted:
             self._rotate_log_files(process.pid)
-            self._pid_file = self._named_pid_file()
+            self._pid_file = self._configured_pid_file()
             if self.config.on_supervisor_death == "kill":
                 self._context.reaper.add(self._token)
             if record is None or record.pid is None:
                 self._context.book.write(self._record_of(process))
-        self._step(lifecycle.Spawned())
+        self._handle_event(lifecycle.Spawned())
 
-    def _check_main_process(self) -> None:
+    def _handle_pending_exit(self) -> None:
         """Handle an unnoticed exit before a command runs, so that a crash is not mistaken for a stop."""
         if self._process and self.lifecycle.stage is Stage.RUNNING and self._process.has_ended():
             self._main_process_exited()
@@ -439,7 +439,7 @@ class Worker:
         if may_have_message(status) and not process.is_adopted:
             stderr = self._context.log_files.tail(self.error_file, TAIL_BYTES, wait=False)
             message = termination_message(stderr)
-        self._step(lifecycle.MainProcessExited(status, oom, message))
+        self._handle_event(lifecycle.MainProcessExited(status, oom, message))
 
     def _clean_up(self) -> None:
         if self._process is not None:
@@ -459,7 +459,7 @@ class Worker:
         self._process = self.orphan_search = self._pid_file = None
         self._release_log_files()
         self._context.book.remove(self._name)
-        self._refresh()
+        self._update_status()
 
     def _find_main_process(
         self, record: Record | None, carriers: list[tuple[str, ProcessId]]
@@ -484,7 +484,7 @@ class Worker:
             self._name,
             self._token,
             proc.boot_id(),
-            self._started_with,
+            self._config_hash_at_start,
             self._started_at or self._context.wall_clock(),
             process.pid,
             process.start_ticks,
@@ -512,7 +512,7 @@ class Worker:
             for descriptor in opened:
                 os.close(descriptor)
 
-    def _named_pid_file(self) -> PidFile | None:
+    def _configured_pid_file(self) -> PidFile | None:
         return PidFile(self._name, Path(self.config.pid_file)) if self.config.pid_file else None
 
     def _rotate_log_files(self, pid: int) -> None:
@@ -535,26 +535,26 @@ class Worker:
     def _name(self) -> str:
         return self.config.worker_id
 
-    def _refresh(self) -> None:
+    def _update_status(self) -> None:
         context, state = self._context, self.lifecycle.state
-        runs = self._process is not None and state in _WITH_PID
+        runs = self._process is not None and state in _STATES_WITH_PID
         wait_s = self.lifecycle.start_at - context.clock()
         self.status = WorkerStatus(
             worker_id=self._name,
             state=state,
             pid=self._process.pid if self._process and runs else None,
             started_at=self._started_at if runs else None,
-            restarts=max(0, self._starts - 1),
+            restarts=max(0, self._start_count - 1),
             last_exit=self.lifecycle.last_exit,
             log_file=str(self.log_file),
             adopted=runs and self._process is not None and self._process.is_adopted,
             next_start_at=context.wall_clock() + wait_s if wait_s < inf else None,
             error_file=str(self.error_file),
-            outdated=runs and self._started_with not in (self._config_hash, self._legacy_hash),
+            outdated=runs and self._config_hash_at_start not in (self._config_hash, self._legacy_hash),
         )
 
 
-_WITH_PID = (WorkerState.RUNNING, WorkerState.STOPPING, WorkerState.UNKILLABLE)
+_STATES_WITH_PID = (WorkerState.RUNNING, WorkerState.STOPPING, WorkerState.UNKILLABLE)
 
 
 def _orphan_search(key: str, process: MainProcess | None, *, adopted: bool = False) -> OrphanSearch:

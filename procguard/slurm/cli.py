@@ -91,7 +91,12 @@ def run(
     variables = {"PROCGUARD_LIGHTHOUSE": str(address), "PROCGUARD_JOB_ID": settings.job_id or name}
     with written_log("text", "info"), ctrl_c.Working():
         runner = Runner(
-            name, [str(script), *arguments], options, variables, interval_s=interval, cancels=cancel_on_exit
+            name,
+            [str(script), *arguments],
+            options,
+            variables,
+            interval_s=interval,
+            cancel_on_exit=cancel_on_exit,
         )
         ctx.exit(runner.run())
 

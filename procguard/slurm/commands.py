@@ -56,7 +56,7 @@ class Slurm:
         """
         columns = ",".join(f"{name}:{width}" for name, width in COLUMNS.items())
         answer = self._run(["squeue", "-h", "-a", "-t", "all", "-u", getpass.getuser(), "-O", columns])
-        found = [job for line in answer.splitlines() if (job := self._read(line))]
+        found = [job for line in answer.splitlines() if (job := self._parse_squeue_line(line))]
         ids = {job.id for job in found}
         return found + [
             self._job_from_sacct(job, replica) for job, replica in (known or {}).items() if job not in ids
@@ -65,7 +65,7 @@ class Slurm:
     def cancel(self, jobs: Sequence[int]) -> None:
         self._run(["scancel", *map(str, jobs)])
 
-    def _read(self, line: str) -> Job | None:
+    def _parse_squeue_line(self, line: str) -> Job | None:
         cells, at = [], 0
         for width in COLUMNS.values():
             cells.append(line[at : at + width].strip())

@@ -23,17 +23,25 @@ from procguard.process.restart_policy import RestartHistory, RestartPolicy, deci
 
 SUBMIT_RETRY_S = 60.0
 """Retry delay after ``sbatch`` fails, for example because the Slurm controller is unreachable."""
-NO_FAILURE = frozenset({"TIMEOUT", "PREEMPTED", "NODE_FAIL"})
+INTERRUPTED_STATES = frozenset({"TIMEOUT", "PREEMPTED", "NODE_FAIL"})
 STOPPED = SIGNAL_BASE + 15
 """The exit code of a graceful stop before training is complete, on SIGTERM or near the job's time limit."""
-STOPS = RestartPolicy(max_restarts=100, window_s=300.0, delay_s=10.0, delay_max_s=600.0)
+GRACEFUL_STOP_POLICY = RestartPolicy(max_restarts=100, window_s=300.0, delay_s=10.0, delay_max_s=600.0)
 """Throttles a replica that exits with ``STOPPED`` more than once in five minutes.
 
 The delays are long enough that ``max_restarts`` is never reached.
 """
 UNKNOWN = "UNKNOWN"
 """The state of a job that Slurm no longer has a record of."""
-ENDED = NO_FAILURE | {"BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "OUT_OF_MEMORY", "REVOKED"}
+ENDED = INTERRUPTED_STATES | {
+    "BOOT_FAIL",
+    "CANCELLED",
+    "COMPLETED",
+    "DEADLINE",
+    "FAILED",
+    "OUT_OF_MEMORY",
+    "REVOKED",
+}
 
 
 class Options(NamedTuple):
@@ -68,7 +76,7 @@ class Polled:
     """The current state of the replicas' jobs. ``jitter`` is a random number in [0, 1) for the backoff."""
 
     jobs: Sequence[Job]
-    chance: float = 0.0
+    jitter: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +88,7 @@ class Submitted:
 @dataclass(frozen=True, slots=True)
 class SubmitFailed:
     replica: int
-    why: str
+    error: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +96,7 @@ class Signaled:
     """The runner received a stop signal, such as SIGTERM."""
 
     number: int
-    cancels: bool
+    cancel_jobs: bool
 
 
 Event = Polled | Submitted | SubmitFailed | Signaled
@@ -126,12 +134,12 @@ Effect = Submit | Cancel | Log | Exit
 @dataclass(slots=True)
 class _Replica:
     index: int
-    due: float | None = 0.0
+    submit_at: float | None = 0.0
     """When to submit the next job. None if the replica has a job or will not be restarted."""
     job: Job | None = None
-    last: Job | None = None
+    last_ended_job: Job | None = None
     restarts: RestartHistory = field(default_factory=RestartHistory)
-    stops: RestartHistory = field(default_factory=RestartHistory)
+    graceful_restarts: RestartHistory = field(default_factory=RestartHistory)
 
 
 class RunnerCore:
@@ -142,7 +150,7 @@ class RunnerCore:
         """Failure times by node."""
         self._quarantined: set[str] = set()
         self._has_polled = self._has_submitted = self._has_finished = False
-        self._old: frozenset[int] = frozenset()
+        self._previous_run_job_ids: frozenset[int] = frozenset()
 
     @property
     def running_jobs(self) -> dict[int, int]:
@@ -162,13 +170,13 @@ class RunnerCore:
                 self._replicas[event.replica].job = Job(event.job, event.replica, "PENDING")
                 yield Log(f"Replica {event.replica} was submitted as job {event.job}")
             case SubmitFailed():
-                yield Log(f"Replica {event.replica} could not be submitted: {event.why}")
+                yield Log(f"Replica {event.replica} could not be submitted: {event.error}")
                 if self._has_submitted:
-                    self._replicas[event.replica].due = now + SUBMIT_RETRY_S
+                    self._replicas[event.replica].submit_at = now + SUBMIT_RETRY_S
                 else:  # the very first sbatch failed, which suggests a bad script or option
                     yield Exit(USAGE)
             case Signaled():
-                if event.cancels and self.running_jobs:
+                if event.cancel_jobs and self.running_jobs:
                     yield Cancel(tuple(sorted(self.running_jobs)))
                 elif self.running_jobs:
                     yield Log("The jobs are still running. Rerun this command to resume monitoring")
@@ -178,70 +186,80 @@ class RunnerCore:
         if not self._has_polled:
             self._has_polled = True
             if all(job.has_ended for job in event.jobs):
-                self._old = frozenset(job.id for job in event.jobs)
+                self._previous_run_job_ids = frozenset(job.id for job in event.jobs)
         newest = {
-            job.replica: job for job in sorted(event.jobs, key=lambda job: job.id) if job.id not in self._old
+            job.replica: job
+            for job in sorted(event.jobs, key=lambda job: job.id)
+            if job.id not in self._previous_run_job_ids
         }
         ended = []
         for replica in self._replicas:
             job = newest.get(replica.index)
-            if job is None or (replica.last and job.id == replica.last.id):
+            if job is None or (replica.last_ended_job and job.id == replica.last_ended_job.id):
                 continue
             if job.has_ended:
-                replica.job, replica.last, replica.due = None, job, None
+                replica.job, replica.last_ended_job, replica.submit_at = None, job, None
                 ended.append((replica, job))
             else:
-                if replica.due is not None:
+                if replica.submit_at is not None:
                     yield Log(f"Replica {replica.index} is already running as job {job.id}")
-                replica.job, replica.due, self._has_submitted = job, None, True
+                replica.job, replica.submit_at, self._has_submitted = job, None, True
         # Update all replicas first, because ``_on_job_ended`` needs to know which ones are still running.
         for replica, job in ended:
-            yield from self._ended(replica, job, now, event.chance)
-        yield from self._start(now)
+            yield from self._on_job_ended(replica, job, now, event.jitter)
+        yield from self._submit_or_exit(now)
 
-    def _start(self, now: float) -> Iterator[Effect]:
+    def _submit_or_exit(self, now: float) -> Iterator[Effect]:
         """Submit the jobs whose ``submit_at`` has passed. Exit if no job is active or scheduled."""
         if self._has_finished:
             for replica in self._replicas:
-                replica.due = None
-        due = [replica for replica in self._replicas if replica.due is not None and replica.due <= now]
+                replica.submit_at = None
+        due = [
+            replica
+            for replica in self._replicas
+            if replica.submit_at is not None and replica.submit_at <= now
+        ]
         for replica in due:
-            replica.due = None
+            replica.submit_at = None
             yield Submit(replica.index, tuple(sorted(self._quarantined)))
-        if not due and all(replica.job is None and replica.due is None for replica in self._replicas):
+        if not due and all(replica.job is None and replica.submit_at is None for replica in self._replicas):
             yield Exit(self._status)
 
     # --- a job has ended ---
 
-    def _ended(self, replica: _Replica, job: Job, now: float, chance: float) -> Iterator[Effect]:
-        what = f"Replica {replica.index} (job {job.id}, on {', '.join(job.nodes) or 'no node'})"
+    def _on_job_ended(self, replica: _Replica, job: Job, now: float, jitter: float) -> Iterator[Effect]:
+        label = f"Replica {replica.index} (job {job.id}, on {', '.join(job.nodes) or 'no node'})"
         if job.state == "COMPLETED":
             self._has_finished = True
-            yield Log(f"{what} succeeded: training is complete")
+            yield Log(f"{label} succeeded: training is complete")
         elif job.state == "CANCELLED":
-            yield Log(f"{what} was canceled and will not be restarted")
+            yield Log(f"{label} was canceled and will not be restarted")
         elif job.exit_code in (USAGE, DO_NOT_RETRY):
-            yield Log(f"{what} will not be restarted: exit code {job.exit_code} is not retryable")
-        elif job.state in NO_FAILURE:
-            replica.due = now
-            yield Log(f"{what} will restart: {job.state}")
+            yield Log(f"{label} will not be restarted: exit code {job.exit_code} is not retryable")
+        elif job.state in INTERRUPTED_STATES:
+            replica.submit_at = now
+            yield Log(f"{label} will restart: {job.state}")
         elif job.exit_code == STOPPED:
-            replica.stops, delay_s = decide_restart(replica.stops, STOPS, now, chance)
-            replica.due = now + (delay_s or 0.0)
-            yield Log(f"{what} will restart in {delay_s or 0:.0f} s: it stopped early")
+            replica.graceful_restarts, delay_s = decide_restart(
+                replica.graceful_restarts, GRACEFUL_STOP_POLICY, now, jitter
+            )
+            replica.submit_at = now + (delay_s or 0.0)
+            yield Log(f"{label} will restart in {delay_s or 0:.0f} s: it stopped early")
         else:
-            yield from self._failed(replica, job, what, now, chance)
+            yield from self._on_job_failed(replica, job, label, now, jitter)
 
-    def _failed(self, replica: _Replica, job: Job, what: str, now: float, chance: float) -> Iterator[Effect]:
+    def _on_job_failed(
+        self, replica: _Replica, job: Job, label: str, now: float, jitter: float
+    ) -> Iterator[Effect]:
         yield from self._count_node_failure(job, now)
         policy = self._options.policy
-        replica.restarts, delay_s = decide_restart(replica.restarts, policy, now, chance)
+        replica.restarts, delay_s = decide_restart(replica.restarts, policy, now, jitter)
         how = f"{job.state}, exit code {job.exit_code}"
         if delay_s is None:
-            yield Log(f"{what} will not be restarted: {how}; it {policy.limit_text}")
+            yield Log(f"{label} will not be restarted: {how}; it {policy.limit_text}")
         else:
-            replica.due = now + delay_s
-            yield Log(f"{what} will restart in {delay_s:.0f} s: {how}")
+            replica.submit_at = now + delay_s
+            yield Log(f"{label} will restart in {delay_s:.0f} s: {how}")
 
     def _count_node_failure(self, job: Job, now: float) -> Iterator[Effect]:
         """Count a job's failure against its nodes, but only if another replica is running.
@@ -266,5 +284,5 @@ class RunnerCore:
     def _status(self) -> int:
         if self._has_finished:
             return DONE
-        codes = {replica.last.exit_code for replica in self._replicas if replica.last}
+        codes = {replica.last_ended_job.exit_code for replica in self._replicas if replica.last_ended_job}
         return max(codes) if codes and codes <= {USAGE, DO_NOT_RETRY} else FAILED

@@ -36,11 +36,11 @@ class Runner:
         variables: Mapping[str, str],
         *,
         interval_s: float = 10.0,
-        cancels: bool = False,
+        cancel_on_exit: bool = False,
     ) -> None:
         self._slurm, self._core, self._command = Slurm(name), RunnerCore(options), command
         self._variables = {**variables, "NUM_REPLICA_GROUPS": str(options.replicas)}
-        self._interval_s, self._cancels = interval_s, cancels
+        self._interval_s, self._cancel_on_exit = interval_s, cancel_on_exit
         self._random = Random()
         self._signals: SimpleQueue[int] = SimpleQueue()
         self._status: int | None = None
@@ -67,7 +67,7 @@ class Runner:
             number = self._signals.get(timeout=self._interval_s)
         except Empty:
             return
-        self._step(core.Signaled(number, self._cancels))
+        self._step(core.Signaled(number, self._cancel_on_exit))
 
     def _step(self, event: core.Event) -> None:
         for effect in self._core.step(event, time.monotonic()):

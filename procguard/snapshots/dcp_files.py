@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, NamedTuple
 from procguard.snapshots.format import Chunk, KeyPath, Part, TensorNode, chunks_by_tensor, leaves, skeleton
 
 METADATA = ".metadata"
-VALUES = "__values.distcp"
+NON_TENSOR_FILE = "__values.distcp"
 _PROTOCOL = 2
 _DCP = "torch.distributed.checkpoint"
 
@@ -25,7 +25,7 @@ def data_file(rank: int) -> str:
     return f"__{rank}_0.distcp"
 
 
-class Stored(NamedTuple):
+class ChunkLocation(NamedTuple):
     """The location and checksum of a chunk (a slice of a tensor) in a data file."""
 
     start: int
@@ -35,14 +35,14 @@ class Stored(NamedTuple):
     """The offset and length of the enclosing ``torch.save`` archive."""
 
 
-def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryview]) -> Stored:
+def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryview]) -> ChunkLocation:
     """Append a chunk to ``file`` as a ``torch.save`` archive. ``pieces`` yields its raw bytes."""
     storage = _Opcodes(
-        _emit(("storage", _name("torch.storage", "UntypedStorage"), "0", "cpu", chunk.length))
+        _emit(("storage", _global("torch.storage", "UntypedStorage"), "0", "cpu", chunk.length))
         + pickle.BINPERSID
     )
     strides = tuple(prod(chunk.sizes[index + 1 :]) for index in range(len(chunk.sizes)))
-    hooks, dtype = _call("collections", "OrderedDict"), _name("torch", chunk.dtype)
+    hooks, dtype = _call("collections", "OrderedDict"), _global("torch", chunk.dtype)
     tensor = _call(
         "torch._utils", "_rebuild_tensor_v3", storage, 0, chunk.sizes, strides, False, hooks, dtype
     )
@@ -54,7 +54,7 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
             start = file.tell()
             for piece in pieces:
                 data.write(piece)
-    return Stored(start, entry.CRC, (first, file.tell() - first))
+    return ChunkLocation(start, entry.CRC, (first, file.tell() - first))
 
 
 def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
@@ -83,7 +83,7 @@ def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
                 first = file.tell()
                 _archive(file, pickle.dumps(value, _PROTOCOL)).close()
                 described[key] = _object("metadata", "BytesStorageMetadata", {})
-                stored[_index(key, None)] = _location(VALUES, first, file.tell() - first)
+                stored[_index(key, None)] = _location(NON_TENSOR_FILE, first, file.tell() - first)
     fields = {"state_dict_metadata": described, "planner_data": paths, "storage_data": stored}
     return _pickled(_object("metadata", "Metadata", fields | {"storage_meta": None, "version": "1.0.0"}))
 
@@ -110,7 +110,7 @@ def _tensor_metadata(node: TensorNode, chunks: list[Chunk]) -> _Opcodes:
     layout = _call("torch.serialization", "_get_layout", "torch.strided")
     contiguous = _call(f"{_DCP}.metadata", "_MEM_FORMAT_ENCODING", 0)
     properties = _object(
-        "metadata", "TensorProperties", (_name("torch", node.dtype), layout, False, contiguous, False)
+        "metadata", "TensorProperties", (_global("torch", node.dtype), layout, False, contiguous, False)
     )
     boxes = [
         _object(
@@ -142,16 +142,16 @@ class _Opcodes:
     code: bytes
 
 
-def _name(module: str, name: str) -> _Opcodes:
+def _global(module: str, name: str) -> _Opcodes:
     return _Opcodes(pickle.GLOBAL + f"{module}\n{name}\n".encode())
 
 
 def _call(module: str, name: str, *arguments: Any) -> _Opcodes:
-    return _Opcodes(_name(module, name).code + _emit(arguments) + pickle.REDUCE)
+    return _Opcodes(_global(module, name).code + _emit(arguments) + pickle.REDUCE)
 
 
 def _object(module: str, name: str, state: Any) -> _Opcodes:
-    instance = _name(f"{_DCP}.{module}", name).code + pickle.EMPTY_TUPLE + pickle.NEWOBJ
+    instance = _global(f"{_DCP}.{module}", name).code + pickle.EMPTY_TUPLE + pickle.NEWOBJ
     return _Opcodes(instance + _emit(state) + pickle.BUILD)
 
 

@@ -47,7 +47,7 @@ class _Manifest(msgspec.Struct):
     """The CRC-32 of each rank's index file."""
 
 
-class _Sealed(msgspec.Struct):
+class _ManifestEnvelope(msgspec.Struct):
     """Wraps the manifest with its checksum.
 
     Never change this format: older releases rely on it to tell a newer manifest from a corrupt one.
@@ -64,7 +64,7 @@ class CheckpointDirectory:
         self.path = path
         self._staging = path / STAGING
 
-    def place(self, step: int) -> Path:
+    def dir_of(self, step: int) -> Path:
         return self.path / f"step-{step:09d}.dcp"
 
     def steps(self) -> list[int]:
@@ -72,7 +72,7 @@ class CheckpointDirectory:
         matches = map(_PUBLISHED.fullmatch, _names(self.path))
         return sorted((int(match[1]) for match in matches if match), reverse=True)
 
-    def has_reached(self, step: int) -> bool:
+    def has_step_or_later(self, step: int) -> bool:
         return max(self.steps(), default=-1) >= step
 
     def read(self, step: int) -> tuple[list[Part], float]:
@@ -82,9 +82,9 @@ class CheckpointDirectory:
             Damaged: an index is missing or has changed.
             UsageError: a later release wrote the checkpoint in a format that this one does not know.
         """
-        place = self.place(step)
+        place = self.dir_of(step)
         try:
-            sealed = msgspec.json.decode((place / MANIFEST).read_bytes(), type=_Sealed)
+            sealed = msgspec.json.decode((place / MANIFEST).read_bytes(), type=_ManifestEnvelope)
             _verify(MANIFEST, bytes(sealed.checkpoint), sealed.crc32)
             if (version := msgspec.json.decode(sealed.checkpoint)["format"]) != FORMAT:
                 raise UsageError(
@@ -101,9 +101,9 @@ class CheckpointDirectory:
             raise Damaged(str(error)) from None
         return parts, manifest.time
 
-    def set_aside(self, step: int) -> None:
+    def mark_damaged(self, step: int) -> None:
         """Rename a damaged checkpoint, so that it no longer counts as published and can be rewritten."""
-        place = self.place(step)
+        place = self.dir_of(step)
         with suppress(FileNotFoundError):  # another replica has already renamed it
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
@@ -113,7 +113,7 @@ class CheckpointDirectory:
         if (staged / _index_file(part.rank)).exists():
             return
         staged.mkdir(parents=True, exist_ok=True)
-        chunks, written = [], dict[tuple[int, int], dcp_files.Stored]()
+        chunks, written = [], dict[tuple[int, int], dcp_files.ChunkLocation]()
         with self._new_file(staged / dcp_files.data_file(part.rank)) as file:
             for chunk in part.chunks:
                 if not chunk.is_spare:
@@ -134,39 +134,39 @@ class CheckpointDirectory:
             ranks: the ranks whose parts must be staged. Default: all ranks.
         """
         staged, ranks = self._staged(part), ranks or range(part.ranks)
-        if self.has_reached(part.step) or not {*map(_index_file, ranks)} <= {*_names(staged)}:
-            return self.has_reached(part.step)
+        if self.has_step_or_later(part.step) or not {*map(_index_file, ranks)} <= {*_names(staged)}:
+            return self.has_step_or_later(part.step)
         indexes = {rank: (staged / _index_file(rank)).read_bytes() for rank in sorted(ranks)}
         parts = [msgspec.json.decode(content, type=Part) for content in indexes.values()]
         if key := missing_tensor(parts):
             raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
-        with self._new_file(staged / dcp_files.VALUES) as file:
+        with self._new_file(staged / dcp_files.NON_TENSOR_FILE) as file:
             metadata = dcp_files.write_values(file, parts)
         with self._new_file(staged / dcp_files.METADATA) as file:
             file.write(metadata)
         checksums = {rank: zlib.crc32(content) for rank, content in indexes.items()}
         manifest = msgspec.json.encode(_Manifest(FORMAT, part.step, time.time(), checksums))
         with self._new_file(staged / MANIFEST) as file:
-            file.write(msgspec.json.encode(_Sealed(zlib.crc32(manifest), msgspec.Raw(manifest))))
+            file.write(msgspec.json.encode(_ManifestEnvelope(zlib.crc32(manifest), msgspec.Raw(manifest))))
         _sync(staged)
-        staged.rename(self.place(part.step))
+        staged.rename(self.dir_of(part.step))
         _sync(self.path)
-        self._retain(keep)
+        self._prune(keep)
         return True
 
     def write(self, part: Part, read: ReadChunk, keep: int, ranks: Collection[int] | None = None) -> bool:
         """Call ``stage`` and ``publish``, unless this step or a later one is already published."""
         try:
-            if not self.has_reached(part.step):
+            if not self.has_step_or_later(part.step):
                 self.stage(part, read)
             return self.publish(part, keep, ranks)
         except OSError:
             # Another writer may have published this step and deleted the staging directory.
-            if self.has_reached(part.step):
+            if self.has_step_or_later(part.step):
                 return True
             raise
 
-    def activity(self, step: int) -> list[tuple[str, int]]:
+    def staging_mtimes(self, step: int) -> list[tuple[str, int]]:
         """Return the names and mtimes of a step's staging files. A change shows that a writer is active."""
         found = []
         for name in sorted(_names(self._staging)):
@@ -188,12 +188,12 @@ class CheckpointDirectory:
                     if match[2].startswith(prefix) or time.time() - path.stat().st_mtime > ABANDONED_AFTER_S:
                         shutil.rmtree(path) if path.is_dir() else path.unlink()
 
-    def _retain(self, keep: int) -> None:
+    def _prune(self, keep: int) -> None:
         steps = self.steps()
         for step in steps[keep:]:
             # Rename before deleting, so that readers never see a half-deleted checkpoint.
             with suppress(FileNotFoundError):
-                self.place(step).rename(self._staging / f"{step}-expired-{uuid4().hex}")
+                self.dir_of(step).rename(self._staging / f"{step}-expired-{uuid4().hex}")
         self.remove_staged(steps[0] + 1)
 
     def _staged(self, part: Part) -> Path:

@@ -129,7 +129,7 @@ def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
         yield path, value
 
 
-def _is_container(value: Any, has_mappings: bool = True) -> bool:
+def _is_container(value: Any, flatten_all_dicts: bool = True) -> bool:
     """Whether ``torch.distributed.checkpoint`` flattens the value instead of storing it as one object.
 
     Anything that contains a tensor is flattened. So are dicts and lists of dicts, except inside a tuple.
@@ -137,9 +137,9 @@ def _is_container(value: Any, has_mappings: bool = True) -> bool:
     if isinstance(value, TensorNode):
         return True
     if isinstance(value, dict):
-        return has_mappings or any(_is_container(each, False) for each in value.values())
+        return flatten_all_dicts or any(_is_container(each, False) for each in value.values())
     if isinstance(value, (list, tuple)):
-        return any(_is_container(each, has_mappings and isinstance(value, list)) for each in value)
+        return any(_is_container(each, flatten_all_dicts and isinstance(value, list)) for each in value)
     return False
 
 

@@ -34,7 +34,7 @@ from procguard.snapshots.owners import check_owner
 from procguard.snapshots.slots import SLOTS_MAX, Overwritten, Slot, Snapshot, snapshots_in
 from procguard.system.files import opened
 
-VARIABLE = "PROCGUARD_SNAPSHOTS"
+SOCKET_ENV_VAR = "PROCGUARD_SNAPSHOTS"
 PROTOCOL = 1
 MESSAGE_BYTES_MAX = 1 << 16
 CONNECT_TIMEOUT_S = 60.0
@@ -71,7 +71,7 @@ class SnapshotKeeper:
         """The environment that tells trainers the socket path. Recreates the socket if it was deleted."""
         if self._path and not os.path.exists(self._path):
             self._listen()
-        return {VARIABLE: self._path}
+        return {SOCKET_ENV_VAR: self._path}
 
     def _listen(self) -> None:
         with suppress(OSError):
@@ -103,7 +103,7 @@ class SnapshotKeeper:
     def close(self) -> None:
         """Write the newest snapshot to disk unless it is already there, and free the slots."""
         self._closing.set()
-        self._progress()
+        self._record_progress()
         writer = self._begin_writing()
         while writer.is_alive() and time.monotonic() - self._progress_at < STALL_S:
             writer.join(POLL_S)
@@ -162,19 +162,19 @@ class SnapshotKeeper:
             is_last = self._closing.wait()
 
     def _write(self, directory: CheckpointDirectory, snapshots: list[Snapshot]) -> None:
-        if not snapshots or directory.has_reached(snapshots[0].step):
+        if not snapshots or directory.has_step_or_later(snapshots[0].step):
             return
-        check_owner(directory.path, snapshots[0].contents.job)
+        check_owner(directory.path, snapshots[0].metadata.job)
         # All nodes must write the same step. Fall back to older snapshots, in case another node is behind.
-        if not any(each.write(directory, self._progress) for each in snapshots):
+        if not any(each.write(directory, self._record_progress) for each in snapshots):
             time.sleep(GRACE_S)
-            is_saved = directory.has_reached(min(each.step for each in snapshots))
-            if not is_saved and not snapshots[0].write_alone(directory, self._progress):
+            is_saved = directory.has_step_or_later(min(each.step for each in snapshots))
+            if not is_saved and not snapshots[0].write_alone(directory, self._record_progress):
                 _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
                 return
-        _log.warning("Saved the newest snapshot as %s", directory.place(directory.steps()[0]))
+        _log.warning("Saved the newest snapshot as %s", directory.dir_of(directory.steps()[0]))
 
-    def _progress(self) -> None:
+    def _record_progress(self) -> None:
         self._progress_at = time.monotonic()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-RESERVE = 0.1
+HEADROOM_FRACTION = 0.1
 """The fraction of the machine's memory, and of each cgroup limit, that snapshots must leave free."""
 _CGROUP_FILES = {
     "": (("memory.max", "memory.high"), "memory.current", ("active_file", "inactive_file")),
@@ -25,10 +25,10 @@ def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
     ``processes`` is the number of training processes on this node. The result leaves room for each of them to
     grow back to its peak RSS, assuming that they all use as much memory as the calling process.
     """
-    machine, own = _numbers(root / "proc/meminfo"), _numbers(root / "proc/self/status")
+    machine, own = _read_stats(root / "proc/meminfo"), _read_stats(root / "proc/self/status")
     limits = [(machine["MemTotal"] << 10, machine["MemAvailable"] << 10), *_cgroup_limits(root)]
     below_peak = (own.get("VmHWM", 0) - own.get("VmRSS", 0)) << 10
-    return int(min(free - RESERVE * limit for limit, free in limits)) - processes * below_peak
+    return int(min(free - HEADROOM_FRACTION * limit for limit, free in limits)) - processes * below_peak
 
 
 def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
@@ -43,11 +43,11 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
             for group in (root / "sys/fs/cgroup" / controller / each for each in (own, *own.parents)):
                 for file in limits:
                     with suppress(OSError, ValueError):  # cgroup not mounted here, or no limit ("max")
-                        limit, stat = int((group / file).read_text()), _numbers(group / "memory.stat")
+                        limit, stat = int((group / file).read_text()), _read_stats(group / "memory.stat")
                         used = int((group / usage).read_text()) - sum(stat.get(each, 0) for each in caches)
                         yield limit, limit - used
 
 
-def _numbers(path: Path) -> dict[str, int]:
+def _read_stats(path: Path) -> dict[str, int]:
     rows = (line.split() for line in path.read_text(errors="replace").splitlines())
     return {row[0].rstrip(":"): int(row[1]) for row in rows if len(row) > 1 and row[1].isdecimal()}

@@ -58,8 +58,8 @@ class Ownership:
         self._path = directory / OWNERS / f"{uuid4().hex}.json"
         self._path.parent.mkdir(parents=True, exist_ok=True)
         # Use a temporary name until the file is locked, or other processes would delete it as stale.
-        unlisted = self._path.with_suffix(".new")
-        self._file = unlisted.open("xb", buffering=0)
+        temporary_path = self._path.with_suffix(".new")
+        self._file = temporary_path.open("xb", buffering=0)
         owner = _held[self._path] = _Owner(job, socket.gethostname(), os.getpid())
         try:
             self._file.write(msgspec.json.encode(owner))
@@ -67,12 +67,12 @@ class Ownership:
                 fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
                 _log.warning("Cannot lock %s, so other jobs are not kept out of it: %s", directory, error)
-            unlisted.rename(self._path)
+            temporary_path.rename(self._path)
             for path in check_owner(directory, job):
                 with suppress(OSError):
                     path.unlink()
         except BaseException:
-            unlisted.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
             self.close()
             raise
 

@@ -17,13 +17,13 @@ from typing import NamedTuple
 OVERHEAD = 0.03
 """The fraction of training time that may be spent on snapshots."""
 RETRY_S = 60.0
-COSTS_KEPT = 3
+COST_WINDOW_SIZE = 3
 
 
 class Vote(NamedTuple):
     """A rank's input to the snapshot decision after a step."""
 
-    is_early: bool = False
+    skip_snapshot: bool = False
     """True if a snapshot would exceed ``OVERHEAD``, or ``snapshot_every`` excludes this step."""
     wants_checkpoint: bool = False
     is_writing: bool = False
@@ -31,7 +31,7 @@ class Vote(NamedTuple):
     copy_failed: bool = False
     lacks_memory: bool = False
     """This rank ran out of memory for its last snapshot."""
-    stops: bool = False
+    wants_stop: bool = False
     is_discarded: bool = False
     """The step did not commit on this rank, so the other fields are meaningless."""
 
@@ -39,10 +39,10 @@ class Vote(NamedTuple):
 class Plan(NamedTuple):
     """What all ranks do at a step boundary."""
 
-    release: int | None = None
+    buffer_to_release: int | None = None
     copy_to: int | None = None
     """The buffer that receives a new snapshot. None takes no snapshot."""
-    writes: bool = False
+    write_checkpoint: bool = False
     """If True, write a checkpoint from the buffer ``copy_to``, or from the live tensors if it is None."""
 
 
@@ -66,9 +66,9 @@ class Schedule:
         self.buffers = buffers
         self._snapshot_every, self._checkpoint_every = snapshot_every, checkpoint_every
         self._unallocated = set(buffers)
-        self._pinned: int | None = None
+        self._buffer_being_saved: int | None = None
         self._last = Plan()
-        self._costs: deque[float] = deque(maxlen=COSTS_KEPT)
+        self._costs: deque[float] = deque(maxlen=COST_WINDOW_SIZE)
         self._voted_at = self._copied_at = saved_at
         self._due_at = saved_at + self._interval_s
 
@@ -77,7 +77,7 @@ class Schedule:
         every = self._checkpoint_every
         return every.total_seconds() if isinstance(every, timedelta) else inf
 
-    def measured(self, cost_s: float) -> None:
+    def record_snapshot_cost(self, cost_s: float) -> None:
         """Record how much training time the last snapshot took."""
         self._costs.append(cost_s)
 
@@ -88,7 +88,7 @@ class Schedule:
         """Retry the checkpoint after ``RETRY_S``, unless it is due earlier."""
         self._due_at = min(self._due_at, now + RETRY_S)
 
-    def vote(self, step: int, now: float, *, leads: bool) -> Vote:
+    def vote(self, step: int, now: float, *, is_writer: bool) -> Vote:
         """Fill in ``skip_snapshot`` and ``wants_checkpoint``. The caller sets the other fields.
 
         ``is_writer`` is whether this replica is the one that writes the job's checkpoints.
@@ -97,40 +97,42 @@ class Schedule:
         if isinstance(self._checkpoint_every, int) and step % self._checkpoint_every == 0:
             self.request_checkpoint()
         if self._snapshot_every is not None:
-            is_early = self._snapshot_every == 0 or step % self._snapshot_every != 0
+            skip_snapshot = self._snapshot_every == 0 or step % self._snapshot_every != 0
         else:
             cost_s = sum(self._costs) / max(1, len(self._costs))
-            is_early = cost_s > OVERHEAD * (now - self._copied_at)
-        return Vote(is_early, leads and now >= self._due_at)
+            skip_snapshot = cost_s > OVERHEAD * (now - self._copied_at)
+        return Vote(skip_snapshot, is_writer and now >= self._due_at)
 
     def decide(self, agreed: Vote) -> Plan:
         """Return the plan, given the all-reduced vote."""
-        last, release = self._last, None
+        last, buffer_to_release = self._last, None
         if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
             self.buffers.remove(last.copy_to)
             # Out of memory: also stop using the buffers that have not been allocated yet.
             if agreed.lacks_memory:
-                release = last.copy_to
+                buffer_to_release = last.copy_to
                 self.buffers = [each for each in self.buffers if each not in self._unallocated]
                 self._unallocated.clear()
             else:
                 self.buffers.insert(0, last.copy_to)
-            if last.writes:
-                self._pinned = None
+            if last.write_checkpoint:
+                self._buffer_being_saved = None
                 self.request_checkpoint()
         if not agreed.is_writing:
-            self._pinned = None
-        writes = agreed.wants_checkpoint and not agreed.is_writing
-        copy_to = self.free_buffer() if writes or not agreed.is_early or self._unallocated else None
+            self._buffer_being_saved = None
+        write_checkpoint = agreed.wants_checkpoint and not agreed.is_writing
+        copy_to = (
+            self.next_buffer() if write_checkpoint or not agreed.skip_snapshot or self._unallocated else None
+        )
         if copy_to is not None:
             self.buffers = [*(each for each in self.buffers if each != copy_to), copy_to]
             self._unallocated.discard(copy_to)
             self._copied_at = self._voted_at
-        if writes:
-            self._pinned, self._due_at = copy_to, self._voted_at + self._interval_s
-        self._last = Plan(release, copy_to, writes)
+        if write_checkpoint:
+            self._buffer_being_saved, self._due_at = copy_to, self._voted_at + self._interval_s
+        self._last = Plan(buffer_to_release, copy_to, write_checkpoint)
         return self._last
 
-    def free_buffer(self) -> int | None:
+    def next_buffer(self) -> int | None:
         """Return the oldest buffer that no rank is writing to disk."""
-        return next((each for each in self.buffers if each != self._pinned), None)
+        return next((each for each in self.buffers if each != self._buffer_being_saved), None)

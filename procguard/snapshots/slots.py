@@ -79,7 +79,7 @@ class Slot:
             raise MemoryError("the index of the snapshot does not fit")
         os.pwrite(self.descriptor, _HEADER.pack(start, len(content), os.urandom(16)), 0)
 
-    def content(self) -> Held | None:
+    def read_sealed(self) -> SealedSlot | None:
         """Read the slot's metadata. Returns None if the slot is empty or being written."""
         header = self.header()
         if len(header) < _HEADER.size or not any(header):
@@ -88,7 +88,7 @@ class Slot:
         content = os.pread(self.descriptor, length, start)
         if self.header() != header:
             return None
-        return Held(self, header, msgspec.json.decode(content, type=Index))
+        return SealedSlot(self, header, msgspec.json.decode(content, type=Index))
 
     def header(self) -> bytes:
         return os.pread(self.descriptor, _HEADER.size, 0)
@@ -111,19 +111,19 @@ class Slot:
         os.close(self.descriptor)
 
 
-class Held(NamedTuple):
+class SealedSlot(NamedTuple):
     """A read handle for a sealed slot. ``header`` is kept to detect concurrent overwrites."""
 
     slot: Slot
     header: bytes
-    contents: Index
+    metadata: Index
 
     def read(self, chunk: Chunk) -> Iterator[bytes]:
         """Yield the bytes of a chunk. Raises ``Overwritten`` if the slot is reused meanwhile."""
         for done in range(0, chunk.length, PIECE_BYTES):
             piece = os.pread(self.slot.descriptor, min(PIECE_BYTES, chunk.length - done), chunk.start + done)
             if self.slot.header() != self.header:
-                raise Overwritten(f"the snapshot of step {self.contents.part.step} was replaced")
+                raise Overwritten(f"the snapshot of step {self.metadata.part.step} was replaced")
             yield piece
 
 
@@ -132,27 +132,27 @@ class Snapshot(NamedTuple):
 
     name: str
     step: int
-    held: dict[int, Held]
+    by_rank: dict[int, SealedSlot]
 
     @property
     def parts(self) -> list[Part]:
-        return [each.contents.part for each in self.held.values()]
+        return [each.metadata.part for each in self.by_rank.values()]
 
     @property
-    def contents(self) -> Index:
-        return next(iter(self.held.values())).contents
+    def metadata(self) -> Index:
+        return next(iter(self.by_rank.values())).metadata
 
     @property
     def is_suspect(self) -> bool:
-        return any(each.slot.resumes >= RESUMES_MAX for each in self.held.values())
+        return any(each.slot.resumes >= RESUMES_MAX for each in self.by_rank.values())
 
     def write(self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None) -> bool:
         """Write this node's parts of the checkpoint. Returns whether all nodes' parts are now on disk."""
         done = [
             directory.write(
-                each.contents.part, partial(_read_with_progress, each, on_progress), each.contents.keep
+                each.metadata.part, partial(_read_with_progress, each, on_progress), each.metadata.keep
             )
-            for each in self.held.values()
+            for each in self.by_rank.values()
         ]
         return any(done)
 
@@ -160,14 +160,14 @@ class Snapshot(NamedTuple):
         self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None
     ) -> bool:
         """Write a full checkpoint from this node alone. Returns False if other nodes' shards are needed."""
-        if not self.contents.part.is_symmetric or missing_tensor(self.parts):
+        if not self.metadata.part.is_symmetric or missing_tensor(self.parts):
             return False
-        name, done = f"{self.name}-from-{min(self.held)}", False
-        for each in self.held.values():
-            chunks = tuple(replace(chunk, is_spare=False) for chunk in each.contents.part.chunks)
-            part = replace(each.contents.part, snapshot=name, chunks=chunks)
+        name, done = f"{self.name}-from-{min(self.by_rank)}", False
+        for each in self.by_rank.values():
+            chunks = tuple(replace(chunk, is_spare=False) for chunk in each.metadata.part.chunks)
+            part = replace(each.metadata.part, snapshot=name, chunks=chunks)
             done = directory.write(
-                part, partial(_read_with_progress, each, on_progress), each.contents.keep, self.held
+                part, partial(_read_with_progress, each, on_progress), each.metadata.keep, self.by_rank
             )
         return done
 
@@ -177,16 +177,16 @@ def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
 
     Snapshots that are suspected of crashing the trainer come last.
     """
-    found: dict[tuple[str, int], dict[int, Held]] = {}
-    for held in filter(None, (slot.content() for slot in slots)):
-        part = held.contents.part
+    found: dict[tuple[str, int], dict[int, SealedSlot]] = {}
+    for held in filter(None, (slot.read_sealed() for slot in slots)):
+        part = held.metadata.part
         found.setdefault((part.snapshot, part.step), {})[part.rank] = held
     snapshots = [Snapshot(name, step, held) for (name, step), held in found.items()]
-    complete = [each for each in snapshots if each.held.keys() >= set(each.contents.neighbors)]
+    complete = [each for each in snapshots if each.by_rank.keys() >= set(each.metadata.neighbors)]
     return sorted(complete, key=lambda each: (each.is_suspect, -each.step))
 
 
-def _read_with_progress(held: Held, on_progress: Callable[[], None], chunk: Chunk) -> Iterator[bytes]:
+def _read_with_progress(held: SealedSlot, on_progress: Callable[[], None], chunk: Chunk) -> Iterator[bytes]:
     for piece in held.read(chunk):
         on_progress()
         yield piece

@@ -23,20 +23,20 @@ class Closable(Protocol):
 
 C = TypeVar("C", bound=Closable)
 
-_owned: weakref.WeakSet[Closable] = weakref.WeakSet()
+_registered: weakref.WeakSet[Closable] = weakref.WeakSet()
 
 
-def own(closable: C) -> C:
+def close_in_children(closable: C) -> C:
     """Register ``closable`` through a weak reference, and return it."""
-    _owned.add(closable)
+    _registered.add(closable)
     return closable
 
 
 def _close_inherited() -> None:
-    for closable in list(_owned):
+    for closable in list(_registered):
         with suppress(OSError):
             closable.close()
-    _owned.clear()
+    _registered.clear()
 
 
 os.register_at_fork(after_in_child=_close_inherited)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 EXIT_STATUS = 130
 """The status that a shell reports for a program terminated by SIGINT."""
-_IMPORT = "<frozen importlib._bootstrap>"
+_IMPORTLIB_FILENAME = "<frozen importlib._bootstrap>"
 
 
 def quiet_start() -> None:
@@ -56,7 +56,7 @@ def _exit_now(number: int, frame: FrameType | None) -> None:
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
     while frame is not None:
-        if frame.f_code.co_filename == _IMPORT:
+        if frame.f_code.co_filename == _IMPORTLIB_FILENAME:
             _exit_now(number, frame)
         frame = frame.f_back
     raise KeyboardInterrupt

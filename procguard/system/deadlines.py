@@ -22,23 +22,23 @@ class Deadlines(Generic[K]):
     """One deadline per key, in seconds on the caller's monotonic clock."""
 
     def __init__(self) -> None:
-        self._ends: dict[K, float] = {}
+        self._deadlines: dict[K, float] = {}
         self._queued: dict[K, float] = {}
         """The time in each key's current heap entry, which may be earlier than the key's deadline."""
         self._heap: list[tuple[float, int, K]] = []
         self._order = count()
 
     def __contains__(self, key: K) -> bool:
-        return key in self._ends
+        return key in self._deadlines
 
     def set(self, key: K, ends_at: float) -> None:
-        self._ends[key] = ends_at
+        self._deadlines[key] = ends_at
         if self._queued.get(key, inf) > ends_at:
             self._push(key, ends_at)
 
     def remove(self, key: K) -> None:
-        self._ends.pop(key, None)
-        if len(self._heap) > 2 * len(self._ends) + STALE_MAX:
+        self._deadlines.pop(key, None)
+        if len(self._heap) > 2 * len(self._deadlines) + STALE_MAX:
             self._drop_stale()
 
     def next(self) -> float:
@@ -55,7 +55,7 @@ class Deadlines(Generic[K]):
             if self._queued.get(key) != when:
                 continue
             del self._queued[key]
-            ends_at = self._ends.get(key)
+            ends_at = self._deadlines.get(key)
             if ends_at is None:
                 continue
             if ends_at > now:
@@ -67,11 +67,11 @@ class Deadlines(Generic[K]):
     def _push(self, key: K, when: float) -> None:
         self._queued[key] = when
         heapq.heappush(self._heap, (when, next(self._order), key))
-        if len(self._heap) > 2 * len(self._ends) + STALE_MAX:
+        if len(self._heap) > 2 * len(self._deadlines) + STALE_MAX:
             self._drop_stale()
 
     def _drop_stale(self) -> None:
-        self._queued = {key: when for key, when in self._queued.items() if key in self._ends}
+        self._queued = {key: when for key, when in self._queued.items() if key in self._deadlines}
         self._heap = [entry for entry in self._heap if self._queued.get(entry[2]) == entry[0]]
         heapq.heapify(self._heap)
 
@@ -89,30 +89,30 @@ class Timeouts(Deadlines[K]):
 
     def renew(self, key: K, now: float) -> None:
         """Reset a running timeout to its full duration."""
-        self._ends[key] = now + self._lengths[key]
+        self._deadlines[key] = now + self._lengths[key]
 
-    def prolong_all(self, now: float, lost_s: float) -> None:
+    def prolong_all(self, now: float, stalled_s: float) -> None:
         """Compensate all timeouts for a stall of this process, during which it could not see heartbeats.
 
         Adds ``2 * stalled_s`` to each timeout, capped at a full renewal. Simply renewing them all would let
         frequent short stalls keep a long timeout from ever expiring.
         """
-        for key, ends_at in self._ends.items():
-            self._ends[key] = min(ends_at + 2 * lost_s, now + self._lengths[key])
+        for key, ends_at in self._deadlines.items():
+            self._deadlines[key] = min(ends_at + 2 * stalled_s, now + self._lengths[key])
 
     def remove(self, key: K) -> None:
-        if key in self._ends:
+        if key in self._deadlines:
             del self._lengths[key]
             super().remove(key)
 
 
-class Suspensions:
+class SuspensionDetector:
     """Detects that a polling loop was suspended, as by SIGSTOP, so that it can extend its timeout."""
 
-    def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
-        self._last_iteration_at, self.turn_s_max = now, turn_s_max
+    def __init__(self, now: float, threshold_s: float = 5.0) -> None:
+        self._last_iteration_at, self.threshold_s = now, threshold_s
 
-    def since_last(self, now: float) -> float:
+    def tick(self, now: float) -> float:
         """Call once per iteration. Returns the time since the last call if above ``threshold_s``, else 0."""
         gap_s, self._last_iteration_at = now - self._last_iteration_at, now
-        return gap_s if gap_s > self.turn_s_max else 0.0
+        return gap_s if gap_s > self.threshold_s else 0.0

@@ -42,7 +42,7 @@ class EventLoop:
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._readers: dict[int, Call] = {}
-        self._due: dict[Hashable, tuple[float, Call]] = {}
+        self._timers: dict[Hashable, tuple[float, Call]] = {}
         self._calls: deque[Call] = deque()
         self._closing = False
         self._lock = threading.Lock()
@@ -116,9 +116,9 @@ class EventLoop:
         Pass ``inf`` to cancel.
         """
         if deadline < inf:
-            self._due[key] = (deadline, call)
+            self._timers[key] = (deadline, call)
         else:
-            self._due.pop(key, None)
+            self._timers.pop(key, None)
 
     def _run(self) -> None:
         while True:
@@ -131,7 +131,7 @@ class EventLoop:
 
     def _turn(self) -> None:
         now = self._clock()
-        next_due = min((deadline for deadline, _ in self._due.values()), default=inf)
+        next_due = min((deadline for deadline, _ in self._timers.values()), default=inf)
         ready = self._poll.poll(max(0.0, min(next_due - now, WAIT_S_MAX)))
         for fd, _ in ready:
             if fd != self._wake_fd and (call := self._readers.get(fd)):
@@ -139,9 +139,11 @@ class EventLoop:
         for call in self._take_calls():
             self._run_one(call)
         now = self._clock()
-        for key, due in list(self._due.items()):
-            if due[0] <= now and self._due.get(key) is due:  # skip a timer that an earlier callback replaced
-                del self._due[key]
+        for key, due in list(self._timers.items()):
+            if (
+                due[0] <= now and self._timers.get(key) is due
+            ):  # skip a timer that an earlier callback replaced
+                del self._timers[key]
                 self._run_one(due[1])
         self._run_one(self._end_of_turn)
 

@@ -15,7 +15,7 @@ from pathlib import Path
 LOCK_POLL_S = 0.01
 _PID_BYTES_MAX = 20
 _SYMLINKS_MAX = 40
-_FULL_BELOW_BYTES = 1 << 20
+_DISK_FULL_THRESHOLD_BYTES = 1 << 20
 _DESCRIPTOR_PATH = re.compile(r"/(?:dev|proc/(?P<pid>self|\d+))/fd/(?P<fd>\d+)")
 
 
@@ -130,7 +130,9 @@ def is_disk_full(path: Path) -> bool:
     except OSError:
         return False
     # Use a threshold rather than zero, because failed writes and deletions keep freeing a few blocks.
-    no_blocks = usage.f_bavail * usage.f_frsize < _FULL_BELOW_BYTES and usage.f_bavail < usage.f_blocks / 10
+    no_blocks = (
+        usage.f_bavail * usage.f_frsize < _DISK_FULL_THRESHOLD_BYTES and usage.f_bavail < usage.f_blocks / 10
+    )
     return no_blocks or (usage.f_files > 0 and usage.f_favail == 0)
 
 

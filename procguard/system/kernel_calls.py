@@ -44,7 +44,7 @@ def collapse_range(descriptor: int, start: int, size: int) -> bool:
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that becomes readable when the process exits."""
-    if (reason := _pidfd_unavailable()) is None:
+    if (reason := _probe_pidfd_support()) is None:
         return _native_pidfd_open(pid)
     _poller().log_fallback(reason)
     return _poller().open(pid)
@@ -52,7 +52,7 @@ def pidfd_open(pid: int) -> int:
 
 def pidfd_from_parent(pidfd: int) -> int:
     """Adopt an inherited pidfd that refers to our parent. An emulated pidfd is reopened in place."""
-    if _is_substitute(pidfd):
+    if _is_emulated(pidfd):
         with contextlib.suppress(ProcessLookupError):
             reopened = _poller().open(os.getppid())
             # A readable pidfd means that the parent has exited, so getppid() returned an unrelated process.
@@ -73,10 +73,10 @@ def pidfd_wait(pidfd: int, options: int) -> os.waitid_result | None:
 
 def polled_process(pidfd: int) -> PolledProcess | None:
     """Return the process behind an emulated pidfd, or None for a native pidfd."""
-    return _poller().find(os.fstat(pidfd).st_ino) if _is_substitute(pidfd) else None
+    return _poller().find(os.fstat(pidfd).st_ino) if _is_emulated(pidfd) else None
 
 
-def _is_substitute(pidfd: int) -> bool:
+def _is_emulated(pidfd: int) -> bool:
     try:
         return stat.S_ISFIFO(os.fstat(pidfd).st_mode)
     except OSError:
@@ -90,7 +90,7 @@ def _poller() -> Poller:
 
 
 @functools.cache
-def _pidfd_unavailable() -> OSError | None:
+def _probe_pidfd_support() -> OSError | None:
     """Return the error from opening, signaling or waiting on a pidfd, or None if all three work.
 
     Linux 5.3 cannot wait on a pidfd, and seccomp can block any of the calls.

@@ -63,18 +63,18 @@ class LineWriter(logging.Handler):
         self._path = Path(path).absolute() if path and not is_stream(path) else None
         self._reopened = contextlib.ExitStack()
         self._lines: Queue[bytes | None] = Queue(LINES_WAITING_MAX)
-        self._lost = 0
+        self._num_dropped = 0
         self._thread = threading.Thread(target=self._write_all, name="procguard-log", daemon=True)
         self._thread.start()
 
     def emit(self, record: logging.LogRecord) -> None:
-        if self._lost and self._put(self._gap()):
-            self._lost = 0
+        if self._num_dropped and self._put(self._dropped_lines_record()):
+            self._num_dropped = 0
         if not self._put(record):
-            self._lost += 1
+            self._num_dropped += 1
 
-    def _gap(self) -> logging.LogRecord:
-        text = f"Dropped {self._lost} log lines because the log destination was blocked"
+    def _dropped_lines_record(self) -> logging.LogRecord:
+        text = f"Dropped {self._num_dropped} log lines because the log destination was blocked"
         return logging.makeLogRecord({"levelno": logging.WARNING, "levelname": "WARNING", "msg": text})
 
     def _put(self, record: logging.LogRecord) -> bool:

@@ -6,7 +6,7 @@ import os
 import resource
 from contextlib import suppress
 
-_inherited: list[int] = []
+_original_limit: list[int] = []
 """Holds the original soft limit once ``raise_limit`` has changed it."""
 
 
@@ -24,7 +24,7 @@ def raise_limit(wanted: int) -> int:
     if soft < wanted:
         with suppress(ValueError, OSError):  # macOS reports some finite limits as unlimited
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            _inherited[:] = _inherited or [soft]
+            _original_limit[:] = _original_limit or [soft]
             return wanted
     return soft
 
@@ -41,7 +41,7 @@ def count_open(fd: int) -> int:
 
 def restore_limit(pid: int) -> None:
     """Give a newly started child the limit that this process had originally."""
-    if _inherited:
+    if _original_limit:
         with suppress(OSError):  # the child has exited, or changed its user ID
             _, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
-            resource.prlimit(pid, resource.RLIMIT_NOFILE, (_inherited[0], hard))
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (_original_limit[0], hard))

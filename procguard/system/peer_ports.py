@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from procguard.errors import UsageError
 
-VARIABLE = "PROCGUARD_PORT_RANGE"
+PORT_RANGE_ENV = "PROCGUARD_PORT_RANGE"
 PORT_MAX = 65535
 
 
@@ -25,7 +25,7 @@ def candidate_ports(port: int = 0) -> Sequence[int]:
     """Return the ports to try: ``port`` if nonzero, else ``PROCGUARD_PORT_RANGE``, else 0 (any free port)."""
     from procguard.env import Variable  # imported lazily to keep startup fast
 
-    ports = None if port else Variable(VARIABLE, _parse_range).read(os.environ)
+    ports = None if port else Variable(PORT_RANGE_ENV, _parse_range).read(os.environ)
     return ports if isinstance(ports, range) else [port]
 
 
@@ -52,7 +52,7 @@ def listen(address: str, port: int, backlog: int, preferred: int = 0) -> socket.
                     f"cannot listen on port {candidate} ({error}); choose another port, or 0 for any free one"
                 ) from error
     raise UsageError(
-        f"no free port in {VARIABLE}={ports[0]}-{ports[-1]}; allow three ports per rank on a host"
+        f"no free port in {PORT_RANGE_ENV}={ports[0]}-{ports[-1]}; allow three ports per rank on a host"
     )
 
 

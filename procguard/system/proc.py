@@ -45,7 +45,7 @@ _PIDFD_INFO_EXIT = 1 << 3
 
 _FIRST_PID_NAMESPACE = 0xEFFFFFFC
 """The inode of the initial PID namespace (PROC_PID_INIT_INO). Other namespaces start at 0xF0000000."""
-_NAMESPACES = 1 << 28
+_NAMESPACE_ID_MODULUS = 1 << 28
 
 
 # --- /proc/PID/stat ---
@@ -58,7 +58,7 @@ class ProcStat:
     ``start_ticks`` is the start time, in clock ticks since boot.
     """
 
-    letter: str
+    state_code: str
     """The state as ``ps`` shows it, such as R (running) or Z (zombie)."""
     parent: int
     session: int
@@ -71,12 +71,12 @@ class ProcStat:
     @property
     def exiting(self) -> bool:
         """Whether the main thread has irreversibly begun to exit."""
-        return bool(self.flags & PF_EXITING) or self.letter in "ZX"
+        return bool(self.flags & PF_EXITING) or self.state_code in "ZX"
 
     @property
     def ended(self) -> bool:
         """Whether all threads have exited, so that the process no longer holds resources."""
-        return self.letter in "ZX" and self.threads <= 1
+        return self.state_code in "ZX" and self.threads <= 1
 
 
 def parse_stat(content: bytes) -> ProcStat:
@@ -84,7 +84,7 @@ def parse_stat(content: bytes) -> ProcStat:
     # gVisor always reports 0 as the start time and exit status. Do not mistake that for a clean exit.
     hidden = fields[_START_CODE] == _START_CODE_HIDDEN or fields[_START_TIME] == b"0"
     return ProcStat(
-        letter=fields[0].decode("ascii"),
+        state_code=fields[0].decode("ascii"),
         parent=int(fields[_PARENT]),
         session=int(fields[_SESSION]),
         flags=int(fields[_FLAGS]),
@@ -119,7 +119,7 @@ def find_stat(pid: int) -> ProcStat | None:
 def state_of(pid: int) -> str:
     """Return a process's state letter, such as R or T, or X if it has exited."""
     stat = find_stat(pid)
-    return "X" if stat is None or stat.ended else stat.letter
+    return "X" if stat is None or stat.ended else stat.state_code
 
 
 class ProcEntry:
@@ -148,7 +148,7 @@ class ProcEntry:
         """Whether the process is dumping core. Raises ``ProcessLookupError`` once it has been reaped."""
         return parse_core_dumping(os.pread(self._status_fd, _STATUS_BYTES_MAX, 0))
 
-    def may_leave_core(self) -> bool:
+    def core_dumps_enabled(self) -> bool:
         """Whether ``RLIMIT_CORE`` is nonzero. True if unknown.
 
         ``core_dumping`` can briefly be True even if core dumps are disabled.
@@ -167,7 +167,7 @@ def parse_core_dumping(content: bytes) -> bool:
     return b"\nCoreDumping:\t1\n" in content
 
 
-def catches(pid: int, signal_number: int, mask: bytes = b"SigCgt") -> bool:
+def signal_in_mask(pid: int, signal_number: int, mask: bytes = b"SigCgt") -> bool:
     """Test a signal mask in ``/proc/PID/status``. The default mask lists the signals that have a handler."""
     for line in (read_entry(f"{pid}/status") or b"").splitlines():
         name, _, value = line.partition(b":")
@@ -238,7 +238,7 @@ def process_name(pid: int) -> str:
     The PID namespace is needed because two containers can have the same hostname and the same PIDs.
     """
     namespace = pid_namespace()
-    inside = f"{namespace % _NAMESPACES}-" if namespace not in (0, _FIRST_PID_NAMESPACE) else ""
+    inside = f"{namespace % _NAMESPACE_ID_MODULUS}-" if namespace not in (0, _FIRST_PID_NAMESPACE) else ""
     return f"{os.uname().nodename}-{inside}{pid}"
 
 

@@ -12,9 +12,9 @@ from enum import Enum, auto
 from itertools import combinations
 from statistics import median
 
-FIRST_STEPS = 3
+WARMUP_STEPS = 3
 """This many steps after each (re)start are allowed to be slow, for example while caches fill."""
-STEP_TIMES, GAP_TIMES = 10.0, 2.0
+STEP_FACTOR, GAP_FACTOR = 10.0, 2.0
 """Safety factors for the hang timeout. See ``StepTimeEstimator.timeout_s``."""
 LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
@@ -66,7 +66,7 @@ class Watchdog:
         elif signal is Signal.DISARM:
             self.is_armed = False
         else:
-            if self.is_held:
+            if self.is_suspended:
                 self._idle_since = max(self._idle_since, now)
             if not self.is_waiting:
                 self._waiting_since = now
@@ -85,11 +85,11 @@ class Watchdog:
         return 0 < len(self._waiting) == len(self._ranks)
 
     @property
-    def is_held(self) -> bool:
+    def is_suspended(self) -> bool:
         return bool(self._paused) or self.is_waiting
 
     def idle_s(self, now: float) -> float:
-        return 0.0 if self.is_held else now - self._idle_since
+        return 0.0 if self.is_suspended else now - self._idle_since
 
     def waited_s(self, now: float) -> float:
         """Return how long all ranks have been waiting."""
@@ -97,10 +97,10 @@ class Watchdog:
 
     def deadline(self, timeout_s: float) -> float | None:
         """Return when the timeout expires, or None while the watchdog is disarmed or suspended."""
-        return self._idle_since + timeout_s if self.is_armed and not self.is_held else None
+        return self._idle_since + timeout_s if self.is_armed and not self.is_suspended else None
 
 
-class Pace:
+class StepTimeEstimator:
     """Estimates a job's step time, and the length of recurring gaps between steps, such as evaluations.
 
     A gap counts as recurring once two gaps longer than ``LONG_GAP_S`` have been seen. The shorter of the two
@@ -114,20 +114,20 @@ class Pace:
         self._sample_s, self._sample_steps = 0.0, 0
         self._long_gaps: deque[tuple[float, float]] = deque(maxlen=LONG_GAPS_MAX)
         """``(end, duration)`` pairs, where ``end`` is the value of ``observed_s`` when the gap ended."""
-        self._regular_s = 0.0
+        self._longest_recurring_gap_s = 0.0
 
-    def observe(self, gap_s: float, steps: int, *, is_first: bool = False) -> None:
+    def observe(self, gap_s: float, steps: int, *, is_warmup: bool = False) -> None:
         """Record that ``steps`` steps were completed in ``gap_s`` seconds.
 
         Do not include hangs, which would inflate the timeout. Warm-up steps never count as recurring gaps.
         """
         self.steps += steps
         self.observed_s += gap_s
-        if not is_first:
+        if not is_warmup:
             self.longest_s = max(self.longest_s, gap_s)
             if gap_s > LONG_GAP_S:
                 self._long_gaps.append((self.observed_s, gap_s))
-        if steps and self._step_times and gap_s > STEP_TIMES * self._step_times[-1] * steps + SAMPLE_S:
+        if steps and self._step_times and gap_s > STEP_FACTOR * self._step_times[-1] * steps + SAMPLE_S:
             self._add_sample(gap_s / steps)  # keep an outlier out of the running average
             return
         self._sample_s += gap_s
@@ -139,10 +139,10 @@ class Pace:
 
     def _add_sample(self, step_s: float) -> None:
         self._step_times.append(step_s)
-        self._regular_s = 0.0
+        self._longest_recurring_gap_s = 0.0
         for (first, first_s), (second, second_s) in combinations(self._long_gaps, 2):
             if self.observed_s - second <= PERIODS_MISSED_MAX * (second - first):
-                self._regular_s = max(self._regular_s, min(first_s, second_s))
+                self._longest_recurring_gap_s = max(self._longest_recurring_gap_s, min(first_s, second_s))
 
     @property
     def step_s(self) -> float | None:
@@ -152,10 +152,10 @@ class Pace:
             times.append(self._sample_s / self._sample_steps)
         return median(times) if len(times) > 2 else min(times, default=None)
 
-    def limit_s(self, floor_s: float) -> float:
+    def timeout_s(self, floor_s: float) -> float:
         """Return how long the job may make no progress before it counts as hung.
 
         This is the maximum of ``floor_s``, ``STEP_FACTOR`` times the median step time, and ``GAP_FACTOR``
         times the longest recurring gap.
         """
-        return max(floor_s, STEP_TIMES * (self.step_s or 0.0), GAP_TIMES * self._regular_s)
+        return max(floor_s, STEP_FACTOR * (self.step_s or 0.0), GAP_FACTOR * self._longest_recurring_gap_s)

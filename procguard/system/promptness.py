@@ -14,23 +14,23 @@ SLICE_NS = 500_000
 """In benchmarks of 0.1, 0.5, 1 and 2 ms slices, 0.5 ms delivered failure notifications fastest."""
 
 _MCL_CURRENT, _MCL_ONFAULT = 1, 4
-_SYSCALLS = {"x86_64": 314, "aarch64": 274}
-_ATTRIBUTES = struct.Struct("=IIQiIQQQ")
+_SCHED_SETATTR_NUMBERS = {"x86_64": 314, "aarch64": 274}
+_SCHED_ATTR = struct.Struct("=IIQiIQQQ")
 """``struct sched_attr``: size, policy, flags, nice, priority, runtime, deadline, period."""
 
 
-def run_promptly() -> bool:
+def request_short_time_slice() -> bool:
     """Request a short scheduler time slice for this thread and those it starts. Returns True on success.
 
     On a busy machine, a waking thread waits about 3 ms for a CPU. Since Linux 6.12, a thread with a shorter
     slice preempts others on wake-up. This needs no privileges, and does not increase the thread's CPU share.
     """
-    number = _SYSCALLS.get(platform.machine())
+    number = _SCHED_SETATTR_NUMBERS.get(platform.machine())
     if number is None or platform.system() != "Linux":
         return False
     try:
         nice = os.getpriority(os.PRIO_PROCESS, 0)
-        attributes = _ATTRIBUTES.pack(_ATTRIBUTES.size, os.SCHED_OTHER, 0, nice, 0, SLICE_NS, 0, 0)
+        attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, os.SCHED_OTHER, 0, nice, 0, SLICE_NS, 0, 0)
         if os.sched_getscheduler(0) != os.SCHED_OTHER:
             return False  # do not override a scheduling policy set by the user
         return bool(ctypes.CDLL(None, use_errno=True).syscall(number, 0, attributes, 0) == 0)
@@ -38,7 +38,7 @@ def run_promptly() -> bool:
         return False
 
 
-def stay_in_memory() -> bool:
+def lock_mapped_pages() -> bool:
     """Lock this process's current mappings in memory as they are accessed. Returns True on success.
 
     Otherwise, memory pressure can evict the code of an idle process. Paging it back in is slow, and can hang

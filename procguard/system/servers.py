@@ -60,7 +60,7 @@ def _bind(listener: socket.socket, address: Any, until: float) -> None:
         time.sleep(BIND_RETRY_S)
 
 
-class HeldPort:
+class ReservedPort:
     """Reserves a free port for a process that will bind it later.
 
     The port is bound but not listening. The kernel then never assigns it automatically, but a server that
@@ -82,7 +82,7 @@ class HeldPort:
         self._socket.close()
 
 
-class PromptRequests(BaseHTTPRequestHandler):
+class DeadlineRequestHandler(BaseHTTPRequestHandler):
     """A request handler whose ``timeout`` covers reading the whole request.
 
     The standard timeout applies per read, so a client that trickles bytes could hold a thread for hours.

@@ -19,12 +19,12 @@ class SignalRelay:
     gets every signal. Setting another wakeup descriptor later disables the relay.
     """
 
-    def __init__(self, received: Callable[[int], None]) -> None:
+    def __init__(self, callback: Callable[[int], None]) -> None:
         reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
         self._previous = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
         threading.Thread(
-            target=self._run, args=(reader, received), name="procguard-signals", daemon=True
+            target=self._run, args=(reader, callback), name="procguard-signals", daemon=True
         ).start()
 
     def close(self) -> None:
@@ -35,10 +35,10 @@ class SignalRelay:
             signal.set_wakeup_fd(self._previous if current == self._writer else current)
         os.close(self._writer)
 
-    def _run(self, reader: int, received: Callable[[int], None]) -> None:
+    def _run(self, reader: int, callback: Callable[[int], None]) -> None:
         while numbers := os.read(reader, 1):
             if self._previous >= 0:
                 with suppress(OSError):
                     os.write(self._previous, numbers)
-            received(numbers[0])
+            callback(numbers[0])
         os.close(reader)

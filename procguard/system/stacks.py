@@ -38,7 +38,7 @@ def walk(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
 
 def stack_of(frames: Iterable[tuple[FrameType, int]]) -> Stack:
     """Build a ``Stack`` from the result of ``walk`` or ``traceback.walk_tb``."""
-    return _shortened([(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in frames])
+    return _truncate([(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in frames])
 
 
 def parse_traceback(text: str) -> Stack:
@@ -50,10 +50,10 @@ def parse_dump(text: str) -> dict[int, Stack]:
     """Return the stacks in a ``faulthandler`` dump by thread ID. The main thread is last."""
     _, *parts = _THREAD.split(_ESCAPE.sub(lambda escape: chr(int(escape[0][2:], 16)), text))
     return {
-        int(parts[at], 16): _shortened(parse_traceback(parts[at + 1])[::-1]) for at in range(0, len(parts), 2)
+        int(parts[at], 16): _truncate(parse_traceback(parts[at + 1])[::-1]) for at in range(0, len(parts), 2)
     }
 
 
-def _shortened(stack: Stack) -> Stack:
+def _truncate(stack: Stack) -> Stack:
     stack = [frame for frame in stack if not frame[0].startswith("<frozen ")]
     return stack[:OUTER_FRAMES_MAX] + stack[OUTER_FRAMES_MAX:][-INNER_FRAMES_MAX:]

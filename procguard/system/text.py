@@ -7,11 +7,11 @@ from itertools import islice
 from urllib.parse import urlsplit
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
-_STEP = 1024.0
-GAP = "  "
+_UNIT_FACTOR = 1024.0
+COLUMN_GAP = "  "
 
 
-LISTED_MAX = 50
+JOINED_NAMES_MAX = 50
 
 
 def printable(text: str) -> str:
@@ -19,13 +19,13 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def listed(names: Collection[str]) -> str:
+def join_names(names: Collection[str]) -> str:
     """Join names with commas. A long list is cut off with "and N more"."""
-    left_out = len(names) - LISTED_MAX
-    return ", ".join(islice(names, LISTED_MAX)) + (f" and {left_out} more" if left_out > 0 else "")
+    left_out = len(names) - JOINED_NAMES_MAX
+    return ", ".join(islice(names, JOINED_NAMES_MAX)) + (f" and {left_out} more" if left_out > 0 else "")
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration, such as ``250 ms``, ``4.5 s`` or ``2 h 15 min``."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
@@ -37,12 +37,12 @@ def span(seconds: float) -> str:
     return f"{days} d {hours % 24} h" if days else f"{hours} h {minutes % 60} min"
 
 
-def amount(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Format a byte count, such as ``1.2 GiB`` or ``312 MiB``."""
     for unit in _UNITS[:-1]:
-        if count < _STEP:
+        if count < _UNIT_FACTOR:
             return f"{count:.1f} {unit}" if count < 10 and unit != "B" else f"{count:.0f} {unit}"
-        count /= _STEP
+        count /= _UNIT_FACTOR
     return f"{count:.1f} {_UNITS[-1]}"
 
 
@@ -86,7 +86,7 @@ def align(
 
 def table(rows: Sequence[Sequence[str]], right: Container[int] = (), *, indent: str = "  ") -> Iterator[str]:
     """Yield the lines of a table. ``right`` holds the indices of the right-aligned columns."""
-    return ((indent + GAP.join(row)).rstrip() for row in align(rows, right))
+    return ((indent + COLUMN_GAP.join(row)).rstrip() for row in align(rows, right))
 
 
 def is_http_url(text: str) -> bool:

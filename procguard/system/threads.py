@@ -18,7 +18,7 @@ from procguard.errors import without_frames
 _log = logging.getLogger(__name__)
 
 
-class RunsJobs(Protocol):
+class JobRunner(Protocol):
     """The ``JobThread`` interface, which simulations also implement."""
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
@@ -42,7 +42,7 @@ class JobThread:
     def submit(self, job: Callable[[], None]) -> Future[None]:
         """Queue a job without blocking. If the job raises, the exception is set on the future."""
         future: Future[None] = Future()
-        self._jobs.put(lambda: _run_for(future, job))
+        self._jobs.put(lambda: _run_and_set_result(future, job))
         return future
 
     def call(self, job: Callable[[], object]) -> None:
@@ -65,7 +65,7 @@ class JobThread:
             del job  # release the finished job before waiting for the next one
 
 
-def _run_for(future: Future[None], job: Callable[[], None]) -> None:
+def _run_and_set_result(future: Future[None], job: Callable[[], None]) -> None:
     try:
         job()
     except BaseException as error:  # noqa: BLE001 - propagated through the future

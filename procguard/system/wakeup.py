@@ -5,9 +5,9 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 
-_CALLS_MAX = 4096
+_RECV_BYTES_MAX = 4096
 
 
 class Wakeup:
@@ -18,7 +18,9 @@ class Wakeup:
     """
 
     def __init__(self) -> None:
-        self._reader, self._writer = map(own, socket.socketpair())  # forked children close their copies
+        self._reader, self._writer = map(
+            close_in_children, socket.socketpair()
+        )  # forked children close their copies
         self._reader.setblocking(False)
         self._writer.setblocking(False)
 
@@ -33,7 +35,7 @@ class Wakeup:
     def clear(self) -> None:
         """Reset the event. Call this before checking for work, so that no wake-up is lost."""
         with suppress(BlockingIOError):
-            self._reader.recv(_CALLS_MAX)
+            self._reader.recv(_RECV_BYTES_MAX)
 
     def close(self) -> None:
         self._reader.close()

@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from procguard.errors import Conflict, GuardError, LighthouseError, NotRegistered, UsageError
 
-FAULTS_SHOWN_MAX = 10
+VALIDATION_ERRORS_SHOWN_MAX = 10
 
 
 class Fault(BaseModel):
@@ -71,7 +71,10 @@ def validation_error(errors: Sequence[Any]) -> ApiError:
     if errors[0]["type"] == "json_invalid":
         place, why = errors[0]["loc"][-1], errors[0].get("ctx", {}).get("error", "")
         return invalid_json_error(f"{why}, character {place}")
-    found = [f"{'.'.join(map(str, error['loc']))}: {error['msg']}" for error in errors[:FAULTS_SHOWN_MAX]]
+    found = [
+        f"{'.'.join(map(str, error['loc']))}: {error['msg']}"
+        for error in errors[:VALIDATION_ERRORS_SHOWN_MAX]
+    ]
     what = "invalid request body or parameter"
     return ApiError(422, what, "; ".join(found), "see /docs for the request schema")
 

@@ -18,13 +18,15 @@ import procguard
 from procguard.errors import ProcGuardError
 from procguard.web.api_errors import ApiError, ErrorBody, as_api_error, invalid_json_error, validation_error
 
-PAGE = Path(__file__).parent / "page"
-API_PAGE = Path(__file__).parent / "api_page"
+DASHBOARD_DIR = Path(__file__).parent / "page"
+API_DOCS_DIR = Path(__file__).parent / "api_page"
 SWAGGER = ("fastapi_offline", "static")
 """The package that ships Swagger UI, and its asset directory."""
 TAGS = ("guard", "logs", "failures", "workers of other machines", "lighthouse", "health")
 """The OpenAPI tags, in display order."""
-_INLINE_SCRIPT = (PAGE / "index.html").read_text("utf-8").partition("<script>")[2].partition("</script>")[0]
+_INLINE_SCRIPT = (
+    (DASHBOARD_DIR / "index.html").read_text("utf-8").partition("<script>")[2].partition("</script>")[0]
+)
 _INLINE_SCRIPT_HASH = base64.b64encode(hashlib.sha256(_INLINE_SCRIPT.encode()).digest()).decode()
 HEADERS = {
     "Content-Security-Policy": "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; "
@@ -45,14 +47,14 @@ def make_app(routers: Sequence[APIRouter]) -> FastAPI:
         docs_url=None,
         redoc_url=None,
         default_response_class=_JsonLine,
-        responses={"4XX": _FAULT, "5XX": _FAULT},
+        responses={"4XX": _ERROR_RESPONSE_SCHEMA, "5XX": _ERROR_RESPONSE_SCHEMA},
     )
     for router in routers:
         app.include_router(router)
     for path, file in _FILES.items():
-        app.get(path, include_in_schema=False)(_sender(file))
-    app.mount("/docs/assets", _Files(packages=[SWAGGER]))
-    app.mount("/static", _Files(directory=PAGE))
+        app.get(path, include_in_schema=False)(_file_handler(file))
+    app.mount("/docs/assets", _NoCacheStaticFiles(packages=[SWAGGER]))
+    app.mount("/static", _NoCacheStaticFiles(directory=DASHBOARD_DIR))
     app.exception_handler(ApiError)(_handle_error)
     app.exception_handler(ProcGuardError)(_handle_error)
     app.exception_handler(RequestValidationError)(_handle_validation_error)
@@ -61,11 +63,11 @@ def make_app(routers: Sequence[APIRouter]) -> FastAPI:
     return app
 
 
-_FAULT = {"model": ErrorBody, "description": "The error, its cause, and a suggested fix"}
+_ERROR_RESPONSE_SCHEMA = {"model": ErrorBody, "description": "The error, its cause, and a suggested fix"}
 _FILES = {
-    "/": PAGE / "index.html",
-    "/docs": API_PAGE / "index.html",
-    "/docs/start.js": API_PAGE / "start.js",
+    "/": DASHBOARD_DIR / "index.html",
+    "/docs": API_DOCS_DIR / "index.html",
+    "/docs/start.js": API_DOCS_DIR / "start.js",
 }
 
 
@@ -83,7 +85,7 @@ class _App(FastAPI):
         return super().openapi()
 
 
-class _Files(StaticFiles):
+class _NoCacheStaticFiles(StaticFiles):
     """Static files that browsers always revalidate, so that a page never mixes files of two releases."""
 
     def file_response(self, *arguments: Any, **settings: Any) -> Response:
@@ -99,7 +101,7 @@ class _JsonLine(JSONResponse):
         return super().render(content) + b"\n"
 
 
-def _sender(file: Path) -> Callable[[], Awaitable[Response]]:
+def _file_handler(file: Path) -> Callable[[], Awaitable[Response]]:
 
     async def send() -> Response:
         return FileResponse(file, headers={"Cache-Control": "no-cache"})
@@ -107,17 +109,17 @@ def _sender(file: Path) -> Callable[[], Awaitable[Response]]:
     return send
 
 
-def _answer(error: ApiError) -> Response:
+def _error_response(error: ApiError) -> Response:
     return Response(error.body(), error.status, error.headers, "application/json")
 
 
 async def _handle_error(request: Request, error: Exception) -> Response:
-    return _answer(error if isinstance(error, ApiError) else as_api_error(error))
+    return _error_response(error if isinstance(error, ApiError) else as_api_error(error))
 
 
 async def _handle_validation_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, RequestValidationError)
-    return _answer(validation_error(error.errors()))
+    return _error_response(validation_error(error.errors()))
 
 
 async def _handle_http_error(request: Request, error: Exception) -> Response:
@@ -126,16 +128,18 @@ async def _handle_http_error(request: Request, error: Exception) -> Response:
     if error.status_code == 405:
         allowed = (error.headers or {}).get("Allow", "")
         remedy = f"use {allowed}" if allowed else "see /docs"
-        return _answer(ApiError(405, f"{path} does not support {method}", "", remedy, {"Allow": allowed}))
+        return _error_response(
+            ApiError(405, f"{path} does not support {method}", "", remedy, {"Allow": allowed})
+        )
     if error.status_code == 400:
-        return _answer(invalid_json_error("it is nested too deeply or is not UTF-8"))
-    return _answer(
+        return _error_response(invalid_json_error("it is nested too deeply or is not UTF-8"))
+    return _error_response(
         ApiError(404, f"{path} not found", "no route matches this path", "see /docs for the available routes")
     )
 
 
 async def _handle_internal_error(request: Request, error: Exception) -> Response:
     """The exception is not logged here, because the ``Gate`` middleware logs it."""
-    return _answer(
+    return _error_response(
         ApiError(500, "internal server error", "see the server log for details", "please report this bug")
     )

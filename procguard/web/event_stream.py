@@ -19,27 +19,27 @@ from procguard.guard.control.api import EVENTS_COUNT_MAX, GuardApi
 from procguard.guard.control.snapshot import GuardSnapshot
 from procguard.web.json_answer import as_json
 from procguard.web.pools import Pools
-from procguard.web.snapshots import STATUS_AGE_S_MAX, Snapshots, changes
+from procguard.web.snapshots import STATUS_AGE_S_MAX, Snapshots, diff_snapshots
 
 POLL_INTERVAL_S = 0.1
 KEEP_ALIVE_S = 15.0
 """The idle time after which an SSE comment is sent, to keep proxies connected and to detect dead clients."""
-CHUNKS_COUNT_MAX = 100
+QUEUED_CHUNKS_MAX = 100
 READERS_COUNT_MAX = 200
 
 
 class _Reader:
-    def __init__(self, after_seq: int | None, count: int, status: bool) -> None:
+    def __init__(self, after_seq: int | None, replay_count: int, include_status: bool) -> None:
         self.after_seq = after_seq
-        self.count = count
-        self.status = status
+        self.replay_count = replay_count
+        self.include_status = include_status
         self.is_new = True
         self.has_status = False
-        self.chunks: asyncio.Queue[bytes | None] = asyncio.Queue(CHUNKS_COUNT_MAX + 1)
+        self.chunks: asyncio.Queue[bytes | None] = asyncio.Queue(QUEUED_CHUNKS_MAX + 1)
 
     def put(self, chunk: bytes) -> None:
         """Queue a chunk. If the queue is full, queue None instead, which disconnects the client."""
-        if self.chunks.qsize() < CHUNKS_COUNT_MAX:
+        if self.chunks.qsize() < QUEUED_CHUNKS_MAX:
             self.chunks.put_nowait(chunk)
         elif not self.chunks.full():
             self.chunks.put_nowait(None)
@@ -52,11 +52,11 @@ class EventStream:
         run_id: Changes whenever the guard restarts. Event IDs have the form ``<run_id>-<sequence number>``.
     """
 
-    def __init__(self, guard: GuardApi, snapshots: Snapshots, pools: Pools, started: int) -> None:
+    def __init__(self, guard: GuardApi, snapshots: Snapshots, pools: Pools, run_id: int) -> None:
         self._guard = guard
         self._snapshots = snapshots
         self._pools = pools
-        self._started = started
+        self._run_id = run_id
         self._readers: set[_Reader] = set()
         self._poll_now = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -69,14 +69,14 @@ class EventStream:
     def is_full(self) -> bool:
         return len(self._readers) >= READERS_COUNT_MAX
 
-    async def read(self, last_id: str, count: int, status: bool) -> AsyncIterator[bytes]:
+    async def read(self, last_id: str, replay_count: int, include_status: bool) -> AsyncIterator[bytes]:
         """Replay past events, and then yield new ones as they occur.
 
         The replay starts after ``last_id``. If that ID is missing or malformed, the last ``replay_count``
         events are replayed. With ``include_status``, the stream also carries one full status snapshot,
         followed by diffs.
         """
-        reader = _Reader(self._seq_of(last_id), count, status)
+        reader = _Reader(self._parse_event_id(last_id), replay_count, include_status)
         self._readers.add(reader)
         self._poll_now.set()
         if self._task is None:
@@ -103,15 +103,15 @@ class EventStream:
         if self._task is not None:
             self._task.cancel()
 
-    def _seq_of(self, last_id: str) -> int | None:
+    def _parse_event_id(self, last_id: str) -> int | None:
         """Return the sequence number in an event ID, or None if the ID is malformed.
 
         An ID from before the guard restarted yields 0, so that the client replays from the beginning.
         """
-        started, _, seq = last_id.partition("-")
-        if not (started.isdecimal() and seq.isdecimal()):
+        run_id, _, seq = last_id.partition("-")
+        if not (run_id.isdecimal() and seq.isdecimal()):
             return None
-        return int(seq[:18]) if started == str(self._started) else 0
+        return int(seq[:18]) if run_id == str(self._run_id) else 0
 
     async def _run(self) -> None:
         try:
@@ -138,7 +138,7 @@ class EventStream:
             if reader.is_new:
                 reader.is_new = False
                 missed = await self._events(
-                    reader.after_seq, reader.count if reader.after_seq is None else EVENTS_COUNT_MAX
+                    reader.after_seq, reader.replay_count if reader.after_seq is None else EVENTS_COUNT_MAX
                 )
                 if old := b"".join(self._as_chunk(event) for event in missed if event["seq"] <= self._seq):
                     reader.put(old)
@@ -147,7 +147,7 @@ class EventStream:
         await self._poll_status()
 
     async def _poll_status(self) -> None:
-        wanted = [reader for reader in self._readers if reader.status]
+        wanted = [reader for reader in self._readers if reader.include_status]
         is_due = time.monotonic() - self._status_at >= STATUS_AGE_S_MAX
         if not wanted or not (is_due or any(not reader.has_status for reader in wanted)):
             return
@@ -155,7 +155,7 @@ class EventStream:
         self._status_at = time.monotonic()
         change = b""
         if before is not None and before != self._status:
-            change = _chunk("status", changes(before, self._status))
+            change = _chunk("status", diff_snapshots(before, self._status))
         whole = b""
         for reader in wanted:
             if not reader.has_status:
@@ -166,7 +166,7 @@ class EventStream:
                 reader.put(change)
 
     def _as_chunk(self, event: Mapping[str, Any]) -> bytes:
-        return _chunk("happened", json.dumps(event).encode(), f"{self._started}-{event['seq']}")
+        return _chunk("happened", json.dumps(event).encode(), f"{self._run_id}-{event['seq']}")
 
 
 def _chunk(kind: str, data: bytes, event_id: str = "") -> bytes:

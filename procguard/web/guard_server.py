@@ -28,7 +28,7 @@ def guard_server(
     Raises:
         ConfigError: The key for authenticating to the lighthouse (the quorum server) cannot be read.
     """
-    lighthouse = lighthouse_of(config)
+    lighthouse = configured_lighthouse(config)
     logs_to_console = config.logging.file is None or own_descriptor(config.logging.file) in (1, 2)
     return WebServer(
         config.web,
@@ -41,7 +41,7 @@ def guard_server(
     )
 
 
-def lighthouse_of(config: GuardConfig) -> Target | None:
+def configured_lighthouse(config: GuardConfig) -> Target | None:
     """Return the configured lighthouse, or None.
 
     ``web.lighthouse`` takes precedence, followed by the ``communication`` section of the configuration and

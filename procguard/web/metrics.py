@@ -14,7 +14,9 @@ from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import HealthState, JobView, MemberState, Snapshot
 
 
-def exposition(guard: GuardSnapshot | None, lighthouse: Snapshot | None, *, has_lighthouse: bool) -> bytes:
+def render_metrics(
+    guard: GuardSnapshot | None, lighthouse: Snapshot | None, *, has_lighthouse: bool
+) -> bytes:
     """Return the metrics in the Prometheus text format.
 
     Args:
@@ -113,7 +115,7 @@ def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iter
     yield from _cost_metrics(snapshot.jobs)
     yield from _health_metrics(snapshot.jobs)
     yield from _outcome_metrics(snapshot.jobs)
-    yield from _saved_metrics(snapshot.jobs)
+    yield from _checkpoint_metrics(snapshot.jobs)
     yield from _replica_metrics(snapshot.jobs)
 
 
@@ -167,7 +169,7 @@ def _outcome_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     yield from (outcomes, lost)
 
 
-def _saved_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
+def _checkpoint_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     metrics = {
         "snapshot_age_s": _gauge("job_snapshot_age_seconds", "Age of the newest snapshot.", "job_id"),
         "checkpoint_age_s": _gauge("job_checkpoint_age_seconds", "Age of the newest checkpoint.", "job_id"),

@@ -15,10 +15,10 @@ from procguard.web.api_errors import ApiError
 
 T = TypeVar("T")
 
-READS_COUNT = 4
-FILES_COUNT = 8
-COMMANDS_COUNT = 32
-WAITING_COUNT_MAX = 1_000
+READ_THREADS = 4
+FILE_THREADS = 8
+COMMAND_THREADS = 32
+PENDING_CALLS_MAX = 1_000
 """The limit on running and queued calls per pool."""
 
 
@@ -29,7 +29,7 @@ class _Pool:
         self._name = name
 
     async def run(self, call: Callable[[], T]) -> T:
-        if self._pending >= WAITING_COUNT_MAX:
+        if self._pending >= PENDING_CALLS_MAX:
             raise ApiError(503, f"too many {self._name} in progress", remedy="try again later")
         self._pending += 1
         try:
@@ -45,15 +45,15 @@ class Pools:
     """The server's thread pools. Use them only from its event loop."""
 
     def __init__(self) -> None:
-        self._reads = _Pool("reads", READS_COUNT)
-        self._files = _Pool("file operations", FILES_COUNT)
-        self._commands = _Pool("commands", COMMANDS_COUNT)
+        self._reads = _Pool("reads", READ_THREADS)
+        self._files = _Pool("file operations", FILE_THREADS)
+        self._commands = _Pool("commands", COMMAND_THREADS)
 
     async def read(self, call: Callable[[], T]) -> T:
         """Run a quick call on in-memory state."""
         return await self._reads.run(call)
 
-    async def use_files(self, call: Callable[[], T]) -> T:
+    async def run_io(self, call: Callable[[], T]) -> T:
         return await self._files.run(call)
 
     async def command(self, call: Callable[[], T]) -> T:

@@ -25,7 +25,7 @@ from procguard.config.tls import tls_context
 from procguard.guard.control.api import GuardApi
 from procguard.guard.remote.api import RemoteApi
 from procguard.system.servers import listening_socket
-from procguard.web.access.admission import VARIABLE, Admission
+from procguard.web.access.admission import TOKEN_ENV_VAR, Admission
 from procguard.web.access.connections import BoundedListener, BoundedProtocol, connections_max
 from procguard.web.access.gate import Gate
 from procguard.web.access.token import find_token
@@ -36,15 +36,15 @@ from procguard.web.routes.failures import FailureRoutes
 from procguard.web.routes.guard import GuardRoutes
 from procguard.web.routes.health import HealthRoutes
 from procguard.web.routes.launchers import LauncherRoutes
-from procguard.web.routes.lighthouse import LighthouseRoutes, no_events
+from procguard.web.routes.lighthouse import LighthouseRoutes, events_stub_router
 from procguard.web.routes.logs import LogRoutes
 from procguard.web.snapshots import STATUS_AGE_S_MAX, Cached, Snapshots
 
 _log = logging.getLogger(__name__)
 
 KEEP_ALIVE_S = 30
-CLOSE_S = 2
-START_S = 10.0
+SHUTDOWN_TIMEOUT_S = 2
+START_TIMEOUT_S = 10.0
 BACKLOG = 512
 
 
@@ -97,7 +97,7 @@ class WebServer:
             self._closers += [stream.close, logs.close]
             routers.append(FailureRoutes(guard, self._pools).router())
         else:
-            routers.append(no_events())
+            routers.append(events_stub_router())
         routers.append(HealthRoutes(snapshots, on_lighthouse, has_started).router())
         self.app = make_app(routers)
         self._server: uvicorn.Server | None = None
@@ -137,15 +137,15 @@ class WebServer:
             headers=list(HEADERS.items()),
             backlog=BACKLOG,
             timeout_keep_alive=KEEP_ALIVE_S,
-            timeout_graceful_shutdown=CLOSE_S,
+            timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
         )
         options.load()
         options.ssl = context
         self._server = uvicorn.Server(options)
         self._thread = threading.Thread(target=self._run, args=(listener,), name="procguard-web", daemon=True)
         self._thread.start()
-        self._is_open.wait(START_S)
-        self._announce(is_generated=not token.is_chosen)
+        self._is_open.wait(START_TIMEOUT_S)
+        self._announce(is_generated=not token.is_user_provided)
 
     def close(self) -> None:
         """Stop serving. Idempotent."""
@@ -156,7 +156,7 @@ class WebServer:
             with suppress(RuntimeError):  # the loop has already closed
                 self._loop.call_soon_threadsafe(self._close_routes)
         server.should_exit = True
-        self._thread.join(CLOSE_S + 3)
+        self._thread.join(SHUTDOWN_TIMEOUT_S + 3)
         self._pools.close()
 
     def _close_routes(self) -> None:
@@ -200,7 +200,7 @@ class WebServer:
         lines = [f"Web: {url}{query}{' (for this machine only)' if is_local else ''}"]
         if self._launchers is not None and not is_local:
             lines.append(
-                f"On each other machine: {VARIABLE}={self.token if is_generated else '...'} "
+                f"On each other machine: {TOKEN_ENV_VAR}={self.token if is_generated else '...'} "
                 f"procguard-worker --worker-id NAME --manager-url {url} --command '...'"
             )
         for line in lines:

@@ -22,30 +22,30 @@ class Cached(Generic[T]):
     def __init__(self, fetch: Callable[[], Awaitable[T]], age_s_max: float) -> None:
         self._fetch = fetch
         self._age_s_max = age_s_max
-        self._answer: asyncio.Future[T] | None = None
+        self._future: asyncio.Future[T] | None = None
         self._fetched_at = 0.0
 
     async def get(self) -> T:
         """Return the cached value, fetching it if it has expired. Concurrent callers share one fetch."""
-        answer, now = self._answer, time.monotonic()
+        answer, now = self._future, time.monotonic()
         if answer is None or (answer.done() and now - self._fetched_at > self._age_s_max):
-            answer = self._answer = asyncio.ensure_future(self._fetch())
+            answer = self._future = asyncio.ensure_future(self._fetch())
             self._fetched_at = now
         try:
             return await asyncio.shield(answer)
         except Exception:
-            if self._answer is answer:
-                self._answer = None
+            if self._future is answer:
+                self._future = None
             raise
 
-    def forget(self) -> None:
-        self._answer = None
+    def invalidate(self) -> None:
+        self._future = None
 
 
 Snapshots = Cached[GuardSnapshot]
 
 
-def changes(before: GuardSnapshot, after: GuardSnapshot) -> bytes:
+def diff_snapshots(before: GuardSnapshot, after: GuardSnapshot) -> bytes:
     """Return the differences as JSON: ``{"guard", "recovery", "workers": [changed], "removed": [ids]}``."""
     old = {worker.worker_id: worker for worker in before.workers}
     current_ids = {worker.worker_id for worker in after.workers}

@@ -25,7 +25,7 @@ from procguard.wire.protocol import KINDS, PROTOCOL_VERSION, Message
 M = TypeVar("M", bound=tuple[Any, ...])
 
 
-class _Head(Struct, array_like=True):
+class _Header(Struct, array_like=True):
     """Decodes only the first two items of a frame."""
 
     version: int
@@ -55,16 +55,16 @@ def _without_surrogates(value: Any) -> Any:
 _VERSION_AND_KIND = slice(1, 3)
 """Bytes 1 and 2 of a frame. This holds for arrays of under 16 items, which have a one-byte msgpack header."""
 
-_ANOTHER_LENGTH = "Expected `array` of length"
+_LENGTH_MISMATCH = "Expected `array` of length"
 """Part of msgspec's error message for a tuple with too few or too many fields."""
 
-_HEAD = 2
-_CLAIM = _HEAD + Hello._fields.index("claim")
+_HEADER_LENGTH = 2
+_CLAIM_INDEX = _HEADER_LENGTH + Hello._fields.index("claim")
 _QUORUMS_CACHED = 4
-_quorum_of = lru_cache(_QUORUMS_CACHED)(Decoder(QuorumClaim | None).decode)
+_decode_quorum_cached = lru_cache(_QUORUMS_CACHED)(Decoder(QuorumClaim | None).decode)
 _unpack = Decoder().decode
 _pack = Encoder(enc_hook=_as_built_in).encode
-_head_of = Decoder(_Head).decode
+_decode_header = Decoder(_Header).decode
 
 
 class Codec(Generic[M]):
@@ -82,7 +82,9 @@ class Codec(Generic[M]):
     ) -> None:
         self.version = version
         self._peer_level = peer_level
-        self._ends_with_level = {kind for kind in kinds.values() if _last_field(kind) == "capability_level"}
+        self._kinds_with_capability_level = {
+            kind for kind in kinds.values() if _last_field(kind) == "capability_level"
+        }
         self.kinds = dict(kinds)
         self._numbers = {message: number for number, message in kinds.items()}
         self._decoders: dict[bytes, tuple[type[M], Callable[[bytes], tuple[Any, ...]]]] = {}
@@ -105,7 +107,7 @@ class Codec(Generic[M]):
         if level is None:
             level = self._peer_level
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
-        if kind in self._ends_with_level and not fields[-1]:
+        if kind in self._kinds_with_capability_level and not fields[-1]:
             # Omit a trailing capability_level of 0. Older peers take a slow path for unknown fields.
             fields = fields[:-1]
         frame = (self.version, self._numbers[kind], *fields)
@@ -125,12 +127,12 @@ class Codec(Generic[M]):
             try:
                 fields = fields_of(frame)
             except ValidationError as error:
-                if _ANOTHER_LENGTH not in str(error):
+                if _LENGTH_MISMATCH not in str(error):
                     raise
-                fields = fields_of(_without_later_fields(frame, kind))
+                fields = fields_of(_strip_unknown_fields(frame, kind))
             return tuple.__new__(kind, fields[2:])
         except Exception as error:  # noqa: BLE001 - malformed input must never crash the receiver
-            raise ProtocolError(_with_field(str(error), kind)) from None
+            raise ProtocolError(_describe_error(str(error), kind)) from None
 
     def try_decode(self, frame: bytes) -> M | None:
         """Like ``decode``, but returns None for an invalid frame, without the cost of an error message."""
@@ -139,13 +141,13 @@ class Codec(Generic[M]):
             try:
                 return tuple.__new__(kind, fields_of(frame)[2:])
             except ValidationError as error:
-                return self.decode(frame) if _ANOTHER_LENGTH in str(error) else None
+                return self.decode(frame) if _LENGTH_MISMATCH in str(error) else None
         except Exception:  # noqa: BLE001 - malformed input must never crash the receiver
             return None
 
     def _decoder_of(self, frame: bytes) -> tuple[type[M], Callable[[bytes], tuple[Any, ...]]]:
         try:
-            head = _head_of(frame)
+            head = _decode_header(frame)
         except Exception as error:  # noqa: BLE001 - older msgspec can raise UnicodeDecodeError
             raise ProtocolError(f"not a message [version, kind, ...]: {error}") from None
         if head.version != self.version:
@@ -163,8 +165,8 @@ class Codec(Generic[M]):
         if key not in self._decoders:
             fields_of: Callable[[bytes], tuple[Any, ...]] = Decoder(_frame_type(kind)).decode
             if kind is Hello:
-                unread = Decoder(_frame_type(kind, claim=_UnreadClaim | None)).decode
-                fields_of = _with_claim_cache(unread, fields_of)
+                decode_shallow = Decoder(_frame_type(kind, claim=_RawClaim | None)).decode
+                fields_of = _with_claim_cache(decode_shallow, fields_of)
             self._decoders[key] = kind, fields_of
         return self._decoders[key]
 
@@ -186,13 +188,13 @@ class ClientCodec(Generic[M]):
         return message
 
 
-def _without_later_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
+def _strip_unknown_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
     """Drop the fields that a newer release has appended to a message or to its nested tuples.
 
     This allows rolling upgrades. It is several times slower than normal decoding, so it is only a fallback.
     """
     values = _unpack(frame)
-    return _pack([*values[:_HEAD], *_known_fields(values[_HEAD:], kind)])
+    return _pack([*values[:_HEADER_LENGTH], *_known_fields(values[_HEADER_LENGTH:], kind)])
 
 
 def _known_fields(value: Any, hint: Any) -> Any:
@@ -220,7 +222,7 @@ def _field_types(record: Any) -> tuple[Any, ...]:
     return tuple([hints[name] for name in record._fields])
 
 
-class _UnreadClaim(NamedTuple):
+class _RawClaim(NamedTuple):
     """A ``Claim`` whose ``quorum`` is still encoded."""
 
     incarnation: Incarnation
@@ -228,7 +230,7 @@ class _UnreadClaim(NamedTuple):
 
 
 def _with_claim_cache(
-    unread: Callable[[bytes], tuple[Any, ...]], in_full: Callable[[bytes], tuple[Any, ...]]
+    decode_shallow: Callable[[bytes], tuple[Any, ...]], decode_full: Callable[[bytes], tuple[Any, ...]]
 ) -> Callable[[bytes], tuple[Any, ...]]:
     """Return a ``Hello`` decoder that memoizes the decoding of ``claim.quorum``.
 
@@ -238,14 +240,14 @@ def _with_claim_cache(
 
     def fields_of(frame: bytes) -> tuple[Any, ...]:
         try:
-            fields = unread(frame)
-            claim = fields[_CLAIM]
+            fields = decode_shallow(frame)
+            claim = fields[_CLAIM_INDEX]
             if claim is None:
                 return fields
-            known = Claim(claim.incarnation, _quorum_of(bytes(claim.quorum)))
-            return (*fields[:_CLAIM], known, *fields[_CLAIM + 1 :])
+            known = Claim(claim.incarnation, _decode_quorum_cached(bytes(claim.quorum)))
+            return (*fields[:_CLAIM_INDEX], known, *fields[_CLAIM_INDEX + 1 :])
         except Exception:  # noqa: BLE001 - decode again in full to get a descriptive error
-            return in_full(frame)
+            return decode_full(frame)
 
     return fields_of
 
@@ -254,16 +256,16 @@ def _last_field(kind: Any) -> str | None:
     return next(reversed(kind._fields), None)
 
 
-def _frame_type(kind: Any, **instead: Any) -> Any:
+def _frame_type(kind: Any, **type_overrides: Any) -> Any:
     """Return a ``NamedTuple`` type for a whole frame: the version, the kind and the message's fields."""
-    hints = get_type_hints(kind, include_extras=True) | instead
+    hints = get_type_hints(kind, include_extras=True) | type_overrides
     fields = [("frame_version", int), ("frame_kind", int), *((name, hints[name]) for name in kind._fields)]
     frame: Any = NamedTuple("frame", fields)  # type: ignore[misc]  # the fields are dynamic
     frame._field_defaults.update(kind._field_defaults)
     return frame
 
 
-def _with_field(problem: str, kind: Any) -> str:
+def _describe_error(problem: str, kind: Any) -> str:
     """Make a msgspec error readable by replacing a path such as ``$[5][2]`` with ``Hello.process[2]``."""
     what, _, path = problem.partition(" - at `$[")
     index, _, inside = path.rstrip("`").partition("]")

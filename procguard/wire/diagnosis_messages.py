@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from procguard.wire.messages import QuorumId, Seconds, Text, Token, UInt63, optional_fields
 
-PROBED_MAX = 8
+PROBE_TARGETS_MAX = 8
 
 
 class SavedState(NamedTuple):
@@ -43,14 +43,14 @@ class Diagnose(NamedTuple):
     """Asks a rank to test its connections to peers. Resent with the same ``number`` until it replies."""
 
     number: UInt63
-    addresses: Annotated[tuple[Text, ...], Meta(max_length=PROBED_MAX)]
+    addresses: Annotated[tuple[Text, ...], Meta(max_length=PROBE_TARGETS_MAX)]
     """The process group addresses to probe. If empty, the rank reports its training thread's stack."""
 
 
 class Diagnosis(NamedTuple):
     token: Token
     number: UInt63
-    unreachable: Annotated[tuple[Text, ...], Meta(max_length=PROBED_MAX)]
+    unreachable: Annotated[tuple[Text, ...], Meta(max_length=PROBE_TARGETS_MAX)]
     stack: Text
 
 

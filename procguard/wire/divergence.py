@@ -19,11 +19,11 @@ from typing import NamedTuple
 
 from procguard.wire.messages import Divergence, Participant
 
-MARK = b"\n\x01state "
+CHECKSUM_MARKER = b"\n\x01state "
 _CHECKSUM_LINE = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
 
 
-class StateSum(NamedTuple):
+class StateChecksum(NamedTuple):
     heals: bool
     """Whether the replica should heal if it has diverged. If False, the divergence is only reported."""
     sums: tuple[int, ...]
@@ -32,26 +32,26 @@ class StateSum(NamedTuple):
     """The step at which the replica last healed or resumed, or 0 if never. None in a periodic check."""
 
 
-def with_sum(text: bytes, reported: StateSum | None) -> bytes:
+def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:
     """Append a checksum line to ``text``, the rest of a quorum request's ``data`` field."""
     if reported is None:
         return text
     sums = " ".join([f"{each:016x}" for each in reported.sums])
     after = "" if reported.healed_at is None else f" after {reported.healed_at}"
-    return text + MARK + f"{'heal' if reported.heals else 'tell'} {sums}{after}".encode()
+    return text + CHECKSUM_MARKER + f"{'heal' if reported.heals else 'tell'} {sums}{after}".encode()
 
 
-def split_checksum(data: bytes) -> tuple[bytes, StateSum | None]:
+def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
     """The inverse of ``append_checksum``. Without a valid checksum line, return ``(data, None)``."""
-    text, mark, last = data.rpartition(MARK)
+    text, mark, last = data.rpartition(CHECKSUM_MARKER)
     match = _CHECKSUM_LINE.fullmatch(last) if mark else None
     if match is None:
         return data, None
     sums = tuple([int(each, 16) for each in match[2].split()])
-    return text, StateSum(match[1] == b"heal", sums, None if match[3] is None else int(match[3]))
+    return text, StateChecksum(match[1] == b"heal", sums, None if match[3] is None else int(match[3]))
 
 
-def of_group(ranks: Iterable[Participant]) -> StateSum | None:
+def combine_checksums(ranks: Iterable[Participant]) -> StateChecksum | None:
     """Combine the checksums of a replica's ranks, in order. Return None if any rank has none."""
     reported = [split_checksum(rank.data)[1] for rank in ranks]
     known = [each for each in reported if each is not None]
@@ -59,12 +59,14 @@ def of_group(ranks: Iterable[Participant]) -> StateSum | None:
         return None
     sums = tuple([one for each in known for one in each.sums])
     healed_at = max([each.healed_at for each in known if each.healed_at is not None], default=None)
-    return StateSum(all(each.heals for each in known), sums, healed_at)
+    return StateChecksum(all(each.heals for each in known), sums, healed_at)
 
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     """Return how a quorum's replicas differ, or None if they agree or too few report a checksum."""
-    reported = [(p, state) for p in participants if MARK in p.data and (state := split_checksum(p.data)[1])]
+    reported = [
+        (p, state) for p in participants if CHECKSUM_MARKER in p.data and (state := split_checksum(p.data)[1])
+    ]
     if len(reported) < 2:
         return None
     furthest = max((p.step, p.committed_in) for p in participants)

@@ -156,7 +156,7 @@ class CauseKind(IntEnum):
     """An operator sent a ``Kill`` request."""
 
 
-_IN_WORDS = {
+_CAUSE_DESCRIPTIONS = {
     CauseKind.LEFT: "left",
     CauseKind.PROCESS_EXIT: "process exited",
     CauseKind.PROCESS_REPLACED: "process replaced itself (exec)",
@@ -186,7 +186,7 @@ class Cause(NamedTuple):
         return self.kind not in (CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED)
 
     def __str__(self) -> str:
-        words = _IN_WORDS[self.kind]
+        words = _CAUSE_DESCRIPTIONS[self.kind]
         if self.kind is CauseKind.LEFT and self.signal is not None:
             words = f"left after receiving {signal_name(self.signal)}"
         elif self.signal is not None:
@@ -659,7 +659,7 @@ class Reason(IntEnum):
     """The members of the last quorum are still training in it and have not requested a new one."""
 
 
-_WAITS_FOR = {
+_REASON_DESCRIPTIONS = {
     Reason.NOBODY_ASKED: "no replica has requested a quorum",
     Reason.TOO_FEW_REPLICAS: "too few replicas are ready",
     Reason.NO_MAJORITY: "the requesting replicas are not a majority",
@@ -681,7 +681,7 @@ class QuorumWaiting(NamedTuple):
     def __str__(self) -> str:
         replicas = "replica" if len(self.missing) == 1 else "replicas"
         missing = f"; missing: {replicas} {', '.join(self.missing)}" if self.missing else ""
-        return f"{_WAITS_FOR[self.reason]}, {self.have} of {self.need}{missing}"
+        return f"{_REASON_DESCRIPTIONS[self.reason]}, {self.have} of {self.need}{missing}"
 
 
 class Excluded(NamedTuple):
@@ -794,14 +794,14 @@ class Divergence(NamedTuple):
     """The replicas in ``odd`` that load the majority's state."""
 
     def __str__(self) -> str:
-        odd, when = _enumerated(self.odd), f"after step {self.step}"
+        odd, when = _format_names(self.odd), f"after step {self.step}"
         if not self.majority:
             return f"the states of {odd} differ {when}; there is no majority, so no replica is healed"
-        healing_note = f"; {_enumerated(self.healing)} will heal" if self.healing else ""
-        return f"the state of {odd} differs from that of {_enumerated(self.majority)} {when}{healing_note}"
+        healing_note = f"; {_format_names(self.healing)} will heal" if self.healing else ""
+        return f"the state of {odd} differs from that of {_format_names(self.majority)} {when}{healing_note}"
 
 
-def _enumerated(names: tuple[str, ...]) -> str:
+def _format_names(names: tuple[str, ...]) -> str:
     if len(names) > NAMED_MAX:
         names = (*names[: NAMED_MAX - 1], f"{len(names) - NAMED_MAX + 1} more")
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))

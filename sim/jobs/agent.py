@@ -13,10 +13,10 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from procguard.agent import core
-from procguard.agent.core import AgentCore, Ending, Outcome
+from procguard.agent.core import AgentCore, Outcome, OutcomeKind
 from procguard.agent.replicas.budget import RestartBudget
 from procguard.agent.replicas.job import MAX_RESTARTS, UNLIMITED_RESTARTS
-from procguard.agent.replicas.layout import Share
+from procguard.agent.replicas.layout import GroupPlacement
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.standalone import StandaloneRendezvous
@@ -102,10 +102,10 @@ class Agent:
     name: str
     run_id: str
 
-    def __init__(self, launcher: Launcher, share: Share) -> None:
+    def __init__(self, launcher: Launcher, placement: GroupPlacement) -> None:
         cluster = self.cluster = launcher.cluster
-        self.launcher, self.group, self._share = launcher, str(share.replica), share
-        self.name = f"agent{self.group}.{share.node_rank}#{cluster.world.numbers()}"
+        self.launcher, self.group, self._placement = launcher, str(placement.replica), placement
+        self.name = f"agent{self.group}.{placement.node_rank}#{cluster.world.numbers()}"
         self.run_id = f"train-replica{self.group}"
         self.os_process, self.status = OsProcess(cluster.clock), Status()
         self.is_stopped = False
@@ -113,7 +113,7 @@ class Agent:
         self.workers: list[Rank] = []
         self.memberships: list[_NodeMembership] = []
         self.departure_file = launcher.file(f"{self.group}.departure")
-        budget = RestartBudget(MAX_RESTARTS, refills=True)
+        budget = RestartBudget(MAX_RESTARTS, reset_on_progress=True)
         self._link = SupervisorLink(cast("Any", launcher.file(f"{self.group}.json")), budget)
         self._core, self._inbox = AgentCore(), Queue()
         self._steps = StepWatch(None, STALLED_RESTARTS, cluster.clock)
@@ -180,27 +180,29 @@ class Agent:
             self._report()
             self._take(self._inbox.get())
         outcome, error = self._outcome, self._calls.error
-        has_result = outcome.ending is not Ending.SIGNALED and not isinstance(error, LighthouseUnreachable)
-        self._link.report(self._round.number, self._steps.last_step, has_result=has_result)
+        has_final_result = outcome.ending is not OutcomeKind.SIGNALED and not isinstance(
+            error, LighthouseUnreachable
+        )
+        self._link.report(self._round.number, self._steps.last_step, has_final_result=has_final_result)
         self._calls.end(outcome)
         if outcome.signal is not None:
             self._exit(SIGNAL_BASE + outcome.signal)
         elif error is not None:
             raise error
         else:
-            self._exit(DONE if outcome.ending is Ending.SUCCEEDED else self._failure_code)
+            self._exit(DONE if outcome.ending is OutcomeKind.SUCCEEDED else self._failure_code)
 
     def _rendezvous(self) -> Rendezvous:
-        plan, share = self.cluster.plan, self._share
-        if share.nodes == 1:
+        plan, placement = self.cluster.plan, self._placement
+        if placement.nodes == 1:
             return StandaloneRendezvous(self.run_id, plan.workers, UNLIMITED_RESTARTS)
         options = NodeOptions(
             self.run_id,
             self.name,
             f"node{self.launcher.node_rank}",
             plan.workers,
-            RunLimits(share.nodes, share.nodes, 0.0, UNLIMITED_RESTARTS),
-            share.node_rank,
+            RunLimits(placement.nodes, placement.nodes, 0.0, UNLIMITED_RESTARTS),
+            placement.node_rank,
             join_timeout_s=plan.quorum_timeout_s,
             connect_timeout_s=plan.quorum_timeout_s,
             keep_alive_s=KEEP_ALIVE_S,
@@ -229,7 +231,7 @@ class Agent:
         if self._round.number and not why:
             has_failed = event.round.restart_count > self._round.restart_count
             why = self._link.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
-        self._step(core.NotJoined(why, Ending.FAILED) if why else event)
+        self._step(core.NotJoined(why, OutcomeKind.FAILED) if why else event)
 
     def _worker_exited(self, worker: Rank) -> None:
         cause = worker.exit_cause
@@ -250,7 +252,7 @@ class Agent:
                     self._start(effect.round)
                 case core.StopWorkers():
                     self._stop(effect)
-                case core.CountFailure():
+                case core.ReportFailure():
                     self._calls.count_failure(effect.text)
                 case core.Leave():
                     self._calls.leave()
@@ -273,7 +275,7 @@ class Agent:
     def _stop(self, stop: core.StopWorkers) -> None:
         for worker in self.workers:
             if worker.is_alive:
-                self.cluster.invariants.terminates(worker, stop.because)
+                self.cluster.invariants.terminates(worker, stop.reason)
                 worker.receive_signal(stop.signal or signal.SIGTERM)
         if not self._is_stopping:
             self._is_stopping = True

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 from procguard.agent.embedded_lighthouse import RESTART_DELAY_S
 from procguard.agent.replicas import core, link
-from procguard.agent.replicas.layout import shares
+from procguard.agent.replicas.layout import place_groups
 from procguard.agent.replicas.reporter import Reporter
-from procguard.agent.replicas.supervisor import AGENT_EXIT_S, LINGER_S
+from procguard.agent.replicas.supervisor import AGENT_EXIT_GRACE_S, LINGER_S
 from procguard.client.departure import read_departure
 from procguard.exit_codes import LOST_PEERS
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S, Agent
@@ -37,8 +37,8 @@ class Launcher:
         self.started_at = cluster.clock.now
         self.was_signaled = False
         self.agents: dict[str, Agent] = {}
-        found = shares(plan.replicas, plan.nodes, node_rank, (), plan.workers)
-        self._shares = {str(share.replica): share for share in found}
+        found = place_groups(plan.replicas, plan.nodes, node_rank, (), plan.workers)
+        self._placements = {str(placement.replica): placement for placement in found}
         self._directory: dict[str, bytes] = {}
         if self.hosts_lighthouse:
             cluster.lighthouse.start(Disk.NONE)
@@ -83,17 +83,17 @@ class Launcher:
             "train",
             self.launch_id,
             plan.replicas,
-            list(self._shares),
+            list(self._placements),
             plan.nodes,
             self.node_rank,
-            may_be_late=plan.nodes > 1 and not plan.shares_launch_id,
+            has_per_node_launch_id=plan.nodes > 1 and not plan.shares_launch_id,
             hosts_lighthouse=self.hosts_lighthouse,
-            stop_timeout_s=SHUTDOWN_TIMEOUT_S + AGENT_EXIT_S,
+            stop_timeout_s=SHUTDOWN_TIMEOUT_S + AGENT_EXIT_GRACE_S,
             quorum_timeout_s=plan.quorum_timeout_s,
         )
         supervision, reporter = core.Supervision(settings, clock.now), Reporter(self._socket)
         while True:
-            for name in self._shares:
+            for name in self._placements:
                 supervision.observe(name, self._status(name))
             received = self._socket.received
             reporter.exchange(supervision)
@@ -103,9 +103,9 @@ class Launcher:
                 if isinstance(effect, core.Exit):
                     return effect.code
                 self._perform(effect)
-            self._directory.pop(link.FINISHED, None)
+            self._directory.pop(link.FINISHED_MARKER, None)
             if supervision.forbids_restarts:
-                self._directory[link.FINISHED] = b""
+                self._directory[link.FINISHED_MARKER] = b""
             if not supervision.has_started and clock.now - self.started_at > plan.quorum_timeout_s:
                 return LOST_PEERS
             self._take(supervision, self.inbox.get(POLL_INTERVAL_S))
@@ -133,7 +133,7 @@ class Launcher:
             self.cluster.invariants.launcher_logged(self, effect.text)
         elif isinstance(effect, core.StartAgent):
             self._link(effect.group).clear()
-            self.agents[effect.group] = Agent(self, self._shares[effect.group])
+            self.agents[effect.group] = Agent(self, self._placements[effect.group])
         elif effect.force:
             self.cluster.clock.after(0.0, self.agents[effect.group].die)
         else:

@@ -87,7 +87,7 @@ class Rank(TrainerProcess):
             replica.shutdown()
             self._handles_signals = False
         self.task.sleep(script.exit_s * self.random.uniform(0.2, 1.0))
-        self.departure._note_exit(self.attempt)
+        self.departure._record_clean_exit(self.attempt)
         self.pg.has_left = True
         self._exit(0 if self.has_completed else script.stopped_exit_code)
 

@@ -145,7 +145,7 @@ class _Conversation(SessionThread):
     """Runs the loop of the rendezvous thread from the virtual clock instead of a thread."""
 
     def __init__(self, session: NodeSession, transport: Socket) -> None:
-        self.session, self.called_off, self.callbacks = session, "", []
+        self.session, self.cancel_reason, self.callbacks = session, "", []
         self.changed: Any = Condition()
         self._last_canceled_round, self._is_closed = None, False
         self._socket, transport.on_input = transport, self.wake
@@ -168,8 +168,8 @@ class _Conversation(SessionThread):
                 self._socket.send(codec.encode(effect.message))
             else:
                 self._socket.reconnect()
-        self.called_off = self.session.called_off
-        if self.called_off and self.session.round is not self._last_canceled_round:
+        self.cancel_reason = self.session.cancel_reason
+        if self.cancel_reason and self.session.round is not self._last_canceled_round:
             self._last_canceled_round = self.session.round
             for callback in self.callbacks:
                 callback()
@@ -195,8 +195,8 @@ def virtual_system(clock: VirtualClock) -> Iterator[None]:
     replacements: list[tuple[object, str, object]] = [
         (lighthouse_rendezvous, "time", time),
         (lighthouse_rendezvous, "SessionThread", _Conversation),
-        (lighthouse_rendezvous, "HeldPort", held_port),
-        (standalone, "HeldPort", held_port),
+        (lighthouse_rendezvous, "ReservedPort", held_port),
+        (standalone, "ReservedPort", held_port),
         (round_calls, "JobThread", _JobThread),
         (reporter, "time", time),
         (departure, "atexit", SimpleNamespace(register=lambda *call: None)),

@@ -42,7 +42,7 @@ def crash(manager):
 
 
 def assert_trained(directory, steps):
-    assert_equals_reference(CheckpointDirectory(directory / "checkpoints").place(steps), steps, prefix="net")
+    assert_equals_reference(CheckpointDirectory(directory / "checkpoints").dir_of(steps), steps, prefix="net")
 
 
 @FRAMEWORKS
@@ -59,7 +59,7 @@ def test_a_finished_job_trains_again_only_if_its_step_limit_is_raised(tmp_path, 
 def test_a_crashed_job_resumes_from_an_in_memory_snapshot(tmp_path, monkeypatch, framework, step):
     train = getattr(framework_checkpoints, f"with_{framework}")
     with closing(keeper.SnapshotKeeper()) as node:
-        monkeypatch.setenv(keeper.VARIABLE, node.environment[keeper.VARIABLE])
+        monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])
         with pytest.raises(Crash):
             train(tmp_path, 12, at(step, crash), snapshot_every=1)
         assert train(tmp_path, 12, lambda manager: None, snapshot_every=1) == list(range(step, 13))

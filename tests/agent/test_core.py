@@ -15,12 +15,10 @@ from procguard.agent.core import (
     Adopted,
     AgentCore,
     AwaitOthers,
-    CountFailure,
     Effect,
     End,
-    Ending,
     Event,
-    FailureCounted,
+    FailureReported,
     Join,
     Joined,
     KillWorkers,
@@ -30,7 +28,9 @@ from procguard.agent.core import (
     NotStarted,
     OthersFinished,
     Outcome,
+    OutcomeKind,
     Ready,
+    ReportFailure,
     RoundCanceled,
     Signaled,
     StartWorkers,
@@ -74,18 +74,18 @@ def test_a_run_succeeds_when_the_workers_of_all_nodes_have_succeeded() -> None:
     core = running()
     assert effects_of(core, WorkerExited(1, CLEAN_EXIT)) == []
     assert effects_of(core, WorkerExited(0, CLEAN_EXIT)) == [AwaitOthers()]
-    assert outcome_of(effects_of(core, OthersFinished())) == Outcome(Ending.SUCCEEDED)
+    assert outcome_of(effects_of(core, OthersFinished())) == Outcome(OutcomeKind.SUCCEEDED)
     assert core.state is WorkerState.SUCCEEDED
 
 
 def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() -> None:
     core = running()
     count, stop = effects_of(core, WorkerExited(1, ERROR_EXIT))
-    assert isinstance(count, CountFailure)
+    assert isinstance(count, ReportFailure)
     assert isinstance(stop, StopWorkers)
     assert not stop.is_final
     assert effects_of(core, WorkerExited(0, ERROR_EXIT)) == [], "a second failure in the round is not counted"
-    assert effects_of(core, FailureCounted(True)) == [], "the workers have not exited yet"
+    assert effects_of(core, FailureReported(True)) == [], "the workers have not exited yet"
     assert effects_of(core, WorkersStopped()) == [Join()]
     assert effects_of(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
 
@@ -93,8 +93,8 @@ def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() ->
 def test_a_failure_ends_the_run_if_no_restarts_are_left() -> None:
     core = running()
     effects_of(core, WorkerExited(1, ERROR_EXIT), WorkersStopped())
-    outcome = outcome_of(effects_of(core, FailureCounted(False)))
-    assert outcome.ending is Ending.FAILED
+    outcome = outcome_of(effects_of(core, FailureReported(False)))
+    assert outcome.ending is OutcomeKind.FAILED
     assert "exit code 1" in outcome.text
     assert core.state is WorkerState.FAILED
 
@@ -104,7 +104,7 @@ def test_a_non_retryable_exit_code_fails_the_run_without_a_restart(code: int) ->
     core = running()
     (stop,) = effects_of(core, WorkerExited(0, Exit(ExitKind.ERROR, code)))
     assert isinstance(stop, StopWorkers)
-    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.FAILED
+    assert outcome_of(effects_of(core, WorkersStopped())).ending is OutcomeKind.FAILED
 
 
 def test_the_unfit_node_exit_code_makes_the_node_leave_the_rendezvous() -> None:
@@ -113,7 +113,7 @@ def test_the_unfit_node_exit_code_makes_the_node_leave_the_rendezvous() -> None:
     assert leave == Leave()
     assert isinstance(stop, StopWorkers)
     assert stop.is_final
-    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.UNFIT
+    assert outcome_of(effects_of(core, WorkersStopped())).ending is OutcomeKind.UNFIT
 
 
 def test_a_canceled_round_restarts_all_workers_without_counting_a_failure() -> None:
@@ -142,16 +142,16 @@ def test_finished_workers_restart_if_the_round_is_canceled() -> None:
 def test_a_hang_counts_as_a_failure_and_an_unkillable_worker_ends_the_run() -> None:
     core = running()
     count, _ = effects_of(core, WorkerHangs(0, "no progress"))
-    assert isinstance(count, CountFailure)
+    assert isinstance(count, ReportFailure)
     assert core.state is WorkerState.UNHEALTHY
     core = running()
-    effects_of(core, WorkerHangs(0, "state D", is_stuck=True))
-    assert outcome_of(effects_of(core, WorkersStopped((0,)))) == Outcome(Ending.FAILED, "state D")
+    effects_of(core, WorkerHangs(0, "state D", is_uninterruptible=True))
+    assert outcome_of(effects_of(core, WorkersStopped((0,)))) == Outcome(OutcomeKind.FAILED, "state D")
 
 
 def test_a_worker_that_survives_sigkill_ends_the_run() -> None:
     core = running()
-    effects_of(core, WorkerExited(0, ERROR_EXIT), FailureCounted(True))
+    effects_of(core, WorkerExited(0, ERROR_EXIT), FailureReported(True))
     assert "SIGKILL" in outcome_of(effects_of(core, WorkersStopped((1,)))).text
 
 
@@ -162,13 +162,15 @@ def test_a_signal_stops_the_workers_and_a_second_signal_kills_them() -> None:
     assert isinstance(stop, StopWorkers)
     assert (stop.signal, stop.is_final) == (signal.SIGINT, True)
     assert effects_of(core, Signaled(signal.SIGINT)) == [KillWorkers()]
-    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(Ending.SIGNALED, signal=signal.SIGINT)
+    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(
+        OutcomeKind.SIGNALED, signal=signal.SIGINT
+    )
 
 
 def test_a_signal_during_a_restart_ends_the_run_without_restarting() -> None:
     core = running()
     effects_of(core, WorkerExited(0, ERROR_EXIT), Signaled(signal.SIGTERM))
-    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.SIGNALED
+    assert outcome_of(effects_of(core, WorkersStopped())).ending is OutcomeKind.SIGNALED
 
 
 @pytest.mark.parametrize("late", [Joined(round_of()), NotJoined("closed")])
@@ -183,13 +185,17 @@ def test_a_worker_that_cannot_be_started_ends_the_run_without_a_restart() -> Non
     core = running()
     (stop,) = effects_of(core, NotStarted("no such program"))
     assert isinstance(stop, StopWorkers)
-    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(Ending.NOT_STARTED, "no such program")
+    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(
+        OutcomeKind.NOT_STARTED, "no such program"
+    )
 
 
 def test_a_failed_rendezvous_ends_the_run() -> None:
     core = AgentCore()
     effects_of(core, Ready())
-    assert outcome_of(effects_of(core, NotJoined("1 of 2 nodes"))) == Outcome(Ending.NO_ROUND, "1 of 2 nodes")
+    assert outcome_of(effects_of(core, NotJoined("1 of 2 nodes"))) == Outcome(
+        OutcomeKind.RENDEZVOUS_FAILED, "1 of 2 nodes"
+    )
 
 
 def test_adopted_workers_keep_running() -> None:

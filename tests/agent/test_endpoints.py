@@ -31,7 +31,7 @@ def test_rendezvous_options_resolve_to_the_expected_plan(options, plan):
 
 
 def test_with_authentication_keys_the_endpoint_must_be_an_existing_lighthouse():
-    assert resolve(JOB._replace(endpoint="a:7", node_rank=0), has_keys=True).mode is Mode.EXTERNAL
+    assert resolve(JOB._replace(endpoint="a:7", node_rank=0), has_credentials=True).mode is Mode.EXTERNAL
 
 
 def test_port_0_is_rejected_for_several_nodes():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from procguard.agent.failures import exit_code_of, report, root_cause, status_of
+from procguard.agent.failures import exit_code_of, launcher_exit_code, report, root_cause
 from procguard.agent.spec import ProcessFailure
 from procguard.process.exits import Exit, ExitKind
 
@@ -48,9 +48,9 @@ def test_the_report_truncates_a_long_list_of_secondary_failures() -> None:
 
 
 def test_the_agent_exit_code_follows_the_first_failure() -> None:
-    assert status_of(root_cause([failure(0, 2.0, 5), failure(1, 1.0, 7)])) == 7
-    assert status_of(failure(0, 1.0, -9)) == 137
-    assert status_of(failure(0, 1.0, -15, ended_by_agent=True)) == 1
+    assert launcher_exit_code(root_cause([failure(0, 2.0, 5), failure(1, 1.0, 7)])) == 7
+    assert launcher_exit_code(failure(0, 1.0, -9)) == 137
+    assert launcher_exit_code(failure(0, 1.0, -15, ended_by_agent=True)) == 1
 
 
 def test_exit_codes_follow_the_subprocess_convention() -> None:

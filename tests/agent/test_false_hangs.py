@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from procguard.agent.watch.step_watch import StepWatch
-from procguard.agent.worker_monitor import OtherNodes
+from procguard.agent.worker_monitor import IdleTimeExchange
 from procguard.wire.progress_messages import Report
 from tests.adapters.communication.test_contract import eventually
 
@@ -128,7 +128,7 @@ def test_a_pause_or_progress_on_another_node_prevents_the_timeout(report, is_hun
 
         return share
 
-    nodes = [OtherNodes(watch, share_as(name)) for name, watch in enumerate(watches)]
+    nodes = [IdleTimeExchange(watch, share_as(name)) for name, watch in enumerate(watches)]
     for watch, node in zip(watches, nodes, strict=True):
         watch.on_report(Report(1, step=1))
         node.exchange(1)

@@ -77,7 +77,7 @@ def test_the_local_agent_reports_the_worker_group_state(tmp_path: Path) -> None:
     ("target", "replacement"),
     [
         ("procguard.agent.files.logs.tempfile", SimpleNamespace(mkdtemp=raise_enomem)),
-        ("procguard.agent.preparation.Preparation.starts", raise_enomem),
+        ("procguard.agent.preparation.Preparation.prepare_workers", raise_enomem),
         (
             "procguard.process.spawn.subprocess",
             SimpleNamespace(Popen=raise_enomem, DEVNULL=subprocess.DEVNULL),

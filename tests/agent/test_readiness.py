@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.readiness import TIMEOUT_S, Commands, GpuMemory, Readiness
+from procguard.agent.readiness import RELEASE_TIMEOUT_S, CommandRunner, GpuMemory, Readiness
 from tests.agent.conftest import Run
 
 
@@ -32,15 +32,15 @@ def test_a_check_that_cannot_start_or_times_out_logs_a_warning(caplog: pytest.Lo
     assert "timed out after 0.1 s" in caplog.text
 
 
-class FakeGpus(Commands):
+class FakeGpus(CommandRunner):
     """A fake ``nvidia-smi`` that returns the given outputs in order and sleeps in virtual time."""
 
     def __init__(self, *used: str) -> None:
         super().__init__()
         self.now, self.outputs, self.last_command = 0.0, list(used), [""]
 
-    def run(self, words: object, timeout_s: float) -> tuple[int, str]:
-        self.last_command = list(words)  # type: ignore[call-overload]
+    def run(self, command: object, timeout_s: float) -> tuple[int, str]:
+        self.last_command = list(command)  # type: ignore[call-overload]
         return 0, self.outputs.pop(0) if len(self.outputs) > 1 else self.outputs[0]
 
     def sleep(self, time_s: float) -> None:
@@ -73,12 +73,12 @@ def test_gpu_memory_that_is_never_freed_delays_only_one_restart(
     memory = GpuMemory(environment, gpus, lambda: gpus.now)
     for _ in range(3):
         memory.await_free()
-    assert TIMEOUT_S <= gpus.now < TIMEOUT_S + 1
+    assert RELEASE_TIMEOUT_S <= gpus.now < RELEASE_TIMEOUT_S + 1
     assert "GPU 0 70000 MiB" in caplog.text
 
 
 def test_nvidia_smi_is_run_only_if_it_is_on_the_path(environment: dict[str, str]) -> None:
-    memory = GpuMemory(environment, Commands())
+    memory = GpuMemory(environment, CommandRunner())
     memory.await_free()
     assert memory._before == {"0": 10}
     without = FakeGpus("0, 10")

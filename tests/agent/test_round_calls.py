@@ -28,10 +28,10 @@ class CanceledDuringJoin(StandaloneRendezvous):
         self._call()
         return joined
 
-    def called_off(self) -> str:
+    def cancel_reason(self) -> str:
         return self._why
 
-    def on_called_off(self, callback: Callable[[], None]) -> None:
+    def on_canceled(self, callback: Callable[[], None]) -> None:
         self._call = callback
 
 

@@ -85,7 +85,7 @@ def test_an_early_alert_is_raised_once_before_the_progress_timeout_expires() -> 
     assert worker.watch.check() is None
     late = worker.after(10.0)
     assert late.why == "no step for 40 s after step 2 (typical step time: 1.00 s)"
-    assert not late.not_restarting
+    assert not late.no_restart_reason
     assert worker.watch.check() is None
 
 
@@ -94,7 +94,7 @@ def test_a_learned_timeout_causes_a_restart_only_after_enough_steps_were_observe
         worker = WatchedWorker("auto")
         worker.steps(count, 1.0)
         assert worker.after(50.0).is_early
-        assert bool(worker.after(10.0).not_restarting) is not is_confident
+        assert bool(worker.after(10.0).no_restart_reason) is not is_confident
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_hang_after_collectives_causes_a_restart(timeout, has_manager, restarts)
         assert worker.after(5.0) is None
         worker.watch.on_report(Report(100, collectives=True))
     assert worker.after(50.0).is_early
-    assert bool(worker.after(10.0).not_restarting) is not restarts
+    assert bool(worker.after(10.0).no_restart_reason) is not restarts
 
 
 def test_collectives_do_not_reset_the_progress_timeout_once_steps_are_reported():
@@ -121,7 +121,7 @@ def test_collectives_do_not_reset_the_progress_timeout_once_steps_are_reported()
     worker.steps(1, 1.0)
     assert worker.after(8.0).is_early
     worker.watch.on_report(Report(100, collectives=True))
-    assert not worker.after(2.0).not_restarting
+    assert not worker.after(2.0).no_restart_reason
 
 
 def test_progress_report_without_a_step_starts_the_timeout_but_records_no_step():
@@ -129,7 +129,7 @@ def test_progress_report_without_a_step_starts_the_timeout_but_records_no_step()
     worker = WatchedWorker(10.0)
     worker.watch.on_report(report)
     assert worker.after(8.0).is_early
-    assert not worker.after(2.0).not_restarting
+    assert not worker.after(2.0).no_restart_reason
     assert worker.watch.last_step is None
 
 
@@ -137,15 +137,15 @@ def test_a_manager_that_hangs_in_its_first_step_causes_a_warning():
     worker = WatchedWorker(None)
     worker.watch.on_report(Report(100, is_state=True, manager=0.0))
     assert worker.after(50.0).is_early
-    assert worker.after(10.0).is_expected
+    assert worker.after(10.0).expects_progress
 
 
 def test_a_timeout_before_the_first_step_only_warns():
     worker = WatchedWorker(10.0)
     assert worker.after(100.0).is_early
     late = worker.after(1.0)
-    assert late.not_restarting
-    assert not late.is_expected
+    assert late.no_restart_reason
+    assert not late.expects_progress
 
 
 @pytest.mark.parametrize(("next_ranks", "restarts"), [([0], True), ([5], False)])
@@ -157,7 +157,7 @@ def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ran
     assert worker.after(8.0).is_early
     if restarts:
         assert worker.after(201.0) is None
-    assert bool(worker.after(2.0).not_restarting) is not restarts
+    assert bool(worker.after(2.0).no_restart_reason) is not restarts
 
 
 def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
@@ -178,7 +178,7 @@ def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_th
     worker.steps(1000, 1.0)
     for step, timeout_s in (990, 60.0), (1100, 120.0), (1200, 60.0), (1300, 60.0):
         assert worker.after(timeout_s - 1).is_early
-        assert not worker.after(1.0).not_restarting
+        assert not worker.after(1.0).no_restart_reason
         worker.watch.begin_round(1, RANKS, [0])
         worker.watch.on_report(Report(100, step=step))
 
@@ -213,7 +213,7 @@ def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
         worker.watch.on_report(Report(7, is_left_behind=True))
         assert "left behind" in worker.after(15.0).why
     alerts = [(worker.after(5.0), worker.now) for _ in range(200)]
-    restarts = [at for late, at in alerts if late and not (late.is_early or late.not_restarting)]
+    restarts = [at for late, at in alerts if late and not (late.is_early or late.no_restart_reason)]
     assert restarts == ([restarts_after] if restarts_after else [])
 
 
@@ -226,7 +226,7 @@ def test_a_replica_that_is_left_behind_while_healing_is_restarted_unless_it_rejo
     if has_returned:
         worker.watch.on_report(Report(100, waiting=1, is_state=True, manager=600.0))
     alerts = [worker.watch.on_report(healing) or worker.after(5.0) for _ in range(130)]
-    assert any(late and not (late.is_early or late.not_restarting) for late in alerts) is not has_returned
+    assert any(late and not (late.is_early or late.no_restart_reason) for late in alerts) is not has_returned
 
 
 @pytest.mark.parametrize("line", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
@@ -309,7 +309,7 @@ time.sleep(1000)
 @pytest.mark.parametrize(("last_steps", "stalled"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
 def test_progress_after_a_rollback_is_relative_to_the_last_attempt(last_steps, stalled):
     """After a rollback, an attempt makes progress if it reaches a higher step than the previous attempt."""
-    steps = Steps(follows_rollbacks=True)
+    steps = Steps(allow_rollback=True)
     for attempt, step in enumerate(last_steps):
         steps.report(1, step)
         count = steps.end_round(attempt + 1, {1: 0})

@@ -101,5 +101,5 @@ def test_losing_a_node_under_torch_rendezvous_cancels_the_round(monkeypatch):
     nodes[0].finished()
     nodes[1].leave()
     assert not nodes[0].all_finished(30)
-    assert "heartbeat" in nodes[0].called_off()
+    assert "heartbeat" in nodes[0].cancel_reason()
     nodes[0].leave()

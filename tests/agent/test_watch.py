@@ -42,7 +42,7 @@ def line(pid: int = 1, scope: str = "step", at: float = 10.0, signal: int = 9) -
 def test_a_timer_expires_unless_it_is_released() -> None:
     timers = Timers()
     for each in (line(1), line(2, at=12.0), line(1, at=-1.0)):
-        timers.take(each)
+        timers.handle_request(each)
     assert timers.next_deadline() == 12.0
     assert timers.take_expired(11.9) == []
     assert timers.take_expired(12.0) == [Timer(2, "step", 12.0, 9)]
@@ -52,7 +52,7 @@ def test_a_timer_expires_unless_it_is_released() -> None:
 def test_only_the_earliest_expired_timer_of_a_process_is_reported() -> None:
     timers = Timers()
     for each in (line(1, "b", 11.0), line(1, "a", 10.0), line(1, "c", 99.0)):
-        timers.take(each)
+        timers.handle_request(each)
     assert [timer.scope for timer in timers.take_expired(12.0)] == ["a"]
     assert timers.take_expired(100.0) == []
 
@@ -71,16 +71,16 @@ def test_only_the_earliest_expired_timer_of_a_process_is_reported() -> None:
 )
 def test_a_malformed_timer_is_rejected(request_line: bytes) -> None:
     with pytest.raises(ProtocolError):
-        Timers().take(request_line)
+        Timers().handle_request(request_line)
 
 
 def test_the_number_of_timers_is_limited() -> None:
     timers = Timers()
     for number in range(TIMERS_COUNT_MAX):
-        timers.take(line(number))
+        timers.handle_request(line(number))
     with pytest.raises(ProtocolError, match="limit"):
-        timers.take(line(TIMERS_COUNT_MAX))
-    timers.take(line(0, at=-1.0))
+        timers.handle_request(line(TIMERS_COUNT_MAX))
+    timers.handle_request(line(0, at=-1.0))
 
 
 def test_a_worker_is_stuck_only_after_continuous_uninterruptible_sleep() -> None:

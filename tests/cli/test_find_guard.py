@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.cli.find_guard import find_guard, only_guard
+from procguard.cli.find_guard import find_guard, sole_running_guard
 from procguard.env import guard_folders
 from procguard.errors import GuardUnreachable, UsageError
 from procguard.guard.control.socket_file import PATH_BYTES_MAX
@@ -25,7 +25,7 @@ def config_directory(short_dir: Path, name: str) -> Path:
 
 
 def test_the_only_running_guard_is_found_without_flags(short_dir: Path) -> None:
-    assert only_guard() is None
+    assert sole_running_guard() is None
     with fake_guard(short_dir, folders=guard_folders()) as (server, _):
         assert find_guard().socket == server.path
     with pytest.raises(GuardUnreachable, match=r"no guard is running .*`procguard --config FILE`"):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.cli.follow_logs import LOST_POLLS_MAX, RotatingFile
+from procguard.cli.follow_logs import BACKUP_WAIT_POLLS_MAX, RotatingFile
 from procguard.process.log_position import backup
 
 
@@ -182,7 +182,7 @@ def test_read_resumes_after_truncation_without_a_backup(log: Path, log_file: Rot
     log_file.read()
     os.truncate(log, 0)
     append(log, b"three\n")
-    assert b"".join(log_file.read() for _ in range(LOST_POLLS_MAX + 1)) == b"three\n"
+    assert b"".join(log_file.read() for _ in range(BACKUP_WAIT_POLLS_MAX + 1)) == b"three\n"
 
 
 def test_a_renamed_and_recreated_file_is_followed(log: Path, log_file: RotatingFile) -> None:

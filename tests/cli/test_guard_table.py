@@ -15,7 +15,7 @@ from procguard.cli.guard_table import (
     guard_lines,
     style_of,
     task_rows,
-    without_usage,
+    without_volatile_fields,
 )
 from tests.guard.fake_guard import STARTED_AT, worker
 
@@ -169,11 +169,13 @@ def test_the_details_column_shows_the_exit_cause_and_the_next_action(
 
 def test_snapshots_that_differ_only_in_cpu_and_memory_usage_count_as_unchanged() -> None:
     before = snapshot(UP, WAITING)
-    assert without_usage(before) == without_usage(
+    assert without_volatile_fields(before) == without_volatile_fields(
         snapshot({**UP, "cpu_percent": 3.0, "rss_bytes": 1}, WAITING)
     )
-    assert without_usage(before) != without_usage(snapshot({**UP, "pid": 5}, WAITING))
-    assert without_usage(before) != without_usage(snapshot(UP, WAITING, recovery=RECOVERY))
+    assert without_volatile_fields(before) != without_volatile_fields(snapshot({**UP, "pid": 5}, WAITING))
+    assert without_volatile_fields(before) != without_volatile_fields(
+        snapshot(UP, WAITING, recovery=RECOVERY)
+    )
 
 
 def test_task_rows_and_event_lines_are_formatted_and_escaped() -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from procguard.cli.follow_logs import POLLS_PER_PATH_REQUEST, LogPrinter, follow_logs
+from procguard.cli.follow_logs import POLLS_PER_LOG_PATH_REFRESH, LogPrinter, follow_logs
 from procguard.cli.guard_verbs import new_events, width_of_terminal
 from procguard.env import guard_folders
 from procguard.errors import GuardError
@@ -256,7 +256,7 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
         client.path = short_dir / "nobody.sock"
         client.close()
 
-    nothing = [lambda: None] * (POLLS_PER_PATH_REQUEST + 1)
+    nothing = [lambda: None] * (POLLS_PER_LOG_PATH_REFRESH + 1)
     pause = scripted_pause(
         add(out, "one\n"),
         rotate,

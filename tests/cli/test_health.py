@@ -21,7 +21,7 @@ def render(request, capsys):
             return as_text(Snapshot(7, 600.0, SETTINGS, (job,), ()), Address("localhost", 1))
         if request.param == "report":
             return report_page([job], None, [], 1e9)
-        failures._print(FailureData((job,), None, 1e9, []), 20)
+        failures._print_failures(FailureData((job,), None, 1e9, []), 20)
         return capsys.readouterr().out
 
     return render

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.cli.incidents import HEADINGS, as_lines, clock, notable_incidents, row, share, summary
+from procguard.cli.incidents import (
+    HEADINGS,
+    format_local_time,
+    format_narrow_row,
+    format_percent,
+    notable_incidents,
+    row,
+    summary,
+)
 from procguard.wire.messages import Cause, CauseKind
 from procguard.wire.snapshot_messages import CostView
 from tests.cli.incident_views import LEFT, incident, job
@@ -14,7 +22,7 @@ NOW = 1_766_000_000.0
 
 def test_a_row_shows_the_cause_cost_and_recovery_of_an_incident() -> None:
     assert row(incident(9, "b"), NOW) == (
-        clock(NOW - 60),
+        format_local_time(NOW - 60),
         "b",
         "killed by SIGKILL",
         "3",
@@ -27,8 +35,8 @@ def test_a_row_shows_the_cause_cost_and_recovery_of_an_incident() -> None:
 
 
 def test_a_narrow_terminal_wraps_a_row_between_fields() -> None:
-    assert as_lines(HEADINGS, row(incident(9, "b"), NOW), 60) == [
-        f"{clock(NOW - 60)}  b  killed by SIGKILL",
+    assert format_narrow_row(HEADINGS, row(incident(9, "b"), NOW), 60) == [
+        f"{format_local_time(NOW - 60)}  b  killed by SIGKILL",
         "    notified 3; next step after 31 ms; lost 1 step, 24 ms;",
         "    rejoined 2.1 s, 98 steps",
     ]
@@ -67,4 +75,4 @@ def test_the_summary_describes_the_cost_of_failures() -> None:
     ("ratio", "expected"), [(1.0, "100 %"), (0.999_999, "99.99 %"), (0.5, "50 %"), (0.98765, "98.77 %")]
 )
 def test_only_a_ratio_of_one_is_shown_as_100_percent(ratio: float, expected: str) -> None:
-    assert share(ratio) == expected
+    assert format_percent(ratio) == expected

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from procguard.main import main
 from procguard.transport.zmq.key_files import read_allowed
-from procguard.transport.zmq.keys import MEMBER, OPERATOR, Listed, fingerprint
+from procguard.transport.zmq.keys import MEMBER, OPERATOR, KeyIdentity, fingerprint
 from tests.keys import Keys
 
 
@@ -23,12 +23,12 @@ def keys(*arguments: str) -> Result:
     return CliRunner().invoke(main, ["keys", *arguments])
 
 
-def listed(directory: str = "DIR") -> set[Listed]:
+def listed(directory: str = "DIR") -> set[KeyIdentity]:
     return set(read_allowed(Path(directory) / "allowed").values())
 
 
-A, B, C = (Listed(MEMBER, name) for name in "abc")
-ME = Listed(OPERATOR, "me")
+A, B, C = (KeyIdentity(MEMBER, name) for name in "abc")
+ME = KeyIdentity(OPERATOR, "me")
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ class DrainDuringRestart:
         self.scenario.silence("a", "b")
         self.scenario.restart()
 
-    def snapshot_now(self) -> Snapshot:
+    def fetch_snapshot(self) -> Snapshot:
         return self.scenario.core.snapshot(JOB, self.scenario.now)
 
     def request_drain(self, replica: DrainTarget) -> None:
@@ -51,7 +51,7 @@ def test_the_drain_request_is_resent_when_the_replica_reconnects_to_the_restarte
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     drain = DrainDuringRestart({"b": 1.0})
-    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    wait_for_drain(drain.draining, drain.fetch_snapshot, drain.request_drain, drain.pause)
     assert (drain.requested_at, drain.scenario.now) == ([1.0], 1.5)
     assert capsys.readouterr().out == "Replica b has left at step 12\n"
 
@@ -60,7 +60,7 @@ def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     drain = DrainDuringRestart({})
-    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    wait_for_drain(drain.draining, drain.fetch_snapshot, drain.request_drain, drain.pause)
     assert (drain.requested_at, drain.scenario.now) == ([], 2.0)
     assert capsys.readouterr().out == "Replica b has left\n"
 
@@ -68,11 +68,11 @@ def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
 def test_drain_waits_until_a_member_of_the_previous_quorum_reconnects() -> None:
     """Replica "a" reconnects first and reports that "b" was in its quorum, so the command waits for "b"."""
     drain = DrainDuringRestart({"a": 0.5, "b": 1.5}, in_quorum=True)
-    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    wait_for_drain(drain.draining, drain.fetch_snapshot, drain.request_drain, drain.pause)
     assert drain.requested_at == [1.5]
 
 
 def test_the_wait_for_the_drained_replica_is_extended_while_other_replicas_reconnect() -> None:
     drain = DrainDuringRestart({"a": 1.5, "b": 3.0})
-    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    wait_for_drain(drain.draining, drain.fetch_snapshot, drain.request_drain, drain.pause)
     assert drain.requested_at == [3.0]

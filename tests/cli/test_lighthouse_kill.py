@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from procguard.admin import commands
-from procguard.admin.commands import choose, command
+from procguard.admin.commands import find_live_replica, send_command
 from procguard.admin.query import Target
 from procguard.env import Address
 from procguard.errors import LighthouseUnreachable, UsageError
@@ -28,7 +28,7 @@ def snapshot(*names: str, dead: str = "") -> Snapshot:
 
 
 def test_a_replica_name_is_enough_if_only_one_job_has_it() -> None:
-    job_id, member = choose(snapshot("a", "b", "other:c"), "c", "")
+    job_id, member = find_live_replica(snapshot("a", "b", "other:c"), "c", "")
     assert (job_id, member.replica_id, member.state) == ("other", "c", MemberState.ALIVE)
 
 
@@ -38,21 +38,21 @@ def test_the_lookup_waits_for_a_replica_after_a_lighthouse_restart(monkeypatch: 
     answers = [empty, empty, whole, empty, empty._replace(uptime_s=60.0)]
     monkeypatch.setattr(commands, "ask", lambda *asked: answers.pop(0))
     nowhere = Target(Address("localhost", 1), "")
-    assert commands.look_up(nowhere, "a", "", 1.0, lambda seconds: None)[2].replica_id == "a"
+    assert commands.fetch_replica(nowhere, "a", "", 1.0, lambda seconds: None)[2].replica_id == "a"
     with pytest.raises(UsageError, match="no replica a"):
-        commands.look_up(nowhere, "a", "", 1.0, lambda seconds: None)
+        commands.fetch_replica(nowhere, "a", "", 1.0, lambda seconds: None)
     assert answers == []
 
 
 def test_a_name_in_several_jobs_requires_the_job_option() -> None:
     both = snapshot("a", "other:a")
     with pytest.raises(UsageError, match=r"replica a .*other, train.*--job"):
-        choose(both, "a", "")
-    assert choose(both, "a", "other")[0] == "other"
+        find_live_replica(both, "a", "")
+    assert find_live_replica(both, "a", "other")[0] == "other"
 
 
 def test_a_live_replica_is_preferred_over_a_failed_one() -> None:
-    assert choose(snapshot("a", "other:a", dead="a"), "a", "")[0] == "other"
+    assert find_live_replica(snapshot("a", "other:a", dead="a"), "a", "")[0] == "other"
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_live_replica_is_preferred_over_a_failed_one() -> None:
 )
 def test_an_unknown_or_failed_replica_is_a_usage_error(name: str, job_id: str, expected: str) -> None:
     with pytest.raises(UsageError, match=expected):
-        choose(snapshot("a", "other:b", dead="a"), name, job_id)
+        find_live_replica(snapshot("a", "other:b", dead="a"), name, job_id)
 
 
 def test_an_unanswered_eviction_reports_that_its_outcome_is_unknown(
@@ -73,7 +73,7 @@ def test_an_unanswered_eviction_reports_that_its_outcome_is_unknown(
 ) -> None:
     kill = Kill("train", "a", Incarnation(1, 1))
     with pytest.raises(LighthouseUnreachable, match="outcome is unknown"):
-        command(
+        send_command(
             Target(Address("127.0.0.1", default_port), "the default", Keys(tmp_path / "keys").operator),
             kill,
             0.05,

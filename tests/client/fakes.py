@@ -286,7 +286,7 @@ class FakeMembership:
         """For each request, whether the previous quorum could be reused."""
         self.timeouts_s: list[float] = []
         self.later: list[tuple[float, Callable[[], None]]] = []
-        self.can_stand = False
+        self.can_reuse_quorum = False
         self.has_valid_lease = True
         """Whether the replica may still reuse its last quorum without contacting the lighthouse."""
         self.is_lighthouse_unreachable = False
@@ -353,7 +353,7 @@ class FakeMembership:
     def report_uncaught(self, error: BaseException) -> None:
         self.reported.append(error)
 
-    def announce(self, reason, step):
+    def record_leave_reason(self, reason, step):
         self.announced = reason, step
 
     def update_vitals(self, compute_us, nonfinite_steps):

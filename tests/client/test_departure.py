@@ -53,12 +53,12 @@ def test_the_leave_reason_in_a_finally_block_reflects_the_exception_and_the_stop
 def test_the_agents_reason_takes_precedence_over_the_trainers(tmp_path, signaled, stated, expected):
     """As an exception, a trainer's ``JOB_STOPPED`` is kept if the agent's reason is ``STOPPED``."""
     departure_file = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
-    SupervisorLink(tmp_path / "0.json").interrupt(signaled)
-    assert departure_file.state(stated, 5) is read_departure(path).reason is expected
+    SupervisorLink(tmp_path / "0.json").set_stop_reason(signaled)
+    assert departure_file.record(stated, 5) is read_departure(path).reason is expected
 
 
 def test_a_stop_recorded_before_the_agents_signal_keeps_its_reason(tmp_path):
     departure_file = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
-    departure_file.state(LeaveReason.STOPPED, 5)
-    SupervisorLink(tmp_path / "0.json").interrupt(LeaveReason.FAILED)
-    assert departure_file.state(LeaveReason.STOPPED, 5) is LeaveReason.STOPPED
+    departure_file.record(LeaveReason.STOPPED, 5)
+    SupervisorLink(tmp_path / "0.json").set_stop_reason(LeaveReason.FAILED)
+    assert departure_file.record(LeaveReason.STOPPED, 5) is LeaveReason.STOPPED

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from procguard.client.options import DEFAULT_JOB, ManagerOptions, heals_divergence, parse_may_differ
+from procguard.client.options import DEFAULT_JOB, ManagerOptions, parse_may_differ, should_heal_divergence
 from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.system.proc import process_name
@@ -41,7 +41,7 @@ def resolve(environ: dict[str, str] | None = None, **arguments: Any) -> ManagerO
 def test_options_have_defaults_without_arguments_or_environment_variables() -> None:
     options = resolve()
     assert options.lighthouse == Address("lighthouse", 1)
-    assert options.where == "lighthouse:1 (given as lighthouse_addr)"
+    assert options.lighthouse_description == "lighthouse:1 (given as lighthouse_addr)"
     assert options.job_id == DEFAULT_JOB
     assert options.replica_id == process_name(os.getpid())
     assert options.proactive
@@ -79,9 +79,9 @@ def test_the_state_check_environment_variable_overrides_the_argument() -> None:
 
 
 def test_on_divergence_and_may_differ_are_validated() -> None:
-    assert (heals_divergence("heal"), heals_divergence("report")) == (True, False)
+    assert (should_heal_divergence("heal"), should_heal_divergence("report")) == (True, False)
     with pytest.raises(UsageError, match=r"manager\.on_divergence"):
-        heals_divergence(print)
+        should_heal_divergence(print)
     assert parse_may_differ(["rng"]) == ("rng",)
     with pytest.raises(UsageError, match=r"may_differ is 'rng';"):
         parse_may_differ("rng")
@@ -113,7 +113,7 @@ def test_environment_variables_apply_without_arguments() -> None:
         lighthouse_addr=None,
     )
     assert options.lighthouse == Address("other", 2)
-    assert "PROCGUARD_LIGHTHOUSE" in options.where
+    assert "PROCGUARD_LIGHTHOUSE" in options.lighthouse_description
     assert options.job_id == "job"
     assert options.replica_id == "3"
     assert not options.proactive
@@ -121,7 +121,7 @@ def test_environment_variables_apply_without_arguments() -> None:
 
 def test_the_address_description_names_its_environment_variable() -> None:
     options = resolve({"TORCHFT_LIGHTHOUSE": "other:2"}, lighthouse_addr=None)
-    assert options.where == "other:2 (from TORCHFT_LIGHTHOUSE)"
+    assert options.lighthouse_description == "other:2 (from TORCHFT_LIGHTHOUSE)"
 
 
 @pytest.mark.parametrize("hostname", ["node-1.cluster", "10.0.0.1", "::1", "[::1]"])

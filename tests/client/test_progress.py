@@ -45,7 +45,7 @@ each_pause = pytest.mark.parametrize("pause", PAUSES.values(), ids=PAUSES)
 def forget_supervisors():
     for heart in tuple(heartbeat._hearts):
         heart.close()
-    heartbeat._process_heart.cache_clear()
+    heartbeat._default_heart.cache_clear()
     progress._reporter.cache_clear()
 
 
@@ -116,12 +116,12 @@ def test_all_progress_calls_reset_the_agents_timer_but_only_beat_and_the_manager
     REPORTS[name](Harness().replica)
     for report in agent():
         watch.on_report(report)
-    assert bool(after(61.0).not_restarting) is (name in ("beat", "Manager"))
+    assert bool(after(61.0).no_restart_reason) is (name in ("beat", "Manager"))
     watch.on_report(Report(report.pid, 1))
     now[0] += 40.0
     watch.on_report(report)
     assert after(40.0) is None
-    assert not after(21.0).not_restarting
+    assert not after(21.0).no_restart_reason
 
 
 @pytest.mark.parametrize("name", REPORTS)
@@ -239,7 +239,7 @@ def test_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(age
             watch.on_report(report)
         now += 61.0
         late = watch.check() and watch.check()
-        return bool(late and not late.not_restarting)
+        return bool(late and not late.no_restart_reason)
 
     assert restarts_after(lambda: report_progress(2))
     assert not restarts_after(Harness().replica.shutdown)

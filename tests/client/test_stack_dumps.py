@@ -6,7 +6,7 @@ from pathlib import Path
 
 from procguard.client.stack_dumps import STACK_SIGNAL, write_stacks_when_asked
 from procguard.process.health.notify_socket import Datagram, NotifySocket
-from procguard.system.proc import catches
+from procguard.system.proc import signal_in_mask
 from tests.guard.programs import process, until
 
 ONE_LINE = (
@@ -24,7 +24,7 @@ def test_the_stack_signal_is_handled_and_announced_to_the_guard(tmp_path: Path) 
         (datagram,) = notify.receive()
         assert (datagram.pid, datagram.stack_signal) == (worker.pid, STACK_SIGNAL)
         assert isinstance(datagram, Datagram)
-        assert catches(worker.pid, STACK_SIGNAL)
+        assert signal_in_mask(worker.pid, STACK_SIGNAL)
     notify.close()
 
 

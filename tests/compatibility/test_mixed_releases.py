@@ -118,7 +118,7 @@ def next_release(tmp_path_factory):
     for file, pattern, replacement in [
         ("wire/messages.py", r"\nCAPABILITY_LEVEL = \d+", r"\nCAPABILITY_LEVEL = 99"),
         ("wire/messages.py", r"    PROCESS_EXIT = 1", r"    FALLBACK = 1\n    NEW = PROCESS_EXIT = 99"),
-        ("wire/messages.py", r"\Z", '_IN_WORDS[CauseKind.FALLBACK] = ""'),
+        ("wire/messages.py", r"\Z", '_CAUSE_DESCRIPTIONS[CauseKind.FALLBACK] = ""'),
         ("wire/capabilities.py", r"\Z", r"from procguard.wire.messages import CauseKind\n"),
         (
             "wire/capabilities.py",

@@ -35,7 +35,7 @@ def test_guard_state_survives_loading_and_saving(stored):
 
 def test_lighthouse_increments_the_epoch_that_an_earlier_release_stored(stored):
     with closing(EpochFile(stored / "lighthouse", wall_clock_ms=1)) as file:
-        assert (file.epoch, file.set_aside) == (1_800_000_000_001, None)
+        assert (file.epoch, file.corrupt_file_path) == (1_800_000_000_001, None)
 
 
 def test_shipped_configuration_loads(release, source):

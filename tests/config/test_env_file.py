@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.config import ConfigLoader
-from procguard.config.env_file import FILE_BYTES_MAX, parsed, read_env_file
+from procguard.config.env_file import FILE_BYTES_MAX, parse_env_text, read_env_file
 from procguard.config.worker import parse_worker
 from procguard.errors import UsageError
 
@@ -35,7 +35,7 @@ from procguard.errors import UsageError
     ],
 )
 def test_valid_syntax_is_parsed(text: str, variables: dict[str, str]) -> None:
-    assert parsed(text) == (variables, [])
+    assert parse_env_text(text) == (variables, [])
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_valid_syntax_is_parsed(text: str, variables: dict[str, str]) -> None:
     ],
 )
 def test_error_names_the_line_without_revealing_its_content(text: str, line: int, wrong: str) -> None:
-    variables, [message] = parsed(text + "\nLAST=1")
+    variables, [message] = parse_env_text(text + "\nLAST=1")
     assert message.startswith(f"has an error on line {line}: {wrong}")
     assert "secret" not in message
     assert variables["LAST"] == "1", "parsing continues after the error"
@@ -63,12 +63,15 @@ def test_any_value_round_trips_in_double_quotes(variables: dict[str, str]) -> No
     escaped = {
         n: v.replace("\\", "\\\\").replace('"', '\\"').replace("$", "\\$") for n, v in variables.items()
     }
-    assert parsed("\n".join(f'{name}="{value}"' for name, value in escaped.items())) == (variables, [])
+    assert parse_env_text("\n".join(f'{name}="{value}"' for name, value in escaped.items())) == (
+        variables,
+        [],
+    )
 
 
 @given(st.text(alphabet="A=#'\"\\ \n$x\t"))
 def test_parser_reaches_the_end_of_any_input(text: str) -> None:
-    variables, _ = parsed(f"{text}\n'\n\"\nLAST=1")
+    variables, _ = parse_env_text(f"{text}\n'\n\"\nLAST=1")
     assert variables.get("LAST") == "1" or "LAST=1" in "".join(variables.values())
 
 

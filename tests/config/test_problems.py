@@ -10,11 +10,11 @@ from pydantic import BaseModel, ConfigDict, Field
 from procguard.config.problems import (
     KeyPath,
     Problem,
+    did_you_mean,
+    format_problems,
     model_at,
-    nearest,
-    one_line_each,
     path_text,
-    shown,
+    short_repr,
     validated,
 )
 
@@ -88,8 +88,8 @@ def test_all_problems_are_reported_without_pydantic_wording() -> None:
 
 def test_a_long_value_is_shown_as_one_short_line() -> None:
     value = {"a\n" * 100: ["x" * 1000] * 1000}
-    assert len(shown(value)) < 1000
-    assert "\n" not in shown(value)
+    assert len(short_repr(value)) < 1000
+    assert "\n" not in short_repr(value)
 
 
 def test_model_at_returns_the_model_for_a_key_path() -> None:
@@ -101,10 +101,10 @@ def test_model_at_returns_the_model_for_a_key_path() -> None:
 
 
 def test_nearest_suggests_a_close_match_or_lists_all_choices() -> None:
-    assert nearest("tiem", ["time", "space"]) == "did you mean time?"
-    assert nearest("zebra", ["time", "space"], "there are") == "there are time, space"
+    assert did_you_mean("tiem", ["time", "space"]) == "did you mean time?"
+    assert did_you_mean("zebra", ["time", "space"], "there are") == "there are time, space"
 
 
 def test_problem_without_a_location_has_no_prefix() -> None:
     problems = [Problem("", "a", "a = 1 is wrong"), Problem("f, line 2", "b", "b = 2 is too")]
-    assert one_line_each(problems) == "a = 1 is wrong\nf, line 2: b = 2 is too"
+    assert format_problems(problems) == "a = 1 is wrong\nf, line 2: b = 2 is too"

@@ -76,7 +76,7 @@ def test_all_errors_are_reported_together() -> None:
 
 def missing(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
     worker = parse_worker("a", {**COMMAND, "working_dir": str(tmp_path), **settings})
-    return [(found.key, found.phrase) for found in unmet_requirements(worker)]
+    return [(found.key, found.explanation) for found in unmet_requirements(worker)]
 
 
 def test_path_checks_create_no_files(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ def file(tmp_path: Path) -> YamlFile:
     ],
 )
 def test_place_returns_the_line_of_a_key_or_list_item(file: YamlFile, path: KeyPath, line: int) -> None:
-    assert file.place(path) == f"{file.path}, line {line}"
+    assert file.locate(path) == f"{file.path}, line {line}"
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_place_returns_the_line_of_a_key_or_list_item(file: YamlFile, path: KeyP
     [(("list", 0, "nothing"), 4), (("list", 9), 3), (("first", "x"), 2), (("nothing",), 2), ((), 2)],
 )
 def test_missing_key_has_the_line_of_its_parent(file: YamlFile, path: KeyPath, line: int) -> None:
-    assert file.place(path) == f"{file.path}, line {line}"
+    assert file.locate(path) == f"{file.path}, line {line}"
 
 
 @pytest.mark.parametrize(
@@ -87,13 +87,13 @@ def test_an_empty_file_has_no_lines(tmp_path: Path) -> None:
     path = tmp_path / "f.yaml"
     path.write_text("", encoding="utf-8")
     assert read_yaml(path, hint="") == YamlFile(path, {}, None)
-    assert read_yaml(path, hint="").place(("a",)) == str(path)
+    assert read_yaml(path, hint="").locate(("a",)) == str(path)
 
 
 def test_key_path_through_a_recursive_alias_terminates(tmp_path: Path) -> None:
     path = tmp_path / "f.yaml"
     path.write_text("a: &x [*x]\n", encoding="utf-8")
-    assert read_yaml(path, hint="").place(("a", *(0,) * 1000)) == f"{path}, line 1"
+    assert read_yaml(path, hint="").locate(("a", *(0,) * 1000)) == f"{path}, line 1"
 
 
 def test_merge_keys_fill_in_unset_keys_and_the_first_source_wins(tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_large_files_are_parsed_and_validated_like_small_files(tmp_path: Path, f
     padding = "#" * 100_000
     large = read(tmp_path, TEXT + padding)
     assert large.content == file.content
-    assert large.place(("list", 0, "deep", "y")).endswith("line 6")
+    assert large.locate(("list", 0, "deep", "y")).endswith("line 6")
     with pytest.raises(ConfigError, match=r"line 12: .*first"):
         read(tmp_path, TEXT + "first: 2\n" + padding)
     with pytest.raises(ConfigError, match="nest"):

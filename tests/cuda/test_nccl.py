@@ -271,7 +271,7 @@ def test_a_step_does_not_commit_if_a_peer_aborted_even_though_the_local_kernel_f
     backend = world.groups[1]._quorum._backend
     # Abort replica 1's communicator without notifying replica 0.
     aborting = threading.Thread(target=backend._abort)
-    with backend._communicator:
+    with backend._communicator_lock:
         aborting.start()
         until(lambda: variable("aborts_in_progress").value)
         release.set()

@@ -17,7 +17,7 @@ def test_a_transfer_waits_for_a_queued_weight_update_but_not_for_a_later_collect
         weights += 1
         queued, collective = QueuedWork(), cuda.block()
     try:
-        with queued.done():
+        with queued.wait_and_use_side_stream():
             source.send_checkpoint([1], 1, weights, LONG)
         assert target.recv_checkpoint(0, source.metadata(), 1, LONG).unique().tolist() == [1]
     finally:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from procguard.demo.faults import Fault, Kind
-from procguard.demo.journal import Ended, Notified, Stepped
-from procguard.demo.scenario import Action, Finish, InjectFault, LighthouseOutage, RestoreReplica, Until
+from procguard.demo.journal import Notified, StepFinished, TrainingFinished
+from procguard.demo.scenario import Action, Finish, InjectFault, LighthouseOutage, RestoreReplica, WaitUntil
 from procguard.demo.timeline import RunHistory
 
 STEP_S = 0.02
@@ -25,12 +25,12 @@ class FakeJob:
         self._notices = notices
 
     def perform(self, action: Action) -> None:
-        if isinstance(action, Until):
+        if isinstance(action, WaitUntil):
             for _ in range(UNTIL_STEPS_MAX):
-                if action.holds():
+                if action.predicate():
                     return
                 self.train()
-            raise AssertionError(f"timed out waiting until {action.what}")
+            raise AssertionError(f"timed out waiting until {action.description}")
         self.actions.append(type(action).__name__)
         if isinstance(action, InjectFault):
             self.inject_fault(action.fault)
@@ -42,11 +42,11 @@ class FakeJob:
             self.history.lighthouse_killed(self.now)
             for _ in range(round(action.length_s / STEP_S)):
                 self.train()
-            self.history.lighthouse_back(self.now)
+            self.history.lighthouse_restarted(self.now)
         elif isinstance(action, Finish):
             for name in sorted(self.present):
                 self.history.add_entry(
-                    Ended(name, self.now, self.step, 0.95, "same" + name.partition("/")[2])
+                    TrainingFinished(name, self.now, self.step, 0.95, "same" + name.partition("/")[2])
                 )
 
     def train(self) -> None:
@@ -54,11 +54,11 @@ class FakeJob:
         self.now += STEP_S
         self.step += 1
         for name in sorted(self.present):
-            self.history.add_entry(Stepped(name, self.now, self.step, True, self.quorum))
+            self.history.add_entry(StepFinished(name, self.now, self.step, True, self.quorum))
 
     def inject_fault(self, fault: Fault) -> None:
         """Inject a fault that removes one replica and discards the step in progress."""
-        self.now += fault.moment * STEP_S
+        self.now += fault.step_fraction * STEP_S
         self.history.inject_fault(fault, self.now)
         self.present.difference_update(self.history.names_of(fault.replica_id))
         self.quorum += 1
@@ -66,4 +66,4 @@ class FakeJob:
         for name in sorted(self.present):
             if self._notices:
                 self.history.add_entry(Notified(name, self.now, fault.replica_id, False))
-            self.history.add_entry(Stepped(name, self.now, self.step, False, self.quorum - 1))
+            self.history.add_entry(StepFinished(name, self.now, self.step, False, self.quorum - 1))

@@ -26,12 +26,12 @@ def final_snapshot(history: RunHistory, **changes: Any) -> FinalSnapshot:
     """Return a lighthouse report that matches the journals, except for the fields in ``changes``."""
     (expected,) = history.incidents
     assert expected.healed_at is not None
-    notified_at, requested_at = min(expected.notified.values()) - 0.0001, expected.at + 500
+    notified_at, requested_at = min(expected.notified_at.values()) - 0.0001, expected.at + 500
     fields: dict[str, Any] = {
         "replica_id": "2",
         "steps_lost": 1,
         "age_s": requested_at - notified_at,
-        "next_step_s": min(expected.resumed.values()) - notified_at,
+        "next_step_s": min(expected.resumed_at.values()) - notified_at,
         "healed_s": expected.healed_at - notified_at,
     }
     return FinalSnapshot(
@@ -47,7 +47,10 @@ def test_a_correct_lighthouse_report_has_no_disagreements() -> None:
 def test_faults_before_the_lighthouse_started_are_not_compared() -> None:
     history = simulated_run()
     correct = final_snapshot(history)
-    assert disagreements(history, correct._replace(job=job(), since=correct.requested_at - 1)) == []
+    assert (
+        disagreements(history, correct._replace(job=job(), lighthouse_started_at=correct.requested_at - 1))
+        == []
+    )
     assert disagreements(history, correct._replace(job=job())) != []
 
 

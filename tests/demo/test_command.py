@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from procguard.demo import command
-from procguard.demo.processes import MARK, marked_processes
+from procguard.demo.processes import RUN_TAG_ENV_VAR, tagged_processes
 from procguard.main import main
 
 DEADLINE_S = 240.0
@@ -43,7 +43,7 @@ class Demo:
         found = []
         for process in psutil.process_iter():
             try:
-                mark, line = process.environ().get(MARK, ""), " ".join(process.cmdline())
+                mark, line = process.environ().get(RUN_TAG_ENV_VAR, ""), " ".join(process.cmdline())
             except psutil.Error:  # the process has exited or belongs to another user
                 continue
             if mark.startswith(str(self._directory)) and all(word in line for word in words):
@@ -71,7 +71,7 @@ def running(directory: Path, *flags: str) -> Iterator[Demo]:
         demo.process.kill()
         demo.process.communicate()
         for run in directory.iterdir():
-            for process in marked_processes(str(run)):
+            for process in tagged_processes(str(run)):
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
 
@@ -123,7 +123,7 @@ def test_a_terminated_demo_leaves_no_processes(tmp_path: Path, number: signal.Si
 
 
 def test_missing_dependencies_are_reported_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(command, "NEEDED", {"numpy": "numpy", "no_such_module": "scikit-learn"})
+    monkeypatch.setattr(command, "REQUIRED_PACKAGES", {"numpy": "numpy", "no_such_module": "scikit-learn"})
     answer = CliRunner().invoke(main, ["demo"])
     assert answer.exit_code == 2
     assert answer.output == (

@@ -7,25 +7,25 @@ from random import Random
 
 import pytest
 
-from procguard.demo.faults import STEPS_BEFORE, Kind, draw
+from procguard.demo.faults import STEPS_BEFORE_FAULT_RANGE, Kind, generate_faults
 
 REPLICAS = ["0", "1", "2", "3"]
 
 
 def test_the_seed_determines_the_faults() -> None:
-    assert draw(Random(7), REPLICAS, 2) == draw(Random(7), REPLICAS, 2)
-    assert len({draw(Random(seed), REPLICAS, 1) for seed in range(20)}) == 20
+    assert generate_faults(Random(7), REPLICAS, 2) == generate_faults(Random(7), REPLICAS, 2)
+    assert len({generate_faults(Random(seed), REPLICAS, 1) for seed in range(20)}) == 20
 
 
 @pytest.mark.parametrize("kills", [0, 1, 5])
 def test_the_schedule_has_the_kills_first_and_one_suspension_last(kills: int) -> None:
-    kinds = [fault.kind for fault in draw(Random(1), REPLICAS, kills)]
+    kinds = [fault.kind for fault in generate_faults(Random(1), REPLICAS, kills)]
     assert kinds == [Kind.KILL] * kills + [Kind.STOP]
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_kills_alternate_between_a_nonzero_rank_and_rank_0(seed: int) -> None:
-    faults = draw(Random(seed), REPLICAS, 4, ranks=3)
+    faults = generate_faults(Random(seed), REPLICAS, 4, ranks=3)
     assert [fault.kind for fault in faults] == [Kind.KILL] * 4
     ranks = [fault.rank for fault in faults]
     assert ranks[1::2] == [0, 0]
@@ -34,7 +34,7 @@ def test_kills_alternate_between_a_nonzero_rank_and_rank_0(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(50))
 def test_consecutive_faults_target_different_replicas(seed: int) -> None:
-    faults = draw(Random(seed), ["0", "1"], 3)
+    faults = generate_faults(Random(seed), ["0", "1"], 3)
     assert all(first.replica_id != second.replica_id for first, second in pairwise(faults))
-    low, high = STEPS_BEFORE
-    assert all(low <= fault.steps_before <= high and 0 <= fault.moment < 1 for fault in faults)
+    low, high = STEPS_BEFORE_FAULT_RANGE
+    assert all(low <= fault.steps_before <= high and 0 <= fault.step_fraction < 1 for fault in faults)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.demo.journal import Ended, Entry, Notified, Stepped, parse
+from procguard.demo.journal import Entry, Notified, StepFinished, TrainingFinished, parse
 
 
 @pytest.mark.parametrize(
@@ -12,7 +12,7 @@ from procguard.demo.journal import Ended, Entry, Notified, Stepped, parse
     [
         (
             '{"at": 1.5, "event": "step", "step": 3, "committed": true, "quorum": 7}',
-            Stepped("0", 1.5, 3, True, 7),
+            StepFinished("0", 1.5, 3, True, 7),
         ),
         (
             '{"at": 2, "event": "told", "replica_id": "1", "cause": "killed by SIGKILL", "left": false}',
@@ -20,7 +20,7 @@ from procguard.demo.journal import Ended, Entry, Notified, Stepped, parse
         ),
         (
             '{"at": 9.0, "event": "end", "step": 40, "accuracy": 0.9, "digest": "ab"}',
-            Ended("0", 9.0, 40, 0.9, "ab"),
+            TrainingFinished("0", 9.0, 40, 0.9, "ab"),
         ),
     ],
 )

@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 
 from procguard.demo.faults import Fault, Kind
-from procguard.demo.journal import Ended, Notified
+from procguard.demo.journal import Notified, TrainingFinished
 from procguard.demo.report import (
     Result,
     as_json,
-    closing_sentence,
     comparison,
     failed_checks,
     headings,
-    outcome,
     rows,
+    success_summary,
+    summary_line,
     timeline,
 )
 from procguard.demo.scenario import scenario
@@ -52,11 +52,11 @@ def test_weights_are_compared_per_rank_across_replicas() -> None:
         job.perform(action)
     good = Result(7, True, history, 0, 12.5, "")
     assert failed_checks(good) == []
-    assert good.weights == {"same0 same1"}
+    assert good.weight_digests == {"same0 same1"}
     assert rows(good)[0][0] == "2/1"
-    history.ends["1/1"] = history.ends["1/1"]._replace(digest="other")
+    history.final_entries["1/1"] = history.final_entries["1/1"]._replace(digest="other")
     assert not good.weights_equal
-    del history.ends["1/1"]
+    del history.final_entries["1/1"]
     assert not good.weights_equal
 
 
@@ -109,8 +109,8 @@ def test_the_table_has_one_row_per_fault() -> None:
 
 def test_the_summary_describes_the_outcome_and_the_faults() -> None:
     good = result()
-    assert "test accuracy 95.0%, weights equal on all 3 replicas, 2 steps lost" in outcome(good)
-    assert closing_sentence(good) == (
+    assert "test accuracy 95.0%, weights equal on all 3 replicas, 2 steps lost" in summary_line(good)
+    assert success_summary(good) == (
         "Replica 2 was killed and its peers detected it after 1.0 ms; "
         "replica 0 was stopped and its peers detected it "
         "after 1.00 s. Training continued each time: "
@@ -136,7 +136,7 @@ def test_a_lighthouse_outage_is_reported_and_checked() -> None:
         "steps_lost": 0,
         "longest_step_ms": 20.0,
     }
-    assert closing_sentence(good).endswith(
+    assert success_summary(good).endswith(
         " The lighthouse was killed and down for 10.0 s: the replicas took 560 steps, lost none, and the "
         "longest took 20.0 ms."
     )
@@ -146,7 +146,7 @@ def test_a_lighthouse_outage_is_reported_and_checked() -> None:
     ]
     assert history.outage is not None
     history.outage.lost["1"] += 1
-    history.outage.longest_s = 5.0
+    history.outage.longest_step_s = 5.0
     assert failed_checks(good) == [
         "1 steps were lost while the lighthouse was down",
         "a step waited 5.0 s while the lighthouse was down",
@@ -187,14 +187,14 @@ def test_an_aborted_run_or_a_restarted_survivor_violates_a_guarantee(
 
 def test_differing_final_weights_violate_a_guarantee() -> None:
     bad = result()
-    bad.history.add_entry(Ended("1", 200.0, 300, 0.95, "other"))
+    bad.history.add_entry(TrainingFinished("1", 200.0, 300, 0.95, "other"))
     assert failed_checks(bad) == ["the final weights differ: other, same"]
     assert not bad.weights_equal
 
 
 def test_low_accuracy_violates_a_guarantee() -> None:
     bad = result()
-    bad.history.add_entry(Ended("1", 200.0, 300, 0.5, "same"))
+    bad.history.add_entry(TrainingFinished("1", 200.0, 300, 0.5, "same"))
     assert failed_checks(bad) == ["the accuracy is 0.500, less than 0.9"]
 
 

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from procguard.demo.faults import Fault, Kind, draw
-from procguard.demo.scenario import END_EVERY_STEPS, STEPS_MIN, STEPS_WITHOUT_VICTIM, Until, scenario
+from procguard.demo.faults import Fault, Kind, generate_faults
+from procguard.demo.scenario import END_EVERY_STEPS, STEPS_MIN, STEPS_WITHOUT_VICTIM, WaitUntil, scenario
 from procguard.demo.timeline import RunHistory
 from tests.demo.fake_job import FakeJob
 
@@ -24,28 +24,30 @@ def simulated_run(*faults: Fault, proactive: bool = True) -> FakeJob:
 @pytest.mark.parametrize("kills", [0, 1, 3])
 @pytest.mark.parametrize("proactive", [True, False])
 def test_every_scenario_finishes_with_all_replicas_healed(kills: int, proactive: bool) -> None:
-    job = simulated_run(*draw(Random(kills), REPLICAS, kills), proactive=proactive)
+    job = simulated_run(*generate_faults(Random(kills), REPLICAS, kills), proactive=proactive)
     assert job.actions == ["InjectFault", "RestoreReplica"] * (kills + 1) + ["Finish"]
-    assert set(job.history.ends) == set(REPLICAS)
+    assert set(job.history.final_entries) == set(REPLICAS)
     assert job.history.step >= STEPS_MIN
     assert job.history.false_notices == 0
     for incident in job.history.incidents:
         assert incident.healed_at is not None
-        assert len(incident.notified) == 3
+        assert len(incident.notified_at) == 3
 
 
 @pytest.mark.parametrize("kills", [1, 2, 3])
 def test_a_fault_affects_all_ranks_of_its_replica(kills: int) -> None:
     history = RunHistory(REPLICAS, proactive=True, ranks=2)
     job = FakeJob(history)
-    faults = draw(Random(kills), REPLICAS, kills, ranks=2)
+    faults = generate_faults(Random(kills), REPLICAS, kills, ranks=2)
     for action in scenario(faults, history):
         job.perform(action)
     assert job.actions == ["InjectFault", "RestoreReplica"] * kills + ["Finish"]
-    assert set(history.ends) == {f"{replica_id}/{rank}" for replica_id in REPLICAS for rank in (0, 1)}
+    assert set(history.final_entries) == {
+        f"{replica_id}/{rank}" for replica_id in REPLICAS for rank in (0, 1)
+    }
     for fault, incident in zip(faults, history.incidents, strict=True):
         assert set(incident.victims) == {f"{fault.replica_id}/0", f"{fault.replica_id}/1"} == incident.healed
-        assert set(incident.notified) == set(history.names) - set(incident.victims)
+        assert set(incident.notified_at) == set(history.names) - set(incident.victims)
     assert job.step % END_EVERY_STEPS < END_EVERY_STEPS // 4, "all ranks get the request in time"
 
 
@@ -77,7 +79,7 @@ def test_each_wait_describes_its_condition() -> None:
     job = FakeJob(history)
     conditions = []
     for action in scenario([Fault(Kind.KILL, "3", 0, 60, 0.0)], history):
-        conditions += [action.what] if isinstance(action, Until) else []
+        conditions += [action.description] if isinstance(action, WaitUntil) else []
         job.perform(action)
     assert conditions == [
         "all replicas train together",

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 import yaml
 
-from procguard.web.metrics import exposition
+from procguard.web.metrics import render_metrics
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.outcome_messages import OutcomeView
 from procguard.wire.snapshot_messages import Snapshot
@@ -26,7 +26,7 @@ needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="promto
 def scrape():
     job = stalled_job()._replace(outcome=OutcomeView(), saved=SavedState(1.0, 60.0, 100, False))
     snapshot = Snapshot(7, 600.0, SETTINGS, (job,), ())
-    return exposition(FakeCommands().status(), snapshot, has_lighthouse=True).decode()
+    return render_metrics(FakeCommands().status(), snapshot, has_lighthouse=True).decode()
 
 
 @needs_promtool

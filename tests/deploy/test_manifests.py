@@ -11,7 +11,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from procguard.agent.command_line.cli import config_of
+from procguard.agent.command_line.cli import build_launch_config
 from procguard.agent.command_line.options import parse
 from procguard.config.lighthouse import load_lighthouse_config
 from procguard.env import TrainerSettings, parse_address
@@ -96,7 +96,7 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
     program, *arguments = container.command(environment)
     assert program == "procguard-run"
     line = parse(arguments, environment)
-    config = config_of(line, environment)
+    config = build_launch_config(line, environment)
     assert config.shutdown_timeout < container.pod["terminationGracePeriodSeconds"]
     for address in [settings.lighthouse, *filter(None, [config.rdzv_endpoint])]:
         found = parse_address(str(address))
@@ -144,7 +144,7 @@ def test_kubeflows_variables_are_understood() -> None:
         "PET_MASTER_ADDR": "job-node-0-0.job",
         "PET_MASTER_PORT": "29500",
     }
-    config = config_of(parse(arguments, variables), variables)
+    config = build_launch_config(parse(arguments, variables), variables)
     assert (config.min_nodes, config.max_nodes, config.nproc_per_node) == (4, 4, 2)
     assert (config.node_rank, config.master_addr, config.master_port) == (3, "job-node-0-0.job", 29500)
 

@@ -48,7 +48,7 @@ def lives(pid: int) -> bool:
 
 def live_pids_of(manager: ProcessManager, worker_id: str) -> list[int]:
     """Return the PIDs of the processes from all runs of this worker, oldest first."""
-    key = manager._book.key_of(worker_id)
+    key = manager._records.key_of(worker_id)
     return [found.pid for _, found in find_by_token({key}).get(key, [])]
 
 

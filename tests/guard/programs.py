@@ -30,7 +30,7 @@ def until(condition: Callable[[], object], what: str = "it") -> None:
 def state_letter_of(pid: int) -> str | None:
     """Return the process state (``S``: sleeping, ``Z``: zombie), or None if the process is gone."""
     stat = find_stat(pid)
-    return stat.letter if stat is not None else None
+    return stat.state_code if stat is not None else None
 
 
 @contextlib.contextmanager

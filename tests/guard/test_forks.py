@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from procguard.guard.control.server import ControlServer
-from procguard.guard.control.socket_file import claim
+from procguard.guard.control.socket_file import listen_at
 from procguard.guard.recovery.state_file import StateFile
 from procguard.process.health import notify_socket, stacks
 from procguard.process.health.monitor import ProcessMonitor
@@ -119,11 +119,11 @@ def test_every_subprocess_start_holds_the_fork_lock() -> None:
 def test_forked_child_does_not_hold_the_socket_or_state_lock(directory: Path) -> None:
     state, path = StateFile(directory / "state.json"), directory / "s.sock"
     state.lock()
-    listener = claim(path)
+    listener = listen_at(path)
     with forked_child():
         listener.close()
         state.close()
-        claim(path).close()
+        listen_at(path).close()
         after = StateFile(directory / "state.json")
         after.lock()
         after.close()

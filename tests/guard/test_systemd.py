@@ -26,7 +26,7 @@ def test_ready_watchdog_and_stopping_are_sent(notify_socket: socket.socket) -> N
     assert environ == {"PATH": "/bin"}, "workers must not inherit the systemd variables"
     assert service.watchdog_interval_s == 1.0
     service.ready("guarding 2 workers")
-    service.alive()
+    service.ping_watchdog()
     service.stopping("by SIGTERM")
     assert [notify_socket.recv(100) for _ in range(3)] == [
         b"READY=1\nSTATUS=guarding 2 workers",
@@ -39,7 +39,7 @@ def test_abstract_socket_is_supported() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(f"\0procguard-test-{os.getpid()}")
         listening.setblocking(False)
-        ServiceManager({"NOTIFY_SOCKET": f"@procguard-test-{os.getpid()}"}).alive()
+        ServiceManager({"NOTIFY_SOCKET": f"@procguard-test-{os.getpid()}"}).ping_watchdog()
         assert listening.recv(100) == b"WATCHDOG=1"
 
 
@@ -58,4 +58,4 @@ def test_missing_or_invalid_settings_disable_the_watchdog_without_errors(environ
     service = ServiceManager(environ)
     assert service.watchdog_interval_s is None
     service.ready("guarding")
-    service.alive()
+    service.ping_watchdog()

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from procguard.launcher.core import (
-    GUARD_DECIDES_S,
-    INTERRUPTED,
+    GUARD_RESTART_TIMEOUT_S,
+    SIGNAL_INTERRUPTED_ERROR,
     CommandDone,
     Effect,
     Event,
@@ -174,7 +174,7 @@ def test_agent_restarts_the_worker_if_the_guard_dies_during_a_recovery(
 def test_worker_stays_down_if_the_connected_guard_does_not_restart_it(harness: Harness) -> None:
     harness.register()
     harness.worker_event(EventKind.FAILED, text="killed")
-    for _ in range(int(GUARD_DECIDES_S)):
+    for _ in range(int(GUARD_RESTART_TIMEOUT_S)):
         assert harness.advance(1.0) == []
         assert harness.heartbeat() == []
     assert harness.advance(10 * TIMEOUT_S) == []
@@ -265,7 +265,7 @@ def test_a_signal_is_never_sent_twice(harness: Harness) -> None:
     assert harness.heartbeat(kill) == [SignalWorker(9, 1, 1)]
     harness.begin(harness.saved)
     assert harness.step(LauncherStarted(adopted=True)) == []
-    assert harness.saved.results == (CommandResult(number=1, ok=False, error=INTERRUPTED),)
+    assert harness.saved.results == (CommandResult(number=1, ok=False, error=SIGNAL_INTERRUPTED_ERROR),)
 
 
 def test_new_guard_restarts_the_command_numbering(harness: Harness) -> None:

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import pytest
 
 from procguard.errors import GuardUnreachable
-from procguard.launcher.log_sender import FULL_PAUSE_S, PART_BYTES, LogSender
+from procguard.launcher.log_sender import CHUNK_BYTES, NO_PROGRESS_RETRY_S, LogSender
 from procguard.process.log_offsets import LogPart
 from procguard.process.remote_messages import LogEnd
 
-LOGS = {"stdout": b"o" * (2 * PART_BYTES + 1), "stderr": b"e"}
+LOGS = {"stdout": b"o" * (2 * CHUNK_BYTES + 1), "stderr": b"e"}
 
 
 class FakeLink:
@@ -37,11 +37,11 @@ def registered_sender(link):
         return LogPart(offset, LOGS[stream][offset : offset + size], len(LOGS[stream]))
 
     sender = LogSender(SimpleNamespace(read_log=read_log, advance_log=lambda *_: None), "w0", link)
-    sender.registered(dict.fromkeys(LOGS, 0))
+    sender.resume_from(dict.fromkeys(LOGS, 0))
     return sender
 
 
-@pytest.mark.parametrize("capacity", [PART_BYTES, PART_BYTES // 2])
+@pytest.mark.parametrize("capacity", [CHUNK_BYTES, CHUNK_BYTES // 2])
 def test_a_backlog_is_reported_until_the_guard_has_every_byte(capacity):
     sender = registered_sender(link := FakeLink(capacity))
     for _ in range(6):
@@ -55,8 +55,8 @@ def test_output_is_resent_after_an_outage_and_a_full_disk():
     with pytest.raises(GuardUnreachable):
         sender.send("launcher")
     link.capacity = 0
-    assert (sender.send("launcher"), sender.can_send_more) == (FULL_PAUSE_S, False)
-    link.capacity = PART_BYTES
+    assert (sender.send("launcher"), sender.can_send_more) == (NO_PROGRESS_RETRY_S, False)
+    link.capacity = CHUNK_BYTES
     for _ in range(3):
         sender.send("launcher")
     assert link.logs == LOGS

@@ -40,8 +40,8 @@ def test_only_a_clean_or_requested_exit_is_reported_as_a_departure(exit_: Exit, 
 def test_exit_report_identifies_the_process() -> None:
     with closing(ZmqLighthouseTransport("127.0.0.1", 0)) as lighthouse:
         exit_reporter = ExitReporter({"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"})
-        exit_reporter.started(os.getpid())
-        exit_reporter.ended(KILLED)
+        exit_reporter.record_start(os.getpid())
+        exit_reporter.report_exit(KILLED)
 
         def receive_frame() -> Frame | None:
             lighthouse.wait(0.1)
@@ -61,7 +61,7 @@ def test_no_exit_report_is_sent_without_a_lighthouse(monkeypatch: pytest.MonkeyP
     results: list[object] = []
     monkeypatch.setattr(obituary, "_report", lambda *what: results.append(what))
     exit_reporter = ExitReporter({})
-    exit_reporter.started(os.getpid())
-    exit_reporter.ended(KILLED)
+    exit_reporter.record_start(os.getpid())
+    exit_reporter.report_exit(KILLED)
     exit_reporter.close(10.0)
     assert results == []

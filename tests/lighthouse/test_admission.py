@@ -214,14 +214,14 @@ def test_the_rejection_of_a_duplicate_id_names_the_process_that_holds_the_id() -
     ],
 )
 def test_unsupported_values_are_rejected(traits: dict[str, object], word: str) -> None:
-    rejected = admission.unsupported(hello(**traits))
+    rejected = admission.validate_hello(hello(**traits))
     assert rejected is not None
     assert rejected.reason is Rejection.UNSUPPORTED
     assert word in rejected.text
 
 
 def test_a_hello_with_default_values_is_supported() -> None:
-    assert admission.unsupported(hello()) is None
+    assert admission.validate_hello(hello()) is None
 
 
 def test_rejections_state_the_exit_signal_the_conflicting_values_or_the_limit() -> None:
@@ -232,5 +232,5 @@ def test_rejections_state_the_exit_signal_the_conflicting_values_or_the_limit() 
     assert conflict.reason is Rejection.MIN_REPLICAS_CONFLICT
     assert "3" in conflict.text
     assert "2" in conflict.text
-    assert admission.full("jobs", 1000).reason is Rejection.FULL
-    assert "1000 jobs" in admission.full("jobs", 1000).text
+    assert admission.limit_reached("jobs", 1000).reason is Rejection.FULL
+    assert "1000 jobs" in admission.limit_reached("jobs", 1000).text

@@ -104,7 +104,7 @@ def test_ended_members_and_their_empty_job_expire(
 
 def test_a_failed_job_stays_visible_until_its_incidents_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 10.0)
-    monkeypatch.setattr(log, "KEPT_S", 60.0)
+    monkeypatch.setattr(log, "RETENTION_S", 60.0)
     scenario = Scenario()
     for job_id in ("failed", "left"):
         scenario.join(f"{job_id}:a", f"{job_id}:b", min_replicas=2)
@@ -146,7 +146,7 @@ def test_subscribed_topics_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario.join("a")
     for number in range(50):
         scenario.step(TopicSubscribed(b"\0%d" % number))
-    assert len(scenario.core._joins._subscribed) == 10
+    assert len(scenario.core._joins._subscribed_topics) == 10
     scenario.advance(2.0)
     assert scenario.state("a") is MemberState.ALIVE
     scenario.cut("a")
@@ -162,7 +162,7 @@ def test_listeners_that_await_their_welcome_are_limited(monkeypatch: pytest.Monk
     for number in range(50):
         a.topic = b"\0never %d" % number
         scenario.send(a.listener_peer, a.hello(claim=True, topic=True))
-    assert len(scenario.core._joins._welcomes) == 10
+    assert len(scenario.core._joins._deferred_welcomes) == 10
     assert len(scenario.core.members.by_topic) == 1
 
 

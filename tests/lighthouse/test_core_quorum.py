@@ -14,7 +14,7 @@ import pytest
 from procguard.lighthouse.events import BatchEnded, Log, Publish, SendMessage
 from procguard.lighthouse.quorum import requests
 from procguard.lighthouse.quorum.rules import Formed, Waiting
-from procguard.wire.divergence import StateSum, with_sum
+from procguard.wire.divergence import StateChecksum, append_checksum
 from procguard.wire.messages import (
     Ack,
     Divergence,
@@ -45,7 +45,7 @@ def test_diverged_states_are_logged_once_and_shown_in_the_job_view() -> None:
 
     def request_quorum(**sums: int) -> None:
         for name, each in sums.items():
-            scenario.request_quorum(name, step=10, data=with_sum(b"", StateSum(False, (each,))))
+            scenario.request_quorum(name, step=10, data=append_checksum(b"", StateChecksum(False, (each,))))
 
     request_quorum(a=1, b=1, c=1)
     assert scenario.job().divergence is None
@@ -245,7 +245,7 @@ class TestRounds:
         assert scenario.expect("a", QuorumFormed).quorum == quorum
 
     def test_a_response_in_transit_is_not_sent_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(requests, "RANKS_SENT_PER_S", 4)  # The response then takes one second to send.
+        monkeypatch.setattr(requests, "RANK_ENTRIES_PER_S", 4)  # The response then takes one second to send.
         scenario = scenario_of("a", "b")
         a = scenario.trainer("a")
         scenario.advance(0.8)

@@ -345,7 +345,7 @@ class Chaos(RuleBasedStateMachine):
         slots = [*members.by_token.values(), *members.by_topic.values()]
         assert all(members.jobs[s.member.job_id].members[s.member.replica_id] is s.member for s in slots)
         assert all(slot.member.slots[slot.group_rank] is slot for slot in slots)
-        assert max(len(joins._subscribed), len(joins._welcomes)) <= join_requests.TOPICS_MAX
+        assert max(len(joins._subscribed_topics), len(joins._deferred_welcomes)) <= join_requests.TOPICS_MAX
         assert len(members.dead_tokens) <= member_list.DEAD_TOKENS_MAX
 
     @invariant()
@@ -353,8 +353,8 @@ class Chaos(RuleBasedStateMachine):
         self.scenario.core.snapshot("", self.scenario.now)  # Applies deferred updates.
         timers = self.scenario.core.timers
         for member in self.live():
-            if not member.slots or timers.runs(Timer.RETURN, member):
-                self.check_deadline(timers.others, (Timer.RETURN, member))
+            if not member.slots or timers.is_running(Timer.RECONNECT, member):
+                self.check_deadline(timers.others, (Timer.RECONNECT, member))
                 assert member.state is MemberState.SUSPECT and not member.complete
             elif member.state is MemberState.SUSPECT:
                 assert any(slot.suspect for slot in member.slots.values())
@@ -364,14 +364,14 @@ class Chaos(RuleBasedStateMachine):
                 if slot.suspect:
                     self.check_deadline(timers.others, (Timer.GRACE, slot))
                     assert member.state is MemberState.SUSPECT
-                assert slot.stopped == timers.runs(Timer.STOPPED, slot)
+                assert slot.stopped == timers.is_running(Timer.STOPPED, slot)
             if member.request:
                 self.check_deadline(timers.others, (Timer.REQUEST, member))
-            assert (member.request is not None) == timers.runs(Timer.REQUEST, member)
+            assert (member.request is not None) == timers.is_running(Timer.REQUEST, member)
 
     def check_deadline(self, timeouts: Timeouts[Any], key: Any) -> None:
         """Assert that the timer is running and that the core's next deadline is not later."""
-        assert self.scenario.core.next_deadline() <= timeouts._ends[key]
+        assert self.scenario.core.next_deadline() <= timeouts._deadlines[key]
 
     @invariant()
     def ended_members_stay_ended_and_are_published(self) -> None:
@@ -385,7 +385,7 @@ class Chaos(RuleBasedStateMachine):
                 assert member.request is None
                 assert not [slot for slot in member.slots.values() if slot in timers.leases]
                 subjects = [member, *member.slots.values()]
-                assert not [timer for timer in Timer for one in subjects if timers.runs(timer, one)]
+                assert not [timer for timer in Timer for one in subjects if timers.is_running(timer, one)]
                 assert key in self.scenario.noticed or job.job_id in members.changed_jobs
                 assert (member.state is MemberState.LEFT) == (member.cause.kind is CauseKind.LEFT)
 

@@ -49,7 +49,7 @@ def stored(epoch_file: EpochFile) -> object:
 
 def test_the_first_epoch_is_the_wall_clock(start: Start) -> None:
     epoch_file = start()
-    assert (epoch_file.epoch, epoch_file.restarted, epoch_file.set_aside) == (CLOCK_MS, False, None)
+    assert (epoch_file.epoch, epoch_file.restarted, epoch_file.corrupt_file_path) == (CLOCK_MS, False, None)
     assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
@@ -95,9 +95,9 @@ def test_a_corrupt_epoch_file_is_renamed_and_not_overwritten(start: Start, conte
     path = start().path
     path.write_bytes(content)
     epoch_file = start()
-    assert epoch_file.set_aside is not None
-    assert epoch_file.set_aside.parent == path.parent
-    assert epoch_file.set_aside.read_bytes() == content
+    assert epoch_file.corrupt_file_path is not None
+    assert epoch_file.corrupt_file_path.parent == path.parent
+    assert epoch_file.corrupt_file_path.read_bytes() == content
     assert (epoch_file.epoch, epoch_file.restarted) == (CLOCK_MS, True)
     assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
@@ -106,7 +106,7 @@ def test_two_broken_files_are_both_kept(start: Start) -> None:
     kept = []
     for content in ("first", "second"):
         start().path.write_text(content, encoding="utf-8")
-        kept.append(start().set_aside)
+        kept.append(start().corrupt_file_path)
     assert [path and path.read_text(encoding="utf-8") for path in kept] == ["first", "second"]
 
 
@@ -127,7 +127,7 @@ def test_a_fifo_does_not_block_the_start(start: Start) -> None:
     path = start().path
     path.unlink()
     os.mkfifo(path)
-    assert start().set_aside is not None
+    assert start().corrupt_file_path is not None
 
 
 # --- directories that cannot be used
@@ -164,7 +164,7 @@ def test_a_restart_on_a_full_disk_succeeds_and_reports_the_unsaved_epoch(start: 
     Path(f"{path}.tmp").symlink_to("/dev/full")
     epoch_file = start()
     assert (epoch_file.epoch, epoch_file.restarted) == (CLOCK_MS + 1, True)
-    assert "No space left on device" in str(epoch_file.unsaved)
+    assert "No space left on device" in str(epoch_file.save_error)
 
 
 def test_a_first_start_on_a_full_disk_is_an_error(tmp_path: Path) -> None:

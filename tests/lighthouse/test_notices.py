@@ -86,16 +86,18 @@ def test_a_reader_behind_the_log_gets_the_last_notice_of_each_replica() -> None:
 
 def test_last_of_returns_the_latest_notice_of_a_replica() -> None:
     log = log_of((notice("a"),), (notice("a", 5),))
-    assert log.last_of("a") == notice("a", 5)
-    assert log.last_of("b") is None
+    assert log.latest_for("a") == notice("a", 5)
+    assert log.latest_for("b") is None
     log.add(notice("b"))
-    assert log.last_of("b") == notice("b"), "available before it is published"
+    assert log.latest_for("b") == notice("b"), "available before it is published"
 
 
 def test_the_last_notice_is_kept_for_a_limited_number_of_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "REPLICAS_MAX", 3)
     log = log_of((notice("a"), notice("b"), notice("c")), (notice("a", 2),), (notice("d"),))
-    assert [name for name in "abcd" if log.last_of(name)] == ["a", "c", "d"], "the oldest notice goes first"
+    assert [name for name in "abcd" if log.latest_for(name)] == ["a", "c", "d"], (
+        "the oldest notice goes first"
+    )
 
 
 def test_newest_returns_a_limited_number_of_notices_in_reverse_order() -> None:

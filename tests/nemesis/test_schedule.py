@@ -89,9 +89,9 @@ def test_invalid_options_are_rejected(arguments, named, capsys):
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_a_layout_places_replicas_on_the_same_nodes_as_procguard_run(layout):
-    from procguard.agent.replicas.layout import shares
+    from procguard.agent.replicas.layout import place_groups
 
     assert Layout.parse(str(layout)) == layout
     for node in range(layout.nodes):
-        placed = {share.replica for share in shares(layout.replicas, layout.nodes, node, (), 1)}
+        placed = {placement.replica for placement in place_groups(layout.replicas, layout.nodes, node, (), 1)}
         assert layout.replicas_on(node) == placed

@@ -32,7 +32,7 @@ from procguard.process.manager import (
 )
 from procguard.process.spawn import MainProcess
 from procguard.system import proc
-from procguard.wire.guard_messages import LISTENER
+from procguard.wire.guard_messages import LISTENER_TAG
 from tests.guard.processes import (
     IGNORES_TERM,
     SLEEP_FOREVER,
@@ -350,7 +350,7 @@ def test_listener_outlives_its_trainer_and_close_waits_for_it(
     caplog.set_level("INFO")
     marker = tmp_path / "marker"
     listener = f"echo ready; while kill -0 $0; do sleep 0.01; done; sleep 0.3; echo dead > {marker}"
-    environment = f"PROCGUARD_START=$PROCGUARD_START:{LISTENER}"
+    environment = f"PROCGUARD_START=$PROCGUARD_START:{LISTENER_TAG}"
     script = f"{environment} setsid sh -c '{listener}' $$ & exec sleep 1000"
     manager.register_worker_config("w0", {"command": ["sh", "-c", script]})
     manager.start_worker("w0")

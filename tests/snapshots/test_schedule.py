@@ -21,8 +21,8 @@ def snapshot_steps(cost_s, step_s=1.0, steps=1000):
     schedule, now, taken = Schedule([0, 1], None, NEVER, 0.0), 0.0, []
     for step in range(1, steps + 1):
         now += step_s
-        if schedule.decide(schedule.vote(step, now, leads=True)).copy_to is not None:
-            schedule.measured(cost_s)
+        if schedule.decide(schedule.vote(step, now, is_writer=True)).copy_to is not None:
+            schedule.record_snapshot_cost(cost_s)
             now += cost_s
             taken.append(step)
     return taken, now
@@ -40,15 +40,15 @@ def test_expensive_snapshots_use_between_half_and_all_of_the_overhead_budget(cos
 
 def test_a_replica_requests_an_overdue_checkpoint_only_once_it_becomes_the_writer():
     schedule = Schedule([0], 0, timedelta(seconds=10), 0.0)
-    votes = [schedule.vote(step, float(step), leads=step >= 15) for step in (9, 10, 14, 15)]
+    votes = [schedule.vote(step, float(step), is_writer=step >= 15) for step in (9, 10, 14, 15)]
     assert [vote.wants_checkpoint for vote in votes] == [False, False, False, True]
 
 
 def test_a_failed_checkpoint_write_is_retried_before_the_next_checkpoint_is_due():
     schedule = Schedule([0], 0, NEVER, 0.0)
     schedule.write_failed(5.0)
-    assert not schedule.vote(1, 6.0, leads=True).wants_checkpoint
-    assert schedule.vote(2, 5.0 + RETRY_S, leads=True).wants_checkpoint
+    assert not schedule.vote(1, 6.0, is_writer=True).wants_checkpoint
+    assert schedule.vote(2, 5.0 + RETRY_S, is_writer=True).wants_checkpoint
 
 
 @given(st.integers(2, 3), st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=40))
@@ -60,9 +60,9 @@ def test_a_new_snapshot_never_overwrites_the_only_complete_one_or_one_being_save
             complete.add(last)
         if not is_slow or written not in complete:
             written = None
-        vote = schedule.vote(step, float(step), leads=True)
+        vote = schedule.vote(step, float(step), is_writer=True)
         plan = schedule.decide(vote._replace(copy_failed=copy_failed, is_writing=written is not None))
         assert plan.copy_to not in (None, written)
         assert complete != {plan.copy_to}
         complete.discard(last := plan.copy_to)
-        written = last if plan.writes else written
+        written = last if plan.write_checkpoint else written

@@ -134,7 +134,7 @@ def test_the_heap_stays_bounded_when_deadlines_are_shortened_or_removed(
     assert running == [0, 997, 998, 999]
     assert len(deadlines._heap) <= 2 * len(running) + 10
     assert len(deadlines._queued) <= len(deadlines._heap)
-    assert len(deadlines._lengths) == len(deadlines._ends) == len(running)
+    assert len(deadlines._lengths) == len(deadlines._deadlines) == len(running)
 
 
 def test_absolute_deadlines_can_be_set_and_moved() -> None:

@@ -63,7 +63,7 @@ def kill_without_reaping(child: subprocess.Popen[bytes]) -> None:
 
 def test_parse_stat_reads_a_running_process() -> None:
     stat = parse_stat(stat_line())
-    assert (stat.letter, stat.start_ticks, stat.exit_status, stat.exiting) == ("S", 109673, 0, False)
+    assert (stat.state_code, stat.start_ticks, stat.exit_status, stat.exiting) == ("S", 109673, 0, False)
 
 
 @pytest.mark.parametrize("command", ["a b", "evil) R 1 1", "((", "))", ""])
@@ -109,7 +109,7 @@ def test_a_proc_entry_can_be_opened_from_a_pidfd(child: subprocess.Popen[bytes],
 def test_a_zombie_is_exiting_and_has_an_exit_status(child: subprocess.Popen[bytes], pidfd: int) -> None:
     entry = ProcEntry(pidfd)
     kill_without_reaping(child)
-    assert entry.stat().letter == "Z"
+    assert entry.stat().state_code == "Z"
     assert entry.stat().exiting
     assert entry.stat().exit_status == signal.SIGKILL
     assert reaped_exit_status(pidfd) is None
@@ -174,7 +174,7 @@ def test_a_zombie_with_parentheses_in_its_name_is_parsed() -> None:
     script = "import ctypes, os; ctypes.CDLL(None).prctl(15, b'a) Z 1 (b', 0, 0, 0); os._exit(3)"
     with process(python(script)) as child:
         stat = until(lambda: ended(child.pid), "the child exits")
-        assert (stat.letter, stat.parent, stat.exit_status) == ("Z", os.getpid(), 3 << 8)
+        assert (stat.state_code, stat.parent, stat.exit_status) == ("Z", os.getpid(), 3 << 8)
         assert proc.open_pidfd(child.pid, stat.start_ticks + 1) is None
     assert proc.find_stat(child.pid) is None
     assert proc.open_pidfd(child.pid, stat.start_ticks) is None
@@ -221,11 +221,11 @@ def test_running_out_of_descriptors_is_not_mistaken_for_an_exited_process() -> N
 def test_catches_is_true_only_for_handled_signals_of_a_running_process() -> None:
     program = "import signal; signal.signal(signal.SIGUSR2, lambda *_: None); signal.pause()"
     with process(python(program)) as worker:
-        until(lambda: proc.catches(worker.pid, signal.SIGUSR2), "the handler is installed")
-        assert not proc.catches(worker.pid, signal.SIGUSR1)
+        until(lambda: proc.signal_in_mask(worker.pid, signal.SIGUSR2), "the handler is installed")
+        assert not proc.signal_in_mask(worker.pid, signal.SIGUSR1)
         worker.kill()
         worker.wait()
-        assert not proc.catches(worker.pid, signal.SIGUSR2)
+        assert not proc.signal_in_mask(worker.pid, signal.SIGUSR2)
 
 
 def ended(pid: int) -> proc.ProcStat | None:
@@ -235,7 +235,7 @@ def ended(pid: int) -> proc.ProcStat | None:
 
 def zombie(pid: int) -> proc.ProcStat | None:
     stat = proc.find_stat(pid)
-    return stat if stat and stat.letter == "Z" else None
+    return stat if stat and stat.state_code == "Z" else None
 
 
 def test_a_process_name_is_unique_across_pid_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:

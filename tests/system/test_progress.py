@@ -1,4 +1,4 @@
-"""Hang detection in virtual time: ``Watchdog`` measures idle time, and ``Pace`` learns a timeout.
+"""Hang detection in virtual time: ``Watchdog`` measures idle time, ``StepTimeEstimator`` learns timeouts.
 
 Idle time is the time since any rank last made progress. An armed watchdog has a deadline for that progress.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.system.progress import Pace, Signal, Watchdog
+from procguard.system.progress import Signal, StepTimeEstimator, Watchdog
 
 
 def armed_watchdog(*states):
@@ -69,7 +69,7 @@ def test_skipped_time_counts_as_neither_idle_time_nor_waiting_time():
 
 
 def paced(*runs):
-    pace = Pace()
+    pace = StepTimeEstimator()
     for count, each_s in runs:
         for _ in range(count):
             pace.observe(each_s, 1)
@@ -77,20 +77,20 @@ def paced(*runs):
 
 
 def test_the_learned_timeout_is_ten_times_the_step_time_but_at_least_the_given_minimum():
-    assert paced((3, 2.0)).limit_s(15.0) == 20.0
-    assert paced((100, 0.1)).limit_s(15.0) == 15.0
+    assert paced((3, 2.0)).timeout_s(15.0) == 20.0
+    assert paced((100, 0.1)).timeout_s(15.0) == 15.0
 
 
 def test_long_step_raises_the_learned_timeout_only_if_it_recurs():
     period = (50, 1.0), (1, 40.0)
-    assert paced(*period, (10, 1.0)).limit_s(15.0) == 15.0
-    assert paced(*period * 2, (200, 1.0)).limit_s(15.0) == 80.0
-    assert paced(*period * 100, (200, 1.0)).limit_s(15.0) == 80.0
-    assert paced(*period * 2, (300, 1.0)).limit_s(15.0) == 15.0
+    assert paced(*period, (10, 1.0)).timeout_s(15.0) == 15.0
+    assert paced(*period * 2, (200, 1.0)).timeout_s(15.0) == 80.0
+    assert paced(*period * 100, (200, 1.0)).timeout_s(15.0) == 80.0
+    assert paced(*period * 2, (300, 1.0)).timeout_s(15.0) == 15.0
 
 
 def test_slow_first_steps_do_not_raise_the_learned_timeout():
     pace = paced((50, 1.0))
     for _ in range(3):
-        pace.observe(50.0, 1, is_first=True)
-    assert (pace.limit_s(15.0), pace.longest_s) == (15.0, 1.0)
+        pace.observe(50.0, 1, is_warmup=True)
+    assert (pace.timeout_s(15.0), pace.longest_s) == (15.0, 1.0)

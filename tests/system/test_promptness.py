@@ -1,7 +1,8 @@
 """The functions that lower a process's wake-up latency.
 
-``run_promptly`` shortens the scheduler time slice without changing the priority. ``stay_in_memory`` locks the
-process's memory. Both return False instead of raising if the system does not allow the change.
+``request_short_time_slice`` shortens the scheduler time slice without changing the priority.
+``lock_mapped_pages`` locks the process's memory. Both return False instead of raising if the system does not
+allow the change.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from procguard.system import promptness
-from procguard.system.promptness import SLICE_NS, run_promptly
+from procguard.system.promptness import SLICE_NS, request_short_time_slice
 
 
 def in_a_thread(call: object) -> list[object]:
@@ -37,7 +38,7 @@ def slice_ns() -> int:
 
 def test_the_time_slice_is_shortened_and_the_priority_is_unchanged() -> None:
     def ask() -> tuple[bool, int, int, int]:
-        succeeded = run_promptly()
+        succeeded = request_short_time_slice()
         return succeeded, slice_ns(), os.getpriority(os.PRIO_PROCESS, 0), os.sched_getscheduler(0)
 
     ((succeeded, slice_now, nice, policy),) = in_a_thread(ask)
@@ -49,7 +50,7 @@ def test_the_time_slice_is_shortened_and_the_priority_is_unchanged() -> None:
 
 def test_run_promptly_returns_false_on_an_unsupported_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(promptness.platform, "machine", lambda: "riscv64")
-    assert in_a_thread(run_promptly) == [False]
+    assert in_a_thread(request_short_time_slice) == [False]
 
 
 def test_run_promptly_returns_false_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,7 +58,7 @@ def test_run_promptly_returns_false_without_permission(monkeypatch: pytest.Monke
         raise PermissionError
 
     monkeypatch.setattr(promptness.os, "getpriority", forbidden)
-    assert in_a_thread(run_promptly) == [False]
+    assert in_a_thread(request_short_time_slice) == [False]
 
 
 # --- memory
@@ -66,12 +67,12 @@ LOCK_MEMORY = """
 import json, os, resource, sys
 from pathlib import Path
 from procguard.system import promptness
-from procguard.system.promptness import stay_in_memory
+from procguard.system.promptness import lock_mapped_pages
 if sys.argv[1] == "without permission":
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (1 << 16, 1 << 16))
     if os.getuid() == 0:
         os.setuid(65534)
-succeeded = stay_in_memory()
+succeeded = lock_mapped_pages()
 later = bytearray(1 << 26)
 lines = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
 print(json.dumps([succeeded, int(lines["VmLck"].split()[0])]))
@@ -79,7 +80,7 @@ print(json.dumps([succeeded, int(lines["VmLck"].split()[0])]))
 
 
 def lock_memory(how: str) -> tuple[bool, int]:
-    """Call ``stay_in_memory`` in a subprocess, and return its result and the locked memory in KiB."""
+    """Call ``lock_mapped_pages`` in a subprocess, and return its result and the locked memory in KiB."""
     result = subprocess.run(
         [sys.executable, "-c", LOCK_MEMORY, how], capture_output=True, text=True, check=True
     )
@@ -98,4 +99,4 @@ def test_without_permission_no_memory_is_locked_and_allocation_still_works() -> 
 
 def test_stay_in_memory_returns_false_outside_linux(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(promptness.platform, "system", lambda: "Darwin")
-    assert not promptness.stay_in_memory()
+    assert not promptness.lock_mapped_pages()

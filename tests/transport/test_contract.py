@@ -33,7 +33,7 @@ from procguard.transport.base import (
 )
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
 from procguard.transport.zmq.key_files import make_directory, read_member, read_server
-from procguard.transport.zmq.keys import MEMBER, Listed, MemberKeys, OneKey, ServerKeys
+from procguard.transport.zmq.keys import MEMBER, KeyIdentity, MemberKeys, ServerKeys, SingleKeyAllowList
 from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
 from tests.transport.memory import MemoryNetwork
 
@@ -104,7 +104,7 @@ class CurveWire(ZmqWire):
             make_directory(Path(directory) / "keys", ["a"], [])
             self.server_keys = read_server(Path(directory) / "keys")
             self.member_keys = read_member(Path(directory) / "keys" / "members" / "a.key")
-        self.server_keys.allowed = OneKey(self.member_keys.public, Listed(MEMBER, "a"))
+        self.server_keys.allowed = SingleKeyAllowList(self.member_keys.public, KeyIdentity(MEMBER, "a"))
         self._last: ZmqLighthouseTransport | None = None
 
     def lighthouse(self) -> LighthouseTransport:

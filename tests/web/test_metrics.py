@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from procguard.web.metrics import exposition
+from procguard.web.metrics import render_metrics
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.snapshot_messages import CostView, Snapshot
 from tests.cli.incident_views import job
@@ -12,13 +12,13 @@ from tests.lighthouse.scenario import SETTINGS
 def test_the_lost_seconds_counter_excludes_provisional_losses_of_training_time() -> None:
     """A provisional loss may still be revised, but a Prometheus counter must never decrease."""
     train = job(cost=CostView(1, 0, 0, 5.0, 60.0, 0.9, 2.0))
-    text = exposition(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
+    text = render_metrics(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_lost_seconds_total{job_id="train"} 2.0' in text
 
 
 def test_checkpoint_age_metric_is_omitted_until_a_checkpoint_exists() -> None:
     train = job()._replace(saved=SavedState(1.5, None, None, True))
-    text = exposition(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
+    text = render_metrics(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_snapshot_age_seconds{job_id="train"} 1.5' in text
     assert 'procguard_job_checkpoint_failing{job_id="train"} 1.0' in text
     assert "procguard_job_checkpoint_age_seconds{" not in text

@@ -12,15 +12,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from procguard.wire.divergence import MARK, StateSum, divergence_among, of_group, split_checksum, with_sum
+from procguard.wire.divergence import (
+    CHECKSUM_MARKER,
+    StateChecksum,
+    append_checksum,
+    combine_checksums,
+    divergence_among,
+    split_checksum,
+)
 from procguard.wire.messages import Divergence, Participant
 from tests.client.fakes import participant
 from tests.job import Job
 
 
 def reporting(name: str, *sums: int, heals: bool = True, **fields: int) -> Participant:
-    state = StateSum(heals, sums) if sums else None
-    return participant(name, **{"step": 100, "committed_in": 7, **fields}, data=with_sum(b"a model", state))
+    state = StateChecksum(heals, sums) if sums else None
+    return participant(
+        name, **{"step": 100, "committed_in": 7, **fields}, data=append_checksum(b"a model", state)
+    )
 
 
 def found(*participants: Participant) -> Divergence | None:
@@ -29,12 +38,20 @@ def found(*participants: Participant) -> Divergence | None:
 
 @given(st.binary(max_size=99), st.booleans(), st.lists(st.integers(0, (1 << 64) - 1), min_size=1))
 def test_a_checksum_round_trips_through_participant_data(text: bytes, heals: bool, sums: list[int]) -> None:
-    state = StateSum(heals, tuple(sums))
-    assert split_checksum(with_sum(text, state)) == (text, state)
+    state = StateChecksum(heals, tuple(sums))
+    assert split_checksum(append_checksum(text, state)) == (text, state)
 
 
 @pytest.mark.parametrize(
-    "data", [b"", b"a model\nanother", MARK, MARK + b"heal", MARK + b"heal 12", MARK + b"tell " + b"G" * 16]
+    "data",
+    [
+        b"",
+        b"a model\nanother",
+        CHECKSUM_MARKER,
+        CHECKSUM_MARKER + b"heal",
+        CHECKSUM_MARKER + b"heal 12",
+        CHECKSUM_MARKER + b"tell " + b"G" * 16,
+    ],
 )
 def test_data_without_a_valid_checksum_is_left_unchanged(data: bytes) -> None:
     assert split_checksum(data) == (data, None)
@@ -74,8 +91,8 @@ def test_only_replicas_with_equal_progress_and_a_checksum_are_compared() -> None
 
 def test_a_group_has_a_checksum_only_if_all_its_ranks_do() -> None:
     ranks = [reporting("a", 1), reporting("a", 2, heals=False)]
-    assert of_group(ranks) == StateSum(False, (1, 2))
-    assert of_group([*ranks, reporting("a")]) is None
+    assert combine_checksums(ranks) == StateChecksum(False, (1, 2))
+    assert combine_checksums([*ranks, reporting("a")]) is None
     assert found(reporting("a", 1, 2), reporting("b", 1, 3), reporting("c", 1, 2)) == Divergence(
         100, ("b",), ("a", "c"), ("b",)
     )

@@ -20,14 +20,14 @@ from torch import nn
 
 from procguard.adapters.accelerate import checkpoints
 from procguard.adapters.accelerate.optimizer import CommittingOptimizer, CommittingScheduler
-from procguard.adapters.accelerate.seeding import last_seed, separate_generators
+from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
 from procguard.adapters.accelerate.train_loader import TrainLoader
 from procguard.adapters.torch import PreparedModel, TrainingManager, prepare
 from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from, staged
 from procguard.adapters.torch.generator_order import generator_seed
 from procguard.adapters.torch.kept_gradients import KeptGradients
 from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.prepared import foreign_parameter
+from procguard.adapters.torch.prepared import unknown_parameter_error
 from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter, WriterElection
 from procguard.adapters.torch.trainer_replica import loader_options, reject_accumulation
 from procguard.adapters.torch.whole_tensors import is_sharded, loading_whole, saving_whole
@@ -35,7 +35,7 @@ from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 UNSUPPORTED = (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA)
-OBJECTS = "registered objects"
+REGISTERED_OBJECTS_KEY = "registered objects"
 
 _log = logging.getLogger(__name__)
 
@@ -90,17 +90,17 @@ class Accelerator(accelerate.Accelerator):
         self._options |= {"min_replica_size": min_replica_size, "checkpoint_dir": checkpoint_dir}
         self._options |= manager or {}
         self._modules: list[Any] = []
-        self._own_optimizers: list[Any] = []
-        self._own_schedulers: list[Any] = []
-        self._objects: list[Any] = []
-        self._resumed: dict[str, list[Any]] | None = {}
+        self._prepared_optimizers: list[Any] = []
+        self._prepared_schedulers: list[Any] = []
+        self._registered_objects: list[Any] = []
+        self._pending_states: dict[str, list[Any]] | None = {}
         """Checkpointed state dicts of objects that are not prepared yet. None once training has begun."""
-        self._data: TrainLoader | None = None
+        self._train_loader: TrainLoader | None = None
         self._gradients = KeptGradients()
         self._manager: TrainingManager | None = None
         self._reducer: PreparedModel
         self._writer: CheckpointWriter
-        self._writes, self._has_ended = True, False
+        self._is_writer, self._has_ended = True, False
         self.step_failed = False
         super().__init__(*args, **kwargs)
         if self.distributed_type in UNSUPPORTED:
@@ -121,7 +121,7 @@ class Accelerator(accelerate.Accelerator):
     @property
     def is_catching_up(self) -> bool:
         """Whether the training loop is skipping an epoch that the job has already completed."""
-        return self._data is not None and self._data.is_catching_up
+        return self._train_loader is not None and self._train_loader.is_catching_up
 
     @property
     def replicas_in_step(self) -> int:
@@ -134,8 +134,8 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def _loader(self) -> TrainLoader:
-        assert self.manager is not None and self._data is not None
-        return self._data
+        assert self.manager is not None and self._train_loader is not None
+        return self._train_loader
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         result = super().prepare(*args, **kwargs)
@@ -155,14 +155,14 @@ class Accelerator(accelerate.Accelerator):
         return model
 
     def prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
-        return self._adopt(
-            super().prepare_optimizer(*args, **kwargs), CommittingOptimizer, self._own_optimizers
+        return self._swap_class(
+            super().prepare_optimizer(*args, **kwargs), CommittingOptimizer, self._prepared_optimizers
         )
 
     def prepare_scheduler(self, *args: Any, **kwargs: Any) -> Any:
         scheduler = super().prepare_scheduler(*args, **kwargs)
-        if scheduler not in self._own_schedulers and self._manager is None:
-            scheduler.counts_replicas = self._replicas > 1
+        if scheduler not in self._prepared_schedulers and self._manager is None:
+            scheduler.repeat_per_replica = self._replicas > 1
             launched = TrainerSettings.read().num_replica_groups or 1
             if launched > self._replicas == 1 and self._options["global_batch_size"] is None:
                 _log.warning(
@@ -171,69 +171,71 @@ class Accelerator(accelerate.Accelerator):
                     launched,
                     launched,
                 )
-        return self._adopt(scheduler, CommittingScheduler, self._own_schedulers)
+        return self._swap_class(scheduler, CommittingScheduler, self._prepared_schedulers)
 
     def prepare_data_loader(
         self, data_loader: Any, device_placement: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        if self._data is not None:
+        if self._train_loader is not None:
             return super().prepare_data_loader(data_loader, device_placement, *args, **kwargs)
         moves = self.device_placement if device_placement is None else device_placement
-        self._data = TrainLoader(self, data_loader, self._replicas, moves)
-        return self._data
+        self._train_loader = TrainLoader(self, data_loader, self._replicas, moves)
+        return self._train_loader
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Include objects in ``save_state`` and in the state that a restarted replica loads from a peer."""
         super().register_for_checkpointing(*objects)
-        self._objects += objects
-        self._resume_prepared()
+        self._registered_objects += objects
+        self._load_pending_states()
 
-    def _adopt(self, wrapper: Any, kind: type, known: list[Any]) -> Any:
+    def _swap_class(self, wrapper: Any, new_class: type, prepared: list[Any]) -> Any:
         """Change the class of ``wrapper`` in place, because Accelerate already holds a reference to it."""
-        if wrapper not in known:
-            wrapper.__class__, wrapper.accelerator = kind, self
-            known.append(wrapper)
-            self._resume_prepared()
+        if wrapper not in prepared:
+            wrapper.__class__, wrapper.accelerator = new_class, self
+            prepared.append(wrapper)
+            self._load_pending_states()
         return wrapper
 
     def _parameters(self) -> list[Any]:
-        return [p for each in self._own_optimizers for group in each.param_groups for p in group["params"]]
+        return [
+            p for each in self._prepared_optimizers for group in each.param_groups for p in group["params"]
+        ]
 
     def _join(self) -> None:
         optimized = set(map(id, self._parameters()))
         trained = [each for each in self._modules if optimized & set(map(id, each.parameters()))]
-        if self._manager is not None or self._data is None or not trained:
+        if self._manager is not None or self._train_loader is None or not trained:
             return
         parts = self.gradient_accumulation_steps
         reject_accumulation(self._options["global_batch_size"], "gradient_accumulation_steps", parts)
         seed = self.dataloader_config.data_seed
-        if seed is None and generator_seed(self._data.source) is None:
+        if seed is None and generator_seed(self._train_loader.source) is None:
             seed = last_seed.value
         options: dict[str, Any] = {"seed": seed} | self._options
         manager, self._reducer, _, elastic = prepare(
             trained[0] if len(trained) == 1 else nn.ModuleList(trained),
-            self._own_optimizers[0].optimizer,
-            self._data.source,
+            self._prepared_optimizers[0].optimizer,
+            self._train_loader.source,
             batches_per_step=parts,
             **options,
         )
         self._manager = manager
-        self._data.connect(elastic)
+        self._train_loader.connect(elastic)
         loop_of(manager).has_scaler = self.scaler is not None
         # The first registration loads the checkpoint, if any, through ``_resume``. The second replaces
         # ``_resume`` with ``_heal``, which loads state from peers.
         manager.register_state_dict_fn("accelerator", self._resume, self._healing_state)
         manager.register_state_dict_fn("accelerator", self._heal, self._healing_state)
-        manager.exclude_from_state_check([f"accelerator.{OBJECTS}"])
+        manager.exclude_from_state_check([f"accelerator.{REGISTERED_OBJECTS_KEY}"])
         # Rank 0 saves an unsharded model on its own, so a script may call save_state on that rank only.
         all_ranks = self.num_processes > 1 and any(map(is_sharded, self._modules))
         self._writer = CheckpointWriter(
-            manager, partial(is_complete, manager), self._set_writer_rank, all_ranks=all_ranks
+            manager, partial(is_complete, manager), self._on_writer_election, all_ranks=all_ranks
         )
 
     def begin_step(self) -> None:
         """Start a step unless one is in progress. The training loader calls this."""
-        if self._resumed is not None:
+        if self._pending_states is not None:
             self._end_resume()
         if not self.manager.is_in_step():
             self._gradients = KeptGradients()
@@ -278,7 +280,7 @@ class Accelerator(accelerate.Accelerator):
             self._reducer.step_counted()
             self._writer.clear()
             return True
-        for optimizer in self._own_optimizers:
+        for optimizer in self._prepared_optimizers:
             optimizer.zero_grad()
         if self.scaler is not None and self.scaler.is_enabled():
             # Reset the GradScaler without changing its scale, so that unscale_() can be called again.
@@ -319,56 +321,58 @@ class Accelerator(accelerate.Accelerator):
             )
         for each in self._parameters():
             if each.grad is not None and each.requires_grad and not self._reducer.averages(each):
-                raise foreign_parameter(each)
+                raise unknown_parameter_error(each)
         is_scheduled = any(
-            "initial_lr" in group for each in self._own_optimizers for group in each.param_groups
+            "initial_lr" in group for each in self._prepared_optimizers for group in each.param_groups
         )
-        if is_scheduled and not (self._own_schedulers or self._objects):
+        if is_scheduled and not (self._prepared_schedulers or self._registered_objects):
             raise UsageError(
                 "the optimizer has a learning rate scheduler that a restarted replica could not restore; "
                 "pass the scheduler to prepare()"
             )
 
-    def _stateful(self) -> dict[str, list[Any]]:
+    def _stateful_objects(self) -> dict[str, list[Any]]:
         """Return the objects to restore when healing or resuming.
 
         The model and the first optimizer are omitted, because ProcGuard's ``prepare`` registers them.
         """
         return {
-            "optimizers": [each.optimizer for each in self._own_optimizers[1:]],
-            "schedulers": self._own_schedulers,
+            "optimizers": [each.optimizer for each in self._prepared_optimizers[1:]],
+            "schedulers": self._prepared_schedulers,
             "scalers": [] if self.scaler is None else [self.scaler],
-            OBJECTS: self._objects,
+            REGISTERED_OBJECTS_KEY: self._registered_objects,
         }
 
     def _healing_state(self) -> dict[str, Any]:
-        state = {name: [each.state_dict() for each in parts] for name, parts in self._stateful().items()}
+        state = {
+            name: [each.state_dict() for each in parts] for name, parts in self._stateful_objects().items()
+        }
         return state | {"checkpoints": self.project_configuration.iteration}
 
     def _resume(self, state: dict[str, Any]) -> None:
         self.project_configuration.iteration = state["checkpoints"]
-        self._resumed = {name: state[name] for name in self._stateful()}
-        self._resume_prepared()
+        self._pending_states = {name: state[name] for name in self._stateful_objects()}
+        self._load_pending_states()
 
-    def _resume_prepared(self) -> None:
+    def _load_pending_states(self) -> None:
         """Load checkpointed state into the objects that have been prepared or registered so far.
 
         This runs repeatedly, because a script may add objects after the checkpoint is read.
         """
-        for name, states in (self._resumed or {}).items():
-            for index, part in enumerate(self._stateful()[name][: len(states)]):
+        for name, states in (self._pending_states or {}).items():
+            for index, part in enumerate(self._stateful_objects()[name][: len(states)]):
                 if states[index] is not None:
                     part.load_state_dict(states[index])
                     states[index] = None
 
     def _end_resume(self) -> None:
-        resumed, self._resumed = self._resumed or {}, None
+        resumed, self._pending_states = self._pending_states or {}, None
         for name, states in resumed.items():
-            if len(states) != (own := len(self._stateful()[name])):
+            if len(states) != (own := len(self._stateful_objects()[name])):
                 _log.warning("The checkpoint has %d %s, but this run has %d", len(states), name, own)
 
     def _heal(self, state: dict[str, Any]) -> None:
-        for name, parts in self._stateful().items():
+        for name, parts in self._stateful_objects().items():
             if len(parts) != len(state[name]):
                 raise UsageError(
                     f"this replica has {len(parts)} {name}, but its peer has {len(state[name])}; prepare and "
@@ -377,16 +381,16 @@ class Accelerator(accelerate.Accelerator):
             for part, theirs in zip(parts, state[name], strict=True):
                 part.load_state_dict(theirs)
         self.project_configuration.iteration = state["checkpoints"]
-        self._writer.healed()
+        self._writer.on_healed()
 
-    def _set_writer_rank(self, replicas_ahead: int) -> None:
+    def _on_writer_election(self, replica_index: int) -> None:
         """Record this replica's index among the live replicas. Index 0 writes checkpoints and logs."""
-        self._writes = replicas_ahead == 0
+        self._is_writer = replica_index == 0
 
     @property
     def _is_main_replica(self) -> bool:
-        if self._writes or self._has_ended:
-            return self._writes
+        if self._is_writer or self._has_ended:
+            return self._is_writer
         return WriterElection(self.manager).is_first_alive()
 
     @property
@@ -426,35 +430,35 @@ class Accelerator(accelerate.Accelerator):
         """Save a checkpoint. One replica writes it, and its directory appears only when it is complete."""
         config, manager = self.project_configuration, self.manager
         if config.automatic_checkpoint_naming:
-            output_dir = self._checkpoints / f"checkpoint_{config.iteration}"
+            output_dir = self._checkpoints_dir / f"checkpoint_{config.iteration}"
         elif output_dir is None:
             raise UsageError("save_state() requires output_dir unless automatic_checkpoint_naming is enabled")
-        place = Path(output_dir).absolute()
+        path = Path(output_dir).absolute()
         # Saving is a no-op while the loop skips completed epochs. The exception is a missing checkpoint for
         # the last completed epoch, because the previous run may have exited before writing it.
-        data = self._data
-        if data is not None and data.is_catching_up and (place.exists() or not data.has_just_resumed):
-            return place
-        if config.automatic_checkpoint_naming and place.exists() and not is_complete(manager, place):
-            raise UsageError(f"{place} belongs to another run; call load_state(), or use another project_dir")
+        data = self._train_loader
+        if data is not None and data.is_catching_up and (path.exists() or not data.has_just_resumed):
+            return path
+        if config.automatic_checkpoint_naming and path.exists() and not is_complete(manager, path):
+            raise UsageError(f"{path} belongs to another run; call load_state(), or use another project_dir")
         config.iteration += 1
         if self._writer.all_ranks or self.process_index == 0:
-            write = partial(self._write, place, safe_serialization, kwargs)
+            write = partial(self._write, path, safe_serialization, kwargs)
             if not self._has_ended:
-                self._writer.save(place, write)
-            elif self._writes:
+                self._writer.save(path, write)
+            elif self._is_writer:
                 write()
-        return place
+        return path
 
-    def _write(self, place: Path, safe_serialization: bool, kwargs: dict[str, Any]) -> None:
+    def _write(self, path: Path, safe_serialization: bool, kwargs: dict[str, Any]) -> None:
         config = self.project_configuration
         naming, iteration = config.automatic_checkpoint_naming, config.iteration
         config.automatic_checkpoint_naming = False
-        whole, all_ranks = self._sharded_by_hand(), self._writer.all_ranks
+        whole, all_ranks = self._manually_sharded(), self._writer.all_ranks
         try:
             with (
                 staged(
-                    self.manager, self._loader.elastic, place, all_ranks=all_ranks, merges=True
+                    self.manager, self._loader.elastic, path, all_ranks=all_ranks, keep_other_files=True
                 ) as directory,
                 saving_whole(*whole) if whole else nullcontext(),
             ):
@@ -462,37 +466,43 @@ class Accelerator(accelerate.Accelerator):
         finally:
             config.automatic_checkpoint_naming, config.iteration = naming, iteration
         if naming and self.process_index == 0:
-            checkpoints.keep_latest(place.parent, config.total_limit)
+            checkpoints.keep_latest(path.parent, config.total_limit)
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load a checkpoint, including the step and the position in the training data."""
         config, loader = self.project_configuration, self._loader
         if input_dir is None and not config.automatic_checkpoint_naming:
             raise UsageError("load_state() requires input_dir unless automatic_checkpoint_naming is enabled")
-        place = checkpoints.latest(self._checkpoints) if input_dir is None else Path(input_dir).expanduser()
-        whole = self._sharded_by_hand()
+        path = (
+            checkpoints.latest(self._checkpoints_dir) if input_dir is None else Path(input_dir).expanduser()
+        )
+        whole = self._manually_sharded()
         with loading_whole(*whole) if whole else nullcontext():
-            super().load_state(str(place), *args, **kwargs)
+            super().load_state(str(path), *args, **kwargs)
         if self._has_ended:
             return
-        if resume_from(self.manager, loader.elastic, place):
+        if resume_from(self.manager, loader.elastic, path):
             loader.set_epoch(loader.epoch)
         else:
-            _log.warning("%s was not written by ProcGuard; the step count and the data start from 0", place)
-        if config.automatic_checkpoint_naming and (number := checkpoints.number_of(place)) is not None:
+            _log.warning("%s was not written by ProcGuard; the step count and the data start from 0", path)
+        if config.automatic_checkpoint_naming and (number := checkpoints.checkpoint_number(path)) is not None:
             config.iteration = number + 1
-        separate_generators(self.manager.current_step())
+        reseed_rank(self.manager.current_step())
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         """Skip batches, except in the training loader, whose position ``load_state`` already restores."""
-        return dataloader if dataloader is self._data else super().skip_first_batches(dataloader, num_batches)
+        return (
+            dataloader
+            if dataloader is self._train_loader
+            else super().skip_first_batches(dataloader, num_batches)
+        )
 
     @property
-    def _checkpoints(self) -> Path:
+    def _checkpoints_dir(self) -> Path:
         return Path(self.project_dir, "checkpoints")
 
-    def _sharded_by_hand(self) -> tuple[list[Any], list[Any]] | None:
+    def _manually_sharded(self) -> tuple[list[Any], list[Any]] | None:
         """Return the models and optimizers if the script sharded a model without Accelerate's FSDP plugin."""
         if self.distributed_type == DistributedType.FSDP or not any(map(is_sharded, self._modules)):
             return None
-        return self._modules, [each.optimizer for each in self._own_optimizers]
+        return self._modules, [each.optimizer for each in self._prepared_optimizers]

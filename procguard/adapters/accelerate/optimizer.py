@@ -33,7 +33,7 @@ class CommittingScheduler(AcceleratedScheduler):
     """A scheduler that does not advance on failed steps, or while the loop skips completed epochs."""
 
     accelerator: Any
-    counts_replicas = False
+    repeat_per_replica = False
     """Whether to repeat ``step()`` once for each data-parallel replica that took part in the training step.
 
     Accelerate steps a scheduler once per process, but it sees only the processes of this replica. A schedule
@@ -43,6 +43,6 @@ class CommittingScheduler(AcceleratedScheduler):
     def step(self, *args: Any, **kwargs: Any) -> None:
         if self.accelerator.step_failed or self.accelerator.is_catching_up:
             return
-        repeats = self.counts_replicas and self.step_with_optimizer and self.gradient_state.sync_gradients
+        repeats = self.repeat_per_replica and self.step_with_optimizer and self.gradient_state.sync_gradients
         for _ in range(self.accelerator.replicas_in_step if repeats else 1):
             super().step(*args, **kwargs)

@@ -33,19 +33,19 @@ def set_seed(seed: int, device_specific: bool = False, deterministic: bool = Fal
         deterministic: use deterministic algorithms.
     """
     last_seed.value, last_seed.is_device_specific = seed, device_specific
-    accelerate.utils.set_seed(_own_seed(0) if device_specific else seed, deterministic=deterministic)
+    accelerate.utils.set_seed(_rank_seed(0) if device_specific else seed, deterministic=deterministic)
 
 
-def separate_generators(step: int) -> None:
+def reseed_rank(step: int) -> None:
     """Reseed this rank if ``set_seed`` was called with ``device_specific=True``.
 
     Call this after loading a checkpoint, which leaves all replicas with the same RNG states.
     """
     if last_seed.is_device_specific:
-        accelerate.utils.set_seed(_own_seed(step))
+        accelerate.utils.set_seed(_rank_seed(step))
 
 
-def _own_seed(step: int) -> int:
+def _rank_seed(step: int) -> int:
     found = TrainerSettings.read()
     replica = found.replica_id or found.replica_group_id
     name = f"{socket.gethostname()}-{os.getpid()}" if replica is None else str(replica)

@@ -28,13 +28,13 @@ class TrainLoader:
         is_catching_up: whether the script's loop is in an epoch that the job has already completed.
     """
 
-    def __init__(self, accelerator: Any, source: Any, replicas: int, moves_batches: bool) -> None:
-        self._accelerator, self._replicas, self._moves_batches = accelerator, replicas, moves_batches
+    def __init__(self, accelerator: Any, source: Any, replicas: int, move_to_device: bool) -> None:
+        self._accelerator, self._replicas, self._move_to_device = accelerator, replicas, move_to_device
         self.source = source
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
-        self._loop_calls_epochs = False
+        self._uses_epochs_iterator = False
         """Whether the script iterates over ``epochs()``, and so does not expect empty epochs."""
 
     def connect(self, elastic: ElasticLoader) -> None:
@@ -87,7 +87,7 @@ class TrainLoader:
 
     def epochs(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but skips completed epochs and ends early if training is asked to stop."""
-        self._loop_calls_epochs = True
+        self._uses_epochs_iterator = True
         while self.epoch < count and not self._has_stopped():
             self.set_epoch(self.epoch)
             yield self.epoch
@@ -104,13 +104,13 @@ class TrainLoader:
         while self._has_batches_left or (elastic.epoch == epoch and not self._has_stopped()):
             accelerator.begin_step()  # may heal, which can change the epoch
             if elastic.epoch != epoch:
-                if not self._loop_calls_epochs:
+                if not self._uses_epochs_iterator:
                     self.is_catching_up = True
                     return
                 accelerator.manager.heal_again(f"the job has moved on to epoch {elastic.epoch}")
             batch = elastic.take()
             accelerator.sync_gradients = elastic.sampler.has_all_batches
-            if self._moves_batches:
+            if self._move_to_device:
                 batch = send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
             yield batch
             # A failed step changes the epoch only if this replica healed.
@@ -124,4 +124,4 @@ class TrainLoader:
         remaining batches, so that the script reaches ``optimizer.step()``.
         """
         sampler = self.elastic.sampler
-        return self._loop_calls_epochs and sampler.is_serving_step() and not sampler.has_all_batches
+        return self._uses_epochs_iterator and sampler.has_fetched_in_step() and not sampler.has_all_batches

@@ -67,10 +67,10 @@ class GroupQuorum:
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
         self.place = place
         self.timeout_s = timeout_s
-        self.forming = Task()
+        self.connect_task = Task()
         self.error: CollectiveError | None = None
         self._on_end = on_end
-        self._tasks: OrderedDict[Task, None] = OrderedDict({self.forming: None})
+        self._tasks: OrderedDict[Task, None] = OrderedDict({self.connect_task: None})
         self._lock = threading.Lock()
 
     def register(self, task: Task) -> bool:
@@ -145,7 +145,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
     """Peers may open and close TCP connections to ``handle()`` to test the network."""
 
     def __init__(self, timeout: timedelta | None, host: str | None) -> None:
-        self._timeout_s = None if timeout is None else seconds(timeout)
+        self._timeout_s = None if timeout is None else positive_seconds(timeout)
         FencedGroup.advertise(self, "127.0.0.1" if host is None else host)
         self.given_host = None if host is None else self._host
         self._pid = os.getpid()
@@ -170,7 +170,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
     def _close(self) -> None:
         """Release all resources. The current quorum has already ended."""
 
-    def _missing(self) -> str:
+    def _describe_wait(self) -> str:
         """Describe what the group is blocked on, for timeout messages. Empty if unknown."""
         return ""
 
@@ -182,7 +182,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
 
     def abort(self, quorum_id: int) -> None:
         """Abort all pending and future operations of one quorum. Thread-safe."""
-        if self._is_inherited():
+        if self._in_forked_child():
             return
         with self._lock:
             quorum = self._quorum
@@ -201,7 +201,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
 
     def shutdown(self) -> None:
         """Abort pending operations and release all resources. Idempotent."""
-        if self._is_inherited():
+        if self._in_forked_child():
             return
         with self._lock:
             self._is_shut_down = True
@@ -211,15 +211,15 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             quorum.end(CollectiveAborted(reason, quorum.place.quorum_id))
         self._close()
 
-    def _install(self, place: Place, timeout_s: float) -> Q:
-        self._check_not_inherited()
+    def _switch_quorum(self, place: Place, timeout_s: float) -> Q:
+        self._check_not_forked()
         quorum_id = place.quorum_id
         with self._lock:
             if self._is_shut_down:
                 raise UsageError("this process group was shut down; create a new one")
             previous = self._quorum
             if previous is not None and quorum_id <= previous.place.quorum_id:
-                raise _not_later(previous, place)
+                raise _stale_quorum_error(previous, place)
             quorum = self._new_quorum(place, timeout_s if self._timeout_s is None else self._timeout_s)
             self._quorum = quorum
             is_aborted = quorum_id in self._aborted or quorum_id <= self._aborted_up_to
@@ -241,18 +241,18 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         except (TimeoutError, concurrent.futures.TimeoutError):  # distinct classes before Python 3.11
             if not future.done():
                 reason = f"{what} of {quorum.place} took longer than {timeout_s:g} s"
-                if missing := self._missing():
+                if missing := self._describe_wait():
                     reason += f": waiting for {missing}"
                 quorum.end(CollectiveTimeout(reason, quorum.place.quorum_id))
         error = future.exception()  # None if the result won the race against the timeout
         if isinstance(error, CollectiveError):
             raise without_traceback(error)
 
-    def _is_inherited(self) -> bool:
+    def _in_forked_child(self) -> bool:
         return os.getpid() != self._pid
 
-    def _check_not_inherited(self) -> None:
-        if self._is_inherited():
+    def _check_not_forked(self) -> None:
+        if self._in_forked_child():
             raise UsageError("this process group belongs to the parent process; create one after the fork")
 
 
@@ -266,8 +266,8 @@ def check_capacity(tasks_count: int) -> None:
         raise UsageError(f"{TASK_COUNT_MAX} collectives are in flight; wait for some of them")
 
 
-def check_place(
-    handles: Sequence[str], rank: int, quorum_id: int, read_handle: Callable[[str], object]
+def check_configure_args(
+    handles: Sequence[str], rank: int, quorum_id: int, parse_handle: Callable[[str], object]
 ) -> None:
     """Validate the arguments of ``configure``.
 
@@ -278,16 +278,16 @@ def check_place(
     if not _INT64_MIN <= quorum_id <= _INT64_MAX:
         raise UsageError(f"quorum_id {quorum_id} does not fit into 64 bits; pass the packed quorum id")
     for handle in handles:
-        read_handle(handle)
+        parse_handle(handle)
 
 
-def seconds(timeout: timedelta) -> float:
+def positive_seconds(timeout: timedelta) -> float:
     if timeout <= timedelta(0):
         raise UsageError(f"timeout {timeout} is not positive; use for example timedelta(seconds=60)")
     return timeout.total_seconds()
 
 
-def _not_later(previous: GroupQuorum, place: Place) -> Exception:
+def _stale_quorum_error(previous: GroupQuorum, place: Place) -> Exception:
     if place.quorum_id < previous.place.quorum_id:
         return CollectiveAborted(f"{place} has ended: {previous.place} replaced it", place.quorum_id)
     if previous.error is not None:
@@ -304,27 +304,29 @@ class BufferPool(Generic[M]):
         allocate: creates an array, given its ``kind`` (dtype and device) and its number of elements.
     """
 
-    def __init__(self, make: Callable[[Hashable, int], M]) -> None:
-        self._make = make
+    def __init__(self, allocate: Callable[[Hashable, int], M]) -> None:
+        self._allocate = allocate
         self._lock = threading.Lock()
         self._free: dict[tuple[Hashable, int], list[M]] = {}
         self._last_taken_at: dict[tuple[Hashable, int], int] = {}
-        self._count = 0
+        self._take_count = 0
 
     def take(self, kind: Hashable, size: int) -> M:
         """Return an uninitialized array for the caller's exclusive use."""
         with self._lock:
-            self._count += 1
-            self._last_taken_at[kind, size] = self._count
+            self._take_count += 1
+            self._last_taken_at[kind, size] = self._take_count
             free = self._free.get((kind, size))
             if free:
                 return free.pop()
-        return self._make(kind, size)
+        return self._allocate(kind, size)
 
     def give_back(self, kind: Hashable, size: int, memory: M) -> None:
         """Return an array to the pool. It must no longer be read or written."""
         with self._lock:
             self._free.setdefault((kind, size), []).append(memory)
-            for key in [key for key, at in self._last_taken_at.items() if self._count - at > IDLE_COUNT_MAX]:
+            for key in [
+                key for key, at in self._last_taken_at.items() if self._take_count - at > IDLE_COUNT_MAX
+            ]:
                 del self._last_taken_at[key]
                 self._free.pop(key, None)

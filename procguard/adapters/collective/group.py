@@ -28,11 +28,11 @@ from procguard.adapters.collective.fenced_group import (
     GroupWork,
     Place,
     Task,
-    check_place,
-    seconds,
+    check_configure_args,
+    positive_seconds,
 )
 from procguard.adapters.collective.io_thread import IoThread, RingQuorum
-from procguard.adapters.collective.links import RingPlace, own, split_handle
+from procguard.adapters.collective.links import RingPlace, prepare_socket, split_handle
 from procguard.adapters.collective.ring import Announcement, Payload, new_pool
 from procguard.errors import CollectiveAborted, UsageError
 from procguard.system.peer_ports import bind_address, listen
@@ -58,18 +58,18 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         super().__init__(timeout, host)
         self._pool = new_pool()
         self._secret = b""
-        self._given_port, self._port = port, 0
+        self._requested_port, self._port = port, 0
         self._listen(bind_address(host))
 
     def _listen(self, address: str) -> None:
-        listener = own(listen(address, self._given_port, BACKLOG, preferred=self._port))
+        listener = prepare_socket(listen(address, self._requested_port, BACKLOG, preferred=self._port))
         self._bound, self._port = address, listener.getsockname()[1]
         self._io = IoThread(listener, lambda: self._quorum)
 
     def advertise(self, host: str) -> None:
         """Set the host at which peers reach this rank. If it is loopback, listen on that address only."""
         super().advertise(host)
-        if bind_address(host) != self._bound and not (self._is_shut_down or self._is_inherited()):
+        if bind_address(host) != self._bound and not (self._is_shut_down or self._in_forked_child()):
             if self._quorum is not None:
                 self.abort(self._quorum.place.quorum_id)
             self._close()
@@ -91,11 +91,11 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
             CollectiveTimeout: a neighbor did not respond within ``timeout``.
             CollectiveError: a neighbor rejected or closed the connection.
         """
-        check_place(handles, rank, quorum_id, split_handle)
-        timeout_s = seconds(timeout)
-        quorum = self._install(RingPlace(quorum_id, rank, tuple(handles), self._secret), timeout_s)
+        check_configure_args(handles, rank, quorum_id, split_handle)
+        timeout_s = positive_seconds(timeout)
+        quorum = self._switch_quorum(RingPlace(quorum_id, rank, tuple(handles), self._secret), timeout_s)
         self._io.wake()
-        self._await(quorum.forming.future, quorum, "configure", timeout_s)
+        self._await(quorum.connect_task.future, quorum, "configure", timeout_s)
 
     def allreduce(
         self,
@@ -116,7 +116,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
             UsageError: an operand is unsupported. Communication errors surface in the returned work.
             CollectiveAborted: ``quorum_id`` was given and is not the current quorum.
         """
-        self._check_not_inherited()
+        self._check_not_forked()
         return self._submit(Task(Payload(buffers, op, self._pool, step)), quorum_id)
 
     def announce(
@@ -151,5 +151,5 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     def _close(self) -> None:
         self._io.stop(SHUTDOWN_TIMEOUT_S)
 
-    def _missing(self) -> str:
-        return self._io.missing()
+    def _describe_wait(self) -> str:
+        return self._io.describe_wait()

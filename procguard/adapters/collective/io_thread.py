@@ -45,7 +45,7 @@ class RingQuorum(GroupQuorum):
         if self.register(task):
             self._wake()
 
-    def head(self) -> Task | None:
+    def next_task(self) -> Task | None:
         with self._lock:
             return next(iter(self._tasks), None)
 
@@ -69,10 +69,10 @@ class IoThread:
         """Wake the thread so that it notices a new task or a quorum change. Thread-safe."""
         self._wakeup.wake()
 
-    def missing(self) -> str:
+    def describe_wait(self) -> str:
         """Describe what the thread is waiting for. Thread-safe."""
         ring = self._ring
-        return self._rendezvous.missing() if ring is None else ring.missing()
+        return self._rendezvous.describe_wait() if ring is None else ring.describe_wait()
 
     def stop(self, timeout_s: float) -> None:
         """Stop the thread, which closes all sockets."""
@@ -96,7 +96,7 @@ class IoThread:
                     if quorum is not None:
                         quorum.end(CollectiveError(f"I/O thread: {error!r}", quorum.place.quorum_id))
         finally:
-            self._leave()
+            self._close_ring()
             self._rendezvous.close()
             self._wakeup.close()
 
@@ -104,26 +104,26 @@ class IoThread:
         if quorum is None:
             return self._rendezvous.poll()
         if quorum is not self._quorum:
-            self._leave()
+            self._close_ring()
             self._quorum, self._sequence = quorum, 0
             self._rendezvous.begin(quorum.place)
-        task = quorum.head()
+        task = quorum.next_task()
         if task is not None and task.payload is not None:
             return self._reduce(quorum, task, task.payload)
-        if task is not None and self._form(quorum):
+        if task is not None and self._try_form_ring(quorum):
             return
         if quorum.error is not None:
-            self._leave()
+            self._close_ring()
         self._rendezvous.poll()
 
-    def _form(self, quorum: RingQuorum) -> bool:
+    def _try_form_ring(self, quorum: RingQuorum) -> bool:
         if quorum.place.world_size > 1:
             links = self._rendezvous.links()
             if links is None:
                 return False
             self._ring = Ring(quorum.place, links, self._wakeup, lambda: quorum.error)
-        if quorum.claim(quorum.forming):
-            quorum.forming.future.set_result(None)
+        if quorum.claim(quorum.connect_task):
+            quorum.connect_task.future.set_result(None)
         return True
 
     def _reduce(self, quorum: RingQuorum, task: Task, payload: Payload | Announcement) -> None:
@@ -141,7 +141,7 @@ class IoThread:
             raise failure from error
         task.future.set_result(buffers)
 
-    def _leave(self) -> None:
+    def _close_ring(self) -> None:
         self._rendezvous.end()
         if self._ring is not None:
             self._ring.close()

@@ -25,7 +25,7 @@ VERSION = 1
 _MAGIC = b"PGRING\r\n"
 _GREETING = struct.Struct("!8sHHqii")  # magic, version, kind, quorum id, rank, world size
 _SIGNED = 0x8000  # set in the kind field if an HMAC-SHA256 of the greeting follows
-_PROOF_BYTES = 32
+_SIGNATURE_BYTES = 32
 
 
 class RingPlace(Place):
@@ -58,10 +58,10 @@ def split_handle(handle: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-def own(sock: socket.socket) -> socket.socket:
+def prepare_socket(sock: socket.socket) -> socket.socket:
     """Make ``sock`` nonblocking, and have forked children close their copy of it."""
     sock.setblocking(False)
-    return after_fork.own(sock)
+    return after_fork.close_in_children(sock)
 
 
 def close_link(sock: socket.socket) -> None:
@@ -98,7 +98,7 @@ class GreetingReader:
         self._received = bytearray()
         self._size = _GREETING.size
 
-    def proves(self, secret: bytes) -> bool:
+    def verify_signature(self, secret: bytes) -> bool:
         """Return whether the greeting was signed with ``secret``. Always True if ``secret`` is empty."""
         text, proof = self._received[: _GREETING.size], self._received[_GREETING.size :]
         return not secret or hmac.compare_digest(proof, hmac.digest(secret, text, "sha256"))
@@ -121,6 +121,6 @@ class GreetingReader:
             return None
         greeting = Greeting(*_GREETING.unpack_from(self._received)[1:])
         if greeting.kind & _SIGNED and self._size == _GREETING.size:
-            self._size += _PROOF_BYTES
+            self._size += _SIGNATURE_BYTES
             return self.read(sock)
         return greeting._replace(kind=greeting.kind & ~_SIGNED)

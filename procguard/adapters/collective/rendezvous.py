@@ -37,7 +37,7 @@ from procguard.adapters.collective.links import (
     RingPlace,
     close_link,
     greet,
-    own,
+    prepare_socket,
     split_handle,
 )
 from procguard.errors import CollectiveError, ProtocolError
@@ -46,7 +46,7 @@ from procguard.system.wakeup import Wakeup
 ACCEPT_COUNT_MAX = 32  # per poll, so that a connection flood cannot starve other work
 CONNECTION_COUNT_MAX = 64  # limit on accepted connections that are not part of a ring
 GREETING_TIMEOUT_S = 5.0
-EARLY_TIMEOUT_S = 60.0
+DEFERRED_REPLY_TIMEOUT_S = 60.0
 ACCEPT_PAUSE_S = 0.1  # retry delay when file descriptors run out
 RETRY_INTERVAL_S = 0.05
 # A peer that refuses connections for this long is presumed dead. It cannot still be starting, because a rank
@@ -54,7 +54,7 @@ RETRY_INTERVAL_S = 0.05
 REFUSED_GRACE_S = 0.5
 
 
-def _forget(selector: selectors.BaseSelector, sock: socket.socket) -> None:
+def _unregister(selector: selectors.BaseSelector, sock: socket.socket) -> None:
     if sock in selector.get_map():
         selector.unregister(sock)
 
@@ -83,51 +83,51 @@ class _OutgoingConnection:
                 self._addresses = list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
             family, kind, protocol, _, address = self._addresses[self._attempts % len(self._addresses)]
             self._attempts += 1
-            self.sock = own(socket.socket(family, kind, protocol))
+            self.sock = prepare_socket(socket.socket(family, kind, protocol))
             code = self.sock.connect_ex(address)
             if code not in (0, errno.EINPROGRESS):
                 raise OSError(code, os.strerror(code))
-            self._selector.register(self.sock, selectors.EVENT_WRITE, partial(self._connected, self.sock))
+            self._selector.register(self.sock, selectors.EVENT_WRITE, partial(self._on_connected, self.sock))
         except OSError as error:
             self._try_again(error)
 
-    def _connected(self, sock: socket.socket) -> None:
+    def _on_connected(self, sock: socket.socket) -> None:
         try:
             code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if code:
                 raise OSError(code, os.strerror(code))
             self._reader = GreetingReader()
             greet(sock, Kind.HELLO, self.place)
-            self._selector.modify(sock, selectors.EVENT_READ, partial(self._answered, sock))
+            self._selector.modify(sock, selectors.EVENT_READ, partial(self._read_reply, sock))
         except OSError as error:
             self._try_again(error)
 
-    def _answered(self, sock: socket.socket) -> None:
+    def _read_reply(self, sock: socket.socket) -> None:
         try:
             greeting = self._reader.read(sock)
         except OSError as error:
             return self._try_again(error)
         except ProtocolError as error:
-            raise self._failed(f"{self._name} is {error}: the port belongs to another program now") from error
+            raise self._error(f"{self._name} is {error}: the port belongs to another program now") from error
         if greeting is not None:
             self._check_reply(greeting, sock)
 
     def _check_reply(self, answer: Greeting, sock: socket.socket) -> None:
         place = self.place
         if answer.version != VERSION:
-            raise self._failed(f"{self._name} speaks ring version {answer.version}, this rank {VERSION}")
+            raise self._error(f"{self._name} speaks ring version {answer.version}, this rank {VERSION}")
         if answer.kind == Kind.HELLO:  # TCP self-connect: nothing listens on the port
             return self._try_again(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens"))
         if answer != (VERSION, Kind.WELCOME, place.quorum_id, place.successor, place.world_size):
-            raise self._failed(f"{self._name} refused: its quorum has ended or has different ranks")
-        if not self._reader.proves(place.secret):
-            raise self._failed(f"{self._name} failed authentication")
+            raise self._error(f"{self._name} refused: its quorum has ended or has different ranks")
+        if not self._reader.verify_signature(place.secret):
+            raise self._error(f"{self._name} failed authentication")
         self.is_answered = True
-        self._selector.modify(sock, selectors.EVENT_READ, self._lost)
+        self._selector.modify(sock, selectors.EVENT_READ, self._on_disconnected)
 
-    def _lost(self) -> None:
+    def _on_disconnected(self) -> None:
         # The successor sends nothing after its reply, so a readable socket means EOF.
-        raise self._failed(f"{self._name} left while the ring was being formed")
+        raise self._error(f"{self._name} left while the ring was being formed")
 
     def _try_again(self, error: OSError) -> None:
         self.close()
@@ -139,14 +139,14 @@ class _OutgoingConnection:
         elif self._refused_since is None:
             self._refused_since = now
         elif now - self._refused_since > REFUSED_GRACE_S:
-            raise self._failed(f"{self._name} refuses connections: its process has exited or shut down")
+            raise self._error(f"{self._name} refuses connections: its process has exited or shut down")
 
-    def _failed(self, reason: str) -> CollectiveError:
+    def _error(self, reason: str) -> CollectiveError:
         return CollectiveError(f"{self.place}: {reason}", self.place.quorum_id)
 
     def close(self) -> None:
         if self.sock is not None:
-            _forget(self._selector, self.sock)
+            _unregister(self._selector, self.sock)
             close_link(self.sock)
             self.sock = None
 
@@ -167,17 +167,17 @@ class _Acceptor:
         self._selector = selector
         self._connections: list[_Connection] = []  # oldest first
         self._place: RingPlace | None = None  # from the latest quorum; kept after that quorum ends
-        self._accept_at = math.inf
+        self._resume_accepting_at = math.inf
         self._is_open = False
         self.predecessor: socket.socket | None = None
         selector.register(listener, selectors.EVENT_READ, self._accept)
 
-    def expect(self, place: RingPlace) -> None:
+    def expect_predecessor(self, place: RingPlace) -> None:
         """Start accepting the predecessor for a new quorum. It may already have connected."""
         self._place = place
         self._is_open = place.world_size > 1
         for connection in [connection for connection in self._connections if connection.greeting is not None]:
-            self._settle(connection)
+            self._handle_greeting(connection)
 
     def refuse(self) -> None:
         """Reject further connections for the latest quorum."""
@@ -186,7 +186,7 @@ class _Acceptor:
     def close(self) -> None:
         self.refuse()
         if self.predecessor is not None:
-            _forget(self._selector, self.predecessor)
+            _unregister(self._selector, self.predecessor)
             close_link(self.predecessor)
             self.predecessor = None
 
@@ -194,28 +194,28 @@ class _Acceptor:
         self.close()
         for connection in list(self._connections):
             self._drop(connection)
-        _forget(self._selector, self._listener)
+        _unregister(self._selector, self._listener)
         self._listener.close()
 
     def next_timer(self) -> float:
-        return min([self._accept_at, *(connection.expires_at for connection in self._connections)])
+        return min([self._resume_accepting_at, *(connection.expires_at for connection in self._connections)])
 
     def expire(self, now: float) -> None:
         for connection in [connection for connection in self._connections if connection.expires_at <= now]:
             self._drop(connection)
-        if self._accept_at <= now:
-            self._accept_at = math.inf
+        if self._resume_accepting_at <= now:
+            self._resume_accepting_at = math.inf
             self._selector.register(self._listener, selectors.EVENT_READ, self._accept)
 
     def _accept(self) -> None:
         for _ in range(ACCEPT_COUNT_MAX):
             try:
-                sock = own(self._listener.accept()[0])
+                sock = prepare_socket(self._listener.accept()[0])
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError:  # out of file descriptors or memory; back off to avoid a busy loop
                 self._selector.unregister(self._listener)
-                self._accept_at = time.monotonic() + ACCEPT_PAUSE_S
+                self._resume_accepting_at = time.monotonic() + ACCEPT_PAUSE_S
                 return
             if len(self._connections) >= CONNECTION_COUNT_MAX:
                 silent = (connection for connection in self._connections if connection.greeting is None)
@@ -234,18 +234,18 @@ class _Acceptor:
         except (OSError, ProtocolError):
             return self._drop(connection)
         if connection.greeting is not None:
-            self._settle(connection)
+            self._handle_greeting(connection)
 
-    def _settle(self, connection: _Connection) -> None:
+    def _handle_greeting(self, connection: _Connection) -> None:
         """Accept or reject a connection, or defer the reply if the peer is in a newer quorum."""
         place, greeting = self._place, connection.greeting
         assert greeting is not None
         if place is None or (greeting.version == VERSION and greeting.quorum_id > place.quorum_id):
-            connection.expires_at = time.monotonic() + EARLY_TIMEOUT_S
+            connection.expires_at = time.monotonic() + DEFERRED_REPLY_TIMEOUT_S
             return
         awaited = (VERSION, Kind.HELLO, place.quorum_id, place.predecessor, place.world_size)
         is_predecessor = self._is_open and self.predecessor is None and greeting == awaited
-        is_predecessor = is_predecessor and connection.reader.proves(place.secret)
+        is_predecessor = is_predecessor and connection.reader.verify_signature(place.secret)
         try:
             greet(connection.sock, Kind.WELCOME if is_predecessor else Kind.REFUSE, place)
         except OSError:
@@ -255,10 +255,10 @@ class _Acceptor:
         self._connections.remove(connection)
         self.predecessor = connection.sock
         self._selector.modify(
-            connection.sock, selectors.EVENT_READ, partial(self._watch, connection.sock, place)
+            connection.sock, selectors.EVENT_READ, partial(self._check_predecessor, connection.sock, place)
         )
 
-    def _watch(self, sock: socket.socket, place: RingPlace) -> None:
+    def _check_predecessor(self, sock: socket.socket, place: RingPlace) -> None:
         """Raise if the predecessor has disconnected. If it sent data instead, leave that for the ring."""
         try:
             is_alive = bool(sock.recv(1, socket.MSG_PEEK))
@@ -272,7 +272,7 @@ class _Acceptor:
 
     def _drop(self, connection: _Connection) -> None:
         self._connections.remove(connection)
-        _forget(self._selector, connection.sock)
+        _unregister(self._selector, connection.sock)
         close_link(connection.sock)
 
 
@@ -288,7 +288,7 @@ class Rendezvous:
     def begin(self, place: RingPlace) -> None:
         """Start connecting to this rank's neighbors in a new quorum. Call ``poll`` to make progress."""
         self.end()
-        self._acceptor.expect(place)
+        self._acceptor.expect_predecessor(place)
         if place.world_size > 1:
             self._outgoing = _OutgoingConnection(place, self._selector)
 
@@ -312,12 +312,12 @@ class Rendezvous:
             return None
         links = Links(predecessor, successor.sock)
         for sock in links:
-            _forget(self._selector, sock)
+            _unregister(self._selector, sock)
         self._outgoing = self._acceptor.predecessor = None
         self._acceptor.refuse()
         return links
 
-    def missing(self) -> str:
+    def describe_wait(self) -> str:
         """Describe what the rendezvous is waiting for. Thread-safe."""
         successor, reasons = self._outgoing, []
         if successor is not None and not successor.is_answered:

@@ -37,7 +37,7 @@ _MAGIC = b"PGOP"
 _FRAME = struct.Struct("!4sIQHHBB2xQ")
 # The low 32 bits of a header's sequence number count the collectives. The high 32 bits hold the training step
 # plus one, or 0 if the step is unknown.
-_STEP_UNIT = 1 << 32
+_SEQUENCE_MODULUS = 1 << 32
 
 
 def new_pool() -> BufferPool[NDArray[Any]]:
@@ -128,7 +128,7 @@ class Ring:
         self._place = place
         self._predecessor, self._successor = links
         self._wakeup = wakeup
-        self._error = error  # returns an error once the collective must abort
+        self._get_error = error  # returns an error once the collective must abort
         self._outgoing: list[memoryview] = []
         self._incoming: list[memoryview] = []
         self._frame = b""
@@ -143,7 +143,9 @@ class Ring:
         self._sequence = sequence
         self._deadline = time.monotonic() + timeout_s
         if payload.step is not None:
-            sequence = (payload.step + 1) % _STEP_UNIT * _STEP_UNIT + sequence % _STEP_UNIT
+            sequence = (
+                payload.step + 1
+            ) % _SEQUENCE_MODULUS * _SEQUENCE_MODULUS + sequence % _SEQUENCE_MODULUS
         if isinstance(payload, Announcement):
             self._step, self._is_last_step = 0, True
             code = OPS.index(payload.op)
@@ -183,7 +185,7 @@ class Ring:
         self._outgoing = [memoryview(self._frame), outgoing.view(np.uint8).data]
         self._incoming = [self._received, incoming.view(np.uint8).data]
         while True:
-            if (error := self._error()) is not None:
+            if (error := self._get_error()) is not None:
                 raise without_traceback(error)  # copy the error, which other threads share
             has_sent = bool(self._outgoing) and self._push()
             has_received = bool(self._incoming) and self._pull()
@@ -198,7 +200,7 @@ class Ring:
         except BlockingIOError:
             return False
         except OSError as error:
-            raise self._lost_successor() from error
+            raise self._successor_disconnect_error() from error
         _consume(self._outgoing, sent)
         return True
 
@@ -208,13 +210,13 @@ class Ring:
         except BlockingIOError:
             return False
         except OSError as error:
-            raise self._lost(self._place.predecessor) from error
+            raise self._disconnect_error(self._place.predecessor) from error
         if not received:
-            raise self._lost(self._place.predecessor)
+            raise self._disconnect_error(self._place.predecessor)
         is_frame_due = len(self._incoming) == 2
         _consume(self._incoming, received)
         if is_frame_due and len(self._incoming) < 2 and self._received != self._frame:
-            raise self._mismatch()
+            raise self._mismatch_error()
         return True
 
     def _wait(self) -> None:
@@ -234,12 +236,12 @@ class Ring:
         if self._wakeup.fileno() in events:
             self._wakeup.clear()
         if left_s <= 0:
-            message = f"{self._operation()} took too long: waiting for {self.missing()}"
+            message = f"{self._op_label()} took too long: waiting for {self.describe_wait()}"
             raise CollectiveTimeout(message, self._place.quorum_id)
         if events.get(self._successor.fileno(), 0) & ~select.POLLOUT:
-            raise self._lost_successor()
+            raise self._successor_disconnect_error()
 
-    def missing(self) -> str:
+    def describe_wait(self) -> str:
         """Describe which peers the current ring step is waiting for. Thread-safe."""
         place, reasons = self._place, []
         if self._incoming:
@@ -253,27 +255,27 @@ class Ring:
         close_link(self._predecessor)
         close_link(self._successor)
 
-    def _operation(self) -> str:
+    def _op_label(self) -> str:
         return f"allreduce {self._sequence} of {self._place}"
 
-    def _lost_successor(self) -> CollectiveError:
+    def _successor_disconnect_error(self) -> CollectiveError:
         # Read pending input first. With two ranks, the peer may have disconnected because of a header
         # mismatch, which is the more useful error to report.
         while self._incoming and self._pull():
             pass
-        return self._lost(self._place.successor)
+        return self._disconnect_error(self._place.successor)
 
-    def _lost(self, rank: int) -> CollectiveError:
+    def _disconnect_error(self, rank: int) -> CollectiveError:
         message = (
-            f"{self._operation()}: {self._place.name(rank)} closed its connection: its process "
+            f"{self._op_label()}: {self._place.name(rank)} closed its connection: its process "
             "exited, or it aborted the collective"
         )
         return CollectiveError(message, self._place.quorum_id)
 
-    def _mismatch(self) -> CollectiveError:
+    def _mismatch_error(self) -> CollectiveError:
         name = self._place.name(self._place.predecessor)
         message = (
-            f"{self._operation()} differs between ranks: {name} sent {_describe(bytes(self._received))}, "
+            f"{self._op_label()} differs between ranks: {name} sent {_describe(bytes(self._received))}, "
             f"this rank has {_describe(self._frame)}; all ranks must call the same collectives in the "
             "same order, with buffers of the same shapes and dtypes, and run the same number of backward "
             "passes outside no_sync() per step"
@@ -299,7 +301,7 @@ def _describe(frame: bytes) -> str:
     magic, digest, sequence, part, step, op, dtype, size = _FRAME.unpack(frame)
     if magic != _MAGIC or op >= len(OPS) or dtype > len(DTYPES):
         return "an invalid frame"
-    tag, sequence = divmod(sequence, _STEP_UNIT)
+    tag, sequence = divmod(sequence, _SEQUENCE_MODULUS)
     unit = DTYPES[dtype].name if dtype < len(DTYPES) else "elements"
     when = f" in training step {tag - 1}" if tag else ""
     where = f"operation {sequence}, part {part}, hop {step}, shapes {digest:08x}"

@@ -56,12 +56,12 @@ from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, S
 
 DEFAULT_JOB = "default"
 POLL_INTERVAL_S = 1.0
-EAGER_INTERVAL_S = 0.05
+WAIT_READY_POLL_INTERVAL_S = 0.05
 CLOSE_TIMEOUT_S = 5.0
 RECONNECT_TIMEOUTS = 2.0
 """After a lighthouse restart, members get this many heartbeat timeouts to reconnect."""
 
-UNKNOWN = Process("", "", 0, 0)
+UNKNOWN_PROCESS = Process("", "", 0, 0)
 PROCESS_EXIT_CAUSES = frozenset(
     {CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED, CauseKind.SUPERSEDED}
 )
@@ -106,12 +106,12 @@ class LighthouseAdapter(CommunicationAdapter):
         self._registered: dict[str, set[str]] = {}
         """Maps each replica ID to its worker IDs. A replica may run one worker per rank."""
         self._job: JobView | None = None
-        self._answer_count = 0
+        self._snapshot_count = 0
         self._waiters = 0
-        self._joined: dict[str, tuple[Incarnation, QuorumId]] = {}
+        self._joined_quorum: dict[str, tuple[Incarnation, QuorumId]] = {}
         """Maps each replica ID to the last quorum that it joined, and its incarnation at that time."""
         self._heartbeat_at: dict[str, float] = {}
-        self._last_ended: dict[str, Incarnation] = {}
+        self._last_ended_incarnation: dict[str, Incarnation] = {}
         self._last_alive: dict[str, tuple[Process, ...]] = {}
         """Maps the ID of each replica that was last known to be alive to its processes."""
         self._transport_lost = False
@@ -134,7 +134,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 target=self._run, args=(observer, wakeup), name="procguard-lighthouse-watch", daemon=True
             )
             self._thread.start()
-            if not self._changed.wait_for(lambda: self._answer_count > 0, self._timeout_s):
+            if not self._changed.wait_for(lambda: self._snapshot_count > 0, self._timeout_s):
                 _log.warning("No response from the lighthouse at %s:%d; retrying", self._host, self._port)
 
     def close(self) -> None:
@@ -215,14 +215,14 @@ class LighthouseAdapter(CommunicationAdapter):
         until = time.monotonic() + timeout_s
         with self._changed:
             self._waiters += 1
-            seen = self._answer_count
+            seen = self._snapshot_count
             self._wake()
             try:
                 while True:  # wait for a fresh snapshot
                     left_s = until - time.monotonic()
                     if self._closing or left_s <= 0:
                         return False
-                    if self._answer_count > seen and self._are_ready(wanted):
+                    if self._snapshot_count > seen and self._are_ready(wanted):
                         return True
                     self._changed.wait(left_s)
             finally:
@@ -236,7 +236,7 @@ class LighthouseAdapter(CommunicationAdapter):
             member = members.get(replica_id)
             if member is None or member.state is not MemberState.ALIVE:
                 return False
-            if self._joined.get(replica_id) != (member.incarnation, job.quorum.quorum_id):
+            if self._joined_quorum.get(replica_id) != (member.incarnation, job.quorum.quorum_id):
                 return False
             if not all(self._is_living(rank.process) for rank in member.ranks):
                 return False
@@ -278,9 +278,9 @@ class LighthouseAdapter(CommunicationAdapter):
             now = time.monotonic()
             if now >= request_at:
                 if now - observer.unanswered_since >= POLL_INTERVAL_S / 2:
-                    self._report_heartbeats(*self._assumed_healthy())
+                    self._report_heartbeats(*self._workers_assumed_healthy())
                 observer.send(SnapshotRequest(self._job_id))
-                request_at = now + (EAGER_INTERVAL_S if self._waiters else POLL_INTERVAL_S)
+                request_at = now + (WAIT_READY_POLL_INTERVAL_S if self._waiters else POLL_INTERVAL_S)
             if transport.wait(max(0.0, request_at - now), (wakeup.fileno(),)):
                 wakeup.clear()
                 request_at = -inf
@@ -298,7 +298,7 @@ class LighthouseAdapter(CommunicationAdapter):
             with self._changed:
                 if self._changed.wait_for(lambda: self._closing, POLL_INTERVAL_S):
                     return
-            self._report_heartbeats(*self._assumed_healthy())
+            self._report_heartbeats(*self._workers_assumed_healthy())
 
     def _wake(self) -> None:
         """Wake the polling thread. The caller must hold ``_changed``."""
@@ -308,7 +308,7 @@ class LighthouseAdapter(CommunicationAdapter):
     def _read_snapshot(self, frame: bytes) -> Snapshot | None:
         if (snapshot := read_snapshot(frame)) is None:
             _log.warning("Dropped a response from the lighthouse that is not a valid snapshot")
-        elif not self._answer_count and is_legacy(frame):
+        elif not self._snapshot_count and is_legacy(frame):
             _log.warning("%s", version_mismatch("the lighthouse"))
         return snapshot
 
@@ -316,25 +316,25 @@ class LighthouseAdapter(CommunicationAdapter):
         job = next((job for job in snapshot.jobs if job.job_id == self._job_id), None)
         with self._changed:
             self._job = job
-            self._answer_count += 1
-            self._note_joined(job)
-            self._note_alive(snapshot)
+            self._snapshot_count += 1
+            self._record_quorum_members(job)
+            self._update_last_alive(snapshot)
             heartbeats = self._workers_with_new_heartbeats(now)
             self._changed.notify_all()
-        self._report_heartbeats(*heartbeats, *self._assumed_healthy(absent=True))
+        self._report_heartbeats(*heartbeats, *self._workers_assumed_healthy(only_missing_from_snapshot=True))
         notices = [view.notice for view in job.notices] if job else []
         # Failures in the first snapshot are not passed to the callback, because they predate this adapter.
         self._report_failures(notices, notify=self._has_first_snapshot)
         self._has_first_snapshot = True
 
-    def _note_joined(self, job: JobView | None) -> None:
+    def _record_quorum_members(self, job: JobView | None) -> None:
         if job is None or job.quorum is None:
             return
         for member in job.members:
             if member.replica_id in job.quorum.replica_ids and member.in_state_s >= job.quorum.age_s:
-                self._joined[member.replica_id] = member.incarnation, job.quorum.quorum_id
+                self._joined_quorum[member.replica_id] = member.incarnation, job.quorum.quorum_id
 
-    def _note_alive(self, snapshot: Snapshot) -> None:
+    def _update_last_alive(self, snapshot: Snapshot) -> None:
         """Record the live members. After a lighthouse restart, also keep those that may still reconnect."""
         members = self._members()
         may_reconnect = snapshot.uptime_s < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
@@ -345,9 +345,9 @@ class LighthouseAdapter(CommunicationAdapter):
             if member.state in (MemberState.ALIVE, MemberState.SUSPECT):
                 self._last_alive[name] = tuple(rank.process for rank in member.ranks)
 
-    def _assumed_healthy(self, *, absent: bool = False) -> list[str]:
+    def _workers_assumed_healthy(self, *, only_missing_from_snapshot: bool = False) -> list[str]:
         with self._changed:
-            listed = self._members() if absent else {}
+            listed = self._members() if only_missing_from_snapshot else {}
             return [
                 worker_id
                 for name, processes in self._last_alive.items()
@@ -379,13 +379,13 @@ class LighthouseAdapter(CommunicationAdapter):
         """Report each failure once, whether it came from a notification or a snapshot."""
         failures = []
         for notice in notices:
-            known = self._last_ended.get(notice.replica_id)
+            known = self._last_ended_incarnation.get(notice.replica_id)
             if known is not None and notice.incarnation <= known:
                 continue
-            self._last_ended[notice.replica_id] = notice.incarnation
+            self._last_ended_incarnation[notice.replica_id] = notice.incarnation
             if notify and notice.cause.kind not in PROCESS_EXIT_CAUSES:
                 worker_ids = self._workers_of(notice.replica_id)
-                process = self._process_of(notice) if len(worker_ids) == 1 else UNKNOWN
+                process = self._process_of(notice) if len(worker_ids) == 1 else UNKNOWN_PROCESS
                 failures += [
                     WorkerFailure(worker_id, str(notice.cause), process.pid, process.host)
                     for worker_id in worker_ids
@@ -400,7 +400,7 @@ class LighthouseAdapter(CommunicationAdapter):
     def _process_of(self, notice: Notice) -> Process:
         member = self._members().get(notice.replica_id)
         if member is None or member.incarnation != notice.incarnation or not member.ranks:
-            return UNKNOWN
+            return UNKNOWN_PROCESS
         process = member.ranks[0].process
         return process if _is_in_this_pid_namespace(process) else process._replace(pid=0)
 
@@ -422,4 +422,4 @@ def is_process_alive(process: Process) -> bool:
         return False
     except (OSError, ValueError):
         return True
-    return stat.letter not in "ZX" and stat.start_ticks == process.start_time
+    return stat.state_code not in "ZX" and stat.start_ticks == process.start_time

@@ -41,8 +41,8 @@ def make_adapter(config: GuardConfig) -> CommunicationAdapter:
         return found(**arguments)
     except Exception as error:  # custom code may raise anything
         raise ConfigError(
-            f"{_setting_text(communication)} could not be instantiated: {type(error).__name__}: {error}; "
-            "check communication.adapter_config and the constructor"
+            f"{_format_adapter_type(communication)} could not be instantiated: {type(error).__name__}: "
+            f"{error}; check communication.adapter_config and the constructor"
         ) from error
 
 
@@ -52,7 +52,7 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
     Raises:
         ConfigError: the class is missing, is not an adapter, or does not accept ``adapter_config``.
     """
-    setting = _setting_text(communication)
+    setting = _format_adapter_type(communication)
     module_name, _, class_name = BUILT_IN.get(
         communication.adapter_type, communication.adapter_type
     ).partition(":")
@@ -93,7 +93,7 @@ def _shared_settings(config: GuardConfig) -> dict[str, Any]:
     }
 
 
-def _setting_text(communication: CommunicationConfig) -> str:
+def _format_adapter_type(communication: CommunicationConfig) -> str:
     return f"communication.adapter_type = {communication.adapter_type!r}"
 
 

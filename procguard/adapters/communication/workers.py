@@ -13,7 +13,7 @@ from collections import OrderedDict
 from itertools import count
 from typing import NamedTuple
 
-from procguard.wire.guard_messages import JOB
+from procguard.wire.guard_messages import GUARD_JOB_ID
 from procguard.wire.messages import (
     Heartbeat,
     Hello,
@@ -50,7 +50,7 @@ class WorkerConnections:
         self._epoch = epoch
         self._notice_port = notice_port
         self._settings = settings
-        self._numbers = count(1)
+        self._incarnation_counter = count(1)
         self._workers: dict[str, OrderedDict[bytes, None]] = {}
         """Maps each worker ID to the tokens of its processes, ordered by their most recent ``Hello``."""
         self._by_token: dict[bytes, Connection] = {}
@@ -74,9 +74,9 @@ class WorkerConnections:
         tokens = self._workers.get(worker_id)
         return self._by_token[next(reversed(tokens))].peer if tokens else None
 
-    def hello(self, peer: bytes, hello: Hello) -> Welcome | Rejected:
+    def handle_hello(self, peer: bytes, hello: Hello) -> Welcome | Rejected:
         """Return the reply to a ``Hello``. An accepted ``Hello`` also counts as a heartbeat."""
-        if hello.job_id != JOB:
+        if hello.job_id != GUARD_JOB_ID:
             text = "this address belongs to a guard, not a lighthouse; check the port in PROCGUARD_LIGHTHOUSE"
             return Rejected(Rejection.UNSUPPORTED, text, "", 0)
         tokens = self._workers.get(hello.replica_id)
@@ -87,7 +87,9 @@ class WorkerConnections:
             )
             return Rejected(Rejection.UNSUPPORTED, text, "", 0)
         known = self._by_token.get(hello.token)
-        incarnation = known.incarnation if known else Incarnation(self._epoch, next(self._numbers))
+        incarnation = (
+            known.incarnation if known else Incarnation(self._epoch, next(self._incarnation_counter))
+        )
         if known is not None and known.worker_id != hello.replica_id:
             self._workers[known.worker_id].pop(hello.token, None)
         self._by_token[hello.token] = Connection(hello.replica_id, peer, incarnation)
@@ -98,7 +100,7 @@ class WorkerConnections:
             del self._by_token[oldest]
         return Welcome(self._epoch, incarnation, self._notice_port, 0, self._settings)
 
-    def heartbeat(self, peer: bytes, beat: Heartbeat) -> str | HelloWanted:
+    def handle_heartbeat(self, peer: bytes, beat: Heartbeat) -> str | HelloWanted:
         """Return the sender's worker ID. If the sender is unknown, return a request to resend ``Hello``."""
         connection = self._by_token.get(beat.token)
         if connection is None:

@@ -97,9 +97,9 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         """Workers whose heartbeats are synthesized after a transport failure, until they are restarted."""
         self._address = ""
         self._outbox: deque[_Outgoing] = deque()
-        self._waiting: dict[int, _PendingCommand] = {}
+        self._pending_commands: dict[int, _PendingCommand] = {}
         # Sequence numbers start at a random value, because answers to a previous guard may still arrive.
-        self._numbers = count(int.from_bytes(os.urandom(6), "big"))
+        self._sequence_numbers = count(int.from_bytes(os.urandom(6), "big"))
         self._legacy_workers: set[str] = set()
         self._warned_at = -WARNING_INTERVAL_S
 
@@ -173,18 +173,18 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
     ) -> CommandAnswer:
         if threading.current_thread() is self._thread:
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
-        encoded = _encoded(command, arguments)
-        waiting, number = _PendingCommand(), next(self._numbers)
+        encoded = _encode_command_arguments(command, arguments)
+        waiting, number = _PendingCommand(), next(self._sequence_numbers)
         with self._lock:
             if (rejection := self._rejection_reason(worker_id)) or self._transport is None:
                 return CommandAnswer(False, error=rejection)
-            self._waiting[number] = waiting
+            self._pending_commands[number] = waiting
             self._outbox.append(_Outgoing(worker_id, Command(number, command, encoded)))
             self._transport.wake()
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         answered = waiting.done.wait(timeout_s)
         with self._lock:
-            self._waiting.pop(number, None)
+            self._pending_commands.pop(number, None)
         if not answered:
             return CommandAnswer(False, error=f"worker {worker_id!r} did not answer within {timeout_s:g} s")
         return waiting.answer
@@ -227,7 +227,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             return (
                 f"worker {worker_id!r} has not connected; it must use beat() or Heart from procguard.client"
             )
-        if len(self._waiting) >= COMMANDS_COUNT_MAX:
+        if len(self._pending_commands) >= COMMANDS_COUNT_MAX:
             return f"too many pending commands (limit: {COMMANDS_COUNT_MAX}); retry later"
         return ""
 
@@ -249,7 +249,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         with self._lock:
             self._assumed_alive = set(connected)
             self._transport = self._connections = None
-            for waiting in self._waiting.values():
+            for waiting in self._pending_commands.values():
                 if not self._closing:
                     waiting.answer = CommandAnswer(False, error=LOST)
                 waiting.done.set()
@@ -291,10 +291,10 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         sender_id = None
         with self._lock:
             if isinstance(message, Heartbeat):
-                known = connections.heartbeat(frame.peer, message)
+                known = connections.handle_heartbeat(frame.peer, message)
                 sender_id, reply = (known, None) if isinstance(known, str) else (None, known)
             elif isinstance(message, Hello):
-                reply = connections.hello(frame.peer, message)
+                reply = connections.handle_hello(frame.peer, message)
                 sender_id = message.replica_id if isinstance(reply, Welcome) else None
         if isinstance(message, Hello) and is_legacy(frame.payload):
             # Reject a worker that uses an older protocol version. It will keep resending its Hello, and each
@@ -309,11 +309,11 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         if sender_id is not None:
             self._report_heartbeats(sender_id)
         if isinstance(message, Answer):
-            self._complete(message.number, _decoded(message))
+            self._complete(message.number, _decode_answer(message))
 
     def _complete(self, number: int, answer: CommandAnswer) -> None:
         with self._lock:
-            waiting = self._waiting.get(number)
+            waiting = self._pending_commands.get(number)
         if waiting is not None and not waiting.done.is_set():
             waiting.answer = answer
             waiting.done.set()
@@ -325,7 +325,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             _log.warning("Worker connection: %s", text)
 
 
-def _encoded(command: str, arguments: Mapping[str, Any] | None) -> bytes:
+def _encode_command_arguments(command: str, arguments: Mapping[str, Any] | None) -> bytes:
     encoded = encode_arguments(command, arguments)
     if len(command) > NAME_CHARACTERS_MAX:
         raise UsageError(f"invalid command {command!r}; expected 1 to {NAME_CHARACTERS_MAX} characters")
@@ -337,7 +337,7 @@ def _encoded(command: str, arguments: Mapping[str, Any] | None) -> bytes:
     return encoded
 
 
-def _decoded(answer: Answer) -> CommandAnswer:
+def _decode_answer(answer: Answer) -> CommandAnswer:
     if not answer.ok:
         return CommandAnswer(False, error=answer.error or "the worker gave no reason")
     try:

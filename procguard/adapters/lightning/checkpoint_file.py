@@ -44,7 +44,7 @@ def is_written(path: Any, state: dict[str, int]) -> bool:
 
 
 @lru_cache(maxsize=16)
-def _read_manager_state(path: str, written_at: int) -> Any:
+def _read_manager_state(path: str, mtime_ns: int) -> Any:
     """Return a checkpoint's ``MANAGER_KEY`` entry without reading the weights.
 
     ``mtime_ns`` serves only to invalidate the cache when the file is rewritten.

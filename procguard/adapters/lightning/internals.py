@@ -29,15 +29,21 @@ from torch import Tensor
 from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, AtomicCheckpointIO
 from procguard.client.checkpoint.shards import local
 
-STEPPED = "batches_that_stepped"
-OPTIMIZER = "epoch_loop.automatic_optimization.optim_progress"
-EPOCHS = "epoch_progress"
-TRAINED = ("state_dict", "optimizer_states")
-NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
-METRICS = "callback_metrics"
+LOGGER_STEP_KEY = "batches_that_stepped"
+OPTIMIZER_PROGRESS_KEY = "epoch_loop.automatic_optimization.optim_progress"
+EPOCH_PROGRESS_KEY = "epoch_progress"
+MODEL_AND_OPTIMIZER_KEYS = ("state_dict", "optimizer_states")
+REPLICA_LOCAL_KEYS = (
+    "loops",
+    "hyper_parameters",
+    "hparams_name",
+    "hparams_type",
+    "datamodule_hyper_parameters",
+)
+METRICS_KEY = "callback_metrics"
 """The key of the latest metrics, which a healing replica needs if it missed a validation."""
-VALIDATED = "validation_metrics"
-REPLACED = "replaced_weights"
+VALIDATION_METRIC_NAMES_KEY = "validation_metrics"
+REPLACED_WEIGHTS_KEY = "replaced_weights"
 """The key of any weights that a checkpoint hook saves in place of the module's, such as EMA weights."""
 
 
@@ -107,9 +113,9 @@ class TrainingLoops:
         self._trainer = trainer
         self._fit = trainer.fit_loop
         self._epoch = trainer.fit_loop.epoch_loop
-        self._progress = dict(_progress(self._fit))
-        self._at_step = self._counters()
-        self._resumed: dict[str, Any] | None = None
+        self._progress = dict(_named_progress_trackers(self._fit))
+        self._step_start_counters = self._counters()
+        self._mid_epoch_counters: dict[str, Any] | None = None
         """Counters from a mid-epoch checkpoint, to load again after Lightning restarts the epoch."""
         self.has_validated = False
         """Whether a validation has run. Until then, the names of the validation metrics are unknown."""
@@ -122,9 +128,9 @@ class TrainingLoops:
 
     def begin_step(self) -> None:
         """Snapshot the progress counters. Call this before fetching the first batch of a step."""
-        self._at_step = self._counters()
-        if self._resumed is not None:
-            resumed, self._resumed = self._resumed, None
+        self._step_start_counters = self._counters()
+        if self._mid_epoch_counters is not None:
+            resumed, self._mid_epoch_counters = self._mid_epoch_counters, None
             self.load_state_dict(resumed)
 
     def end_training(self) -> None:
@@ -133,15 +139,17 @@ class TrainingLoops:
         If a step limit ends training mid-epoch, the epoch is recorded as unfinished, so that a later run with
         a higher limit continues it.
         """
-        self._at_step = self._counters()
+        self._step_start_counters = self._counters()
         if not self._epoch.batch_progress.is_last_batch:
-            for counters in self._at_step[EPOCHS].values():
+            for counters in self._step_start_counters[EPOCH_PROGRESS_KEY].values():
                 counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
 
     def rewind_step(self) -> None:
         """Roll back Lightning's count of ``zero_grad`` calls after a failed step, so that replicas agree."""
         optimizer = self._epoch.automatic_optimization.optim_progress.optimizer
-        optimizer.zero_grad.load_state_dict(self._at_step[OPTIMIZER]["optimizer"]["zero_grad"])
+        optimizer.zero_grad.load_state_dict(
+            self._step_start_counters[OPTIMIZER_PROGRESS_KEY]["optimizer"]["zero_grad"]
+        )
 
     @property
     def is_logging(self) -> bool:
@@ -159,63 +167,75 @@ class TrainingLoops:
             )
         return self._validation_metrics
 
-    def monitors_training(self, reader: Any, is_plateau: bool) -> bool:
+    def monitors_training_metric(self, config_or_callback: Any, is_plateau: bool) -> bool:
         """Return whether the metric that ``config_or_callback`` monitors would come from training.
 
         Pass a ``ReduceLROnPlateau`` scheduler config with ``is_plateau=True``, or an ``EarlyStopping``
         callback with ``is_plateau=False``.
         """
-        metric, trainer = reader.monitor, self._trainer
-        trained = _logged(self._epoch._results, metric)
-        after_validation = not is_plateau and not reader._check_on_train_epoch_end
-        if not trained or not trainer.enable_validation or (is_plateau and reader.interval == "step"):
+        metric, trainer = config_or_callback.monitor, self._trainer
+        trained = _logged_metadata(self._epoch._results, metric)
+        after_validation = not is_plateau and not config_or_callback._check_on_train_epoch_end
+        if (
+            not trained
+            or not trainer.enable_validation
+            or (is_plateau and config_or_callback.interval == "step")
+        ):
             return bool(trained)
         validates_last = trainer.val_check_interval == 1.0 and trainer.check_val_every_n_epoch == 1
         if not after_validation and (not validates_last or any(each.on_epoch for each in trained)):
             return True
-        return self.has_validated and not _logged(self._epoch.val_loop._results, metric)
+        return self.has_validated and not _logged_metadata(self._epoch.val_loop._results, metric)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the progress counters as of the start of the current step."""
-        return self._at_step
+        return self._step_start_counters
 
     def load_state_dict(self, peer: dict[str, Any]) -> None:
         """Load a peer's start-of-step counters, and add the increments made locally during this step."""
         counted = self._counters()
         for name, progress in self._progress.items():
-            progress.load_state_dict(_rebase_counters(peer[name], counted[name], self._at_step[name]))
+            progress.load_state_dict(
+                _rebase_counters(peer[name], counted[name], self._step_start_counters[name])
+            )
         self._epoch._batches_that_stepped = (
-            peer[STEPPED] + self._epoch._batches_that_stepped - self._at_step[STEPPED]
+            peer[LOGGER_STEP_KEY]
+            + self._epoch._batches_that_stepped
+            - self._step_start_counters[LOGGER_STEP_KEY]
         )
-        self._at_step = peer
+        self._step_start_counters = peer
 
     def healing_state(self) -> dict[str, Any]:
         """Return the state that a healing peer loads: checkpoint entries, metrics and counters."""
         state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-        return {name: part for name, part in state.items() if name not in NOT_HEALED} | {
+        return {name: part for name, part in state.items() if name not in REPLICA_LOCAL_KEYS} | {
             MANAGER_KEY: self.state_dict(),
-            METRICS: dict(self._trainer._logger_connector._callback_metrics),
-            VALIDATED: sorted(self.validation_metrics()),
+            METRICS_KEY: dict(self._trainer._logger_connector._callback_metrics),
+            VALIDATION_METRIC_NAMES_KEY: sorted(self.validation_metrics()),
         }
 
-    def resuming_state(self) -> dict[str, Any]:
+    def checkpoint_state(self) -> dict[str, Any]:
         """Return the ``Trainer`` state for ProcGuard's own checkpoints, excluding the model and optimizer."""
         state, live = self.healing_state(), self._trainer.strategy.lightning_module_state_dict()
         replaced = {
-            name: each for name, each in state["state_dict"].items() if not _is_same(each, live.get(name))
+            name: each
+            for name, each in state["state_dict"].items()
+            if not _is_same_tensor(each, live.get(name))
         }
-        return {name: part for name, part in state.items() if name not in TRAINED} | {REPLACED: replaced}
+        return {name: part for name, part in state.items() if name not in MODEL_AND_OPTIMIZER_KEYS} | {
+            REPLACED_WEIGHTS_KEY: replaced
+        }
 
     @property
     def resumes_within_epoch(self) -> bool:
-        return self._resumed is not None
+        return self._mid_epoch_counters is not None
 
     def resume(self, state: dict[str, Any]) -> None:
         """Before the first epoch, load the state from a ProcGuard checkpoint or from a peer."""
-        self._at_step = self._counters()
+        self._step_start_counters = self._counters()
         self.load(state)
-        epochs = state[MANAGER_KEY][EPOCHS]["total"]
-        self._resumed = state[MANAGER_KEY] if epochs["started"] > epochs["processed"] else None
+        epochs = state[MANAGER_KEY][EPOCH_PROGRESS_KEY]["total"]
+        self._mid_epoch_counters = state[MANAGER_KEY] if epochs["started"] > epochs["processed"] else None
 
     def remove_sigterm_handler(self) -> None:
         """Remove Lightning's SIGTERM handler, which would exit without waiting for the other ranks."""
@@ -231,9 +251,9 @@ class TrainingLoops:
             # Load again, because the peer's state already includes the effects of the epoch start hooks.
             self.load(state)
 
-    def call_batch_start_hooks(self, batch: Any, ahead: int) -> None:
+    def call_batch_start_hooks(self, batch: Any, batches_left: int) -> None:
         """Call ``on_train_batch_start`` for a retried batch, whose index is ``batch_idx - batches_left``."""
-        arguments = "on_train_batch_start", batch, self._epoch.batch_idx - ahead
+        arguments = "on_train_batch_start", batch, self._epoch.batch_idx - batches_left
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)
 
@@ -241,7 +261,7 @@ class TrainingLoops:
         """Load the state from a ProcGuard checkpoint or from a peer, without calling epoch start hooks."""
         if "state_dict" not in state:
             live = self._trainer.strategy.lightning_module_state_dict()
-            live.update(state.get(REPLACED, {}))
+            live.update(state.get(REPLACED_WEIGHTS_KEY, {}))
             state = state | {"state_dict": live}
         trainer, connector = self._trainer, self._trainer._checkpoint_connector
         for callback in trainer.checkpoint_callbacks:  # adopt the peer's checkpoint directory
@@ -262,15 +282,15 @@ class TrainingLoops:
         else:
             connector.restore_lr_schedulers()
         connector._loaded_checkpoint = {}
-        trainer._logger_connector._callback_metrics.update(state[METRICS])
-        self._validation_metrics = set(state.get(VALIDATED, ()))
+        trainer._logger_connector._callback_metrics.update(state[METRICS_KEY])
+        self._validation_metrics = set(state.get(VALIDATION_METRIC_NAMES_KEY, ()))
         self.load_state_dict(state[MANAGER_KEY])
 
     def patch_callbacks(
         self,
         stop_all: Callable[[], None],
-        is_taken: Callable[[Any, bool], bool],
-        average: Callable[[Any, dict[str, Any], set[str]], None],
+        is_path_taken: Callable[[Any, bool], bool],
+        average_metrics: Callable[[Any, dict[str, Any], set[str]], None],
     ) -> None:
         """Patch ``Timer`` and ``ModelCheckpoint`` so that all replicas make the same decisions.
 
@@ -285,7 +305,7 @@ class TrainingLoops:
             # Averaging is a collective, so skip it for time-based intervals, which elapse at different steps
             # on different replicas.
             if callback._train_time_interval is None and not self.validates_by_time:
-                average(callback, metrics, self.validation_metrics())
+                average_metrics(callback, metrics, self.validation_metrics())
             type(callback)._save_topk_checkpoint(callback, trainer, metrics)
 
         def check_time(timer: Any, trainer: Any) -> None:
@@ -296,7 +316,7 @@ class TrainingLoops:
             if isinstance(each, Timer):
                 each._check_time_remaining = partial(check_time, each)
             if isinstance(each, ModelCheckpoint):
-                each.file_exists = lambda path, _, each=each: is_taken(path, each._fs.exists(path))
+                each.file_exists = lambda path, _, each=each: is_path_taken(path, each._fs.exists(path))
                 each._save_topk_checkpoint = partial(save_best, each)
 
     def restore_callbacks(self) -> None:
@@ -304,7 +324,7 @@ class TrainingLoops:
             for name in ("_check_time_remaining", "file_exists", "_save_topk_checkpoint"):
                 vars(callback).pop(name, None)
 
-    def validate_within(self, context: Callable[[], AbstractContextManager[None]]) -> None:
+    def wrap_validation(self, context: Callable[[], AbstractContextManager[None]]) -> None:
         """Run each validation, including the startup of its DataLoader workers, inside ``context()``."""
         validation = self._epoch.val_loop
 
@@ -346,13 +366,13 @@ class TrainingLoops:
         batch = self._trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
-    def accumulate(self, batch: Any, ahead: int, optimizer: Any) -> None:
+    def accumulate(self, batch: Any, batches_left: int, optimizer: Any) -> None:
         """Run ``training_step`` and ``backward`` on a batch whose index is ``batch_idx - batches_left``."""
-        batch_idx = self._epoch.batch_idx - ahead
+        batch_idx = self._epoch.batch_idx - batches_left
         arguments = self._epoch._build_kwargs({}, batch, batch_idx)
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()
 
-    def accumulate_within(self, batch: Any, optimizer: Any) -> Any:
+    def accumulate_extra_batch(self, batch: Any, optimizer: Any) -> Any:
         """Accumulate the gradients of an extra batch without advancing ``batch_idx``, and return its loss."""
         loop = self._epoch.automatic_optimization
         arguments = self._epoch._build_kwargs({}, batch, self._epoch.batch_idx)
@@ -360,10 +380,10 @@ class TrainingLoops:
 
     def _counters(self) -> dict[str, Any]:
         found = {name: _fast_state_dict(progress) for name, progress in self._progress.items()}
-        return found | {STEPPED: self._epoch._batches_that_stepped}
+        return found | {LOGGER_STEP_KEY: self._epoch._batches_that_stepped}
 
 
-class SharedMetrics(ExperimentWriter):
+class SharedCSVWriter(ExperimentWriter):
     """Writes a ``CSVLogger``'s ``metrics.csv``, which all replicas share. One replica appends at a time."""
 
     def _check_log_dir_exists(self) -> None:
@@ -382,8 +402,8 @@ def share_log_directory(trainer: Any) -> None:
     from lightning.pytorch.cli import SaveConfigCallback
 
     for logger in trainer.loggers:
-        if isinstance(logger, CSVLogger) and not isinstance(logger._experiment, SharedMetrics):
-            shared: Any = SharedMetrics(logger.log_dir)
+        if isinstance(logger, CSVLogger) and not isinstance(logger._experiment, SharedCSVWriter):
+            shared: Any = SharedCSVWriter(logger.log_dir)
             if logger._experiment is not None:  # the logger may already hold hyperparameters
                 vars(shared).update(vars(logger._experiment))
             logger._experiment = shared
@@ -400,27 +420,27 @@ def set_version(logger: Any, version: int | str) -> None:
     """Close the files of a TensorBoard or CSV logger, and redirect it to the directory for ``version``."""
     logger._version, opened = version, logger._experiment
     if isinstance(logger, CSVLogger):
-        logger._experiment = SharedMetrics(logger.log_dir)
+        logger._experiment = SharedCSVWriter(logger.log_dir)
         logger._experiment.hparams = getattr(opened, "hparams", {})
     elif opened is not None:
         logger._experiment = None
         opened.close()
 
 
-def _is_same(value: Any, other: Any) -> bool:
+def _is_same_tensor(value: Any, other: Any) -> bool:
     are_tensors = isinstance(value, Tensor) and isinstance(other, Tensor)
     return are_tensors and local(value).data_ptr() == local(other).data_ptr()
 
 
-def _progress(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _named_progress_trackers(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in vars(loop).items():
         if isinstance(value, _BaseProgress):
             yield prefix + name, value
         elif isinstance(value, _Loop):
-            yield from _progress(value, f"{prefix}{name}.")
+            yield from _named_progress_trackers(value, f"{prefix}{name}.")
 
 
-def _logged(results: Any, metric: str) -> list[Any]:
+def _logged_metadata(results: Any, metric: str) -> list[Any]:
     """Return the metadata of the results that were logged as ``metric``.
 
     With several data loaders, ``metric`` must include Lightning's ``/dataloader_idx_N`` suffix.

@@ -11,11 +11,11 @@ import torch
 
 from procguard.adapters.torch import TrainingManager
 
-COUNTERS = ("epoch", "step")
+PROGRESS_KEYS = ("epoch", "step")
 
 
 def average_metrics(
-    manager: TrainingManager, callback: Any, metrics: dict[str, Any], identical: Collection[str]
+    manager: TrainingManager, callback: Any, metrics: dict[str, Any], already_identical: Collection[str]
 ) -> None:
     """Average, in place, the metrics that ``callback`` monitors or uses in file names.
 
@@ -25,7 +25,7 @@ def average_metrics(
         already_identical: metrics to skip because every replica computes them from the same data.
     """
     used = {callback.monitor, *re.findall(r"\{(.*?)[:}]", callback.filename or "")}
-    names = sorted(used - {None, *COUNTERS, *identical})
+    names = sorted(used - {None, *PROGRESS_KEYS, *already_identical})
     # A replica that is stopping skips the collective. It ends its epoch early, while its peers are still
     # training and would not join in.
     if not names or manager.should_stop():

@@ -20,7 +20,7 @@ class LogDirectories:
 
     def __init__(self, loggers: list[Any]) -> None:
         self._loggers = [each for each in loggers if isinstance(each, (CSVLogger, TensorBoardLogger))]
-        self._is_numbered = [not has_version(each) for each in self._loggers]
+        self._is_auto_versioned = [not has_version(each) for each in self._loggers]
         self._began_at = time.time()
         self.has_logged = False
         """False until this process commits a step. Until then, its log files can be deleted safely."""
@@ -29,8 +29,10 @@ class LogDirectories:
         return [each.version for each in self._loggers]
 
     def load_state_dict(self, versions: list[int | str]) -> None:
-        for logger, is_numbered, version in zip(self._loggers, self._is_numbered, versions, strict=False):
-            if is_numbered and (version != logger.version or not self.has_logged):
+        for logger, is_auto_versioned, version in zip(
+            self._loggers, self._is_auto_versioned, versions, strict=False
+        ):
+            if is_auto_versioned and (version != logger.version or not self.has_logged):
                 directory = logger.log_dir
                 set_version(logger, version)
                 if not self.has_logged:

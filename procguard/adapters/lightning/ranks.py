@@ -30,7 +30,7 @@ class ReplicaStrategy(BaseStrategy):
         super().__init__()
         self._replica = replica
         self._mesh: Any = None
-        self._is_in_epochs = False
+        self._has_started_training = False
 
     @property
     def parallel_devices(self) -> list[torch.device] | None:
@@ -58,7 +58,7 @@ class ReplicaStrategy(BaseStrategy):
         super().setup_environment()
         self._replica.connect_ranks(self.root_device)
         self.world_size = self._replica.ranks
-        self._take_rank(self.global_rank // self.world_size)
+        self._set_replica_index(self.global_rank // self.world_size)
         if dist.is_initialized() and is_overridden("configure_model", self.lightning_module):
             self._mesh = self._mesh or init_device_mesh(
                 self.root_device.type,
@@ -67,8 +67,8 @@ class ReplicaStrategy(BaseStrategy):
             )
             self.use_mesh(self._mesh)
 
-    def _take_rank(self, replicas_ahead: int) -> None:
-        self.global_rank = rank_zero_only.rank = replicas_ahead * self.world_size + self._replica.rank
+    def _set_replica_index(self, replica_index: int) -> None:
+        self.global_rank = rank_zero_only.rank = replica_index * self.world_size + self._replica.rank
 
     @property
     def is_global_zero(self) -> bool:
@@ -84,7 +84,7 @@ class ReplicaStrategy(BaseStrategy):
 
         False while Lightning sets up the training data, because ``ElasticLoader`` already shards that data.
         """
-        is_logging = self._is_in_epochs and self.is_in_hook
+        is_logging = self._has_started_training and self.is_in_hook
         return self.world_size > 1 and (is_logging or not self.lightning_module.trainer.training)
 
     @property

@@ -22,9 +22,9 @@ from torch.utils.data import DataLoader
 
 from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, is_written
 from procguard.adapters.lightning.internals import (
-    METRICS,
-    TRAINED,
-    VALIDATED,
+    METRICS_KEY,
+    MODEL_AND_OPTIMIZER_KEYS,
+    VALIDATION_METRIC_NAMES_KEY,
     TrainingLoops,
     share_log_directory,
 )
@@ -33,7 +33,7 @@ from procguard.adapters.lightning.log_directories import LogDirectories
 from procguard.adapters.lightning.ranks import ReplicaStrategy
 from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
-from procguard.adapters.lightning.unsupported_options import COUNTED_IN_BATCHES, reject_unsupported_options
+from procguard.adapters.lightning.unsupported_options import BATCH_COUNT_EXAMPLES, reject_unsupported_options
 from procguard.adapters.torch import TrainingManager
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.generator_order import generator_seed
@@ -46,7 +46,7 @@ from procguard.adapters.torch.trainer_manager import (
     WriterElection,
     evaluation,
     resume,
-    warn_of_nothing_saved,
+    warn_save_skipped,
 )
 from procguard.adapters.torch.trainer_replica import (
     TrainerReplica,
@@ -59,9 +59,9 @@ from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
-DATA = "procguard_data"
-LOGGERS = "logger_versions"
-ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "lr_schedulers")]
+DATA_POSITIONS_KEY = "procguard_data"
+LOGGER_VERSIONS_KEY = "logger_versions"
+VERIFIED_STATE_KEYS = [f"{DEFAULT_PART}.{name}" for name in (*MODEL_AND_OPTIMIZER_KEYS, "lr_schedulers")]
 """The state that must match the peer's after a heal: weights, optimizer states and LR schedulers."""
 
 _log = logging.getLogger(__name__)
@@ -120,8 +120,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         if replicas is not None and (type(replicas) is not int or replicas < 1):
             raise UsageError(f"replicas is {replicas!r}; use an integer of at least 1")
         self._seed, self._replicas = seed, replicas
-        self._counted_steps: float | None = None
-        self._last_step = inf
+        self._estimated_total_steps: float | None = None
+        self._lr_schedule_steps = inf
         """The ``estimated_stepping_batches`` that the module read during setup to size its LR schedule."""
         self._log_directories: LogDirectories
         self._has_global_batch = self._replica.global_batch_size is not None
@@ -129,13 +129,13 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._loops: TrainingLoops
         self._writer: CheckpointWriter
         self._loaders: list[TrainLoader] = []
-        self._batch: Any = None
+        self._retry_batch: Any = None
         """During a retry, replaces the batch that Lightning passes to ``training_step``."""
         self._is_retrying = False
         self._has_healed = False
         """Whether a peer's state was loaded after ``on_train_batch_start`` ran for the current batch."""
         self._logged_replicas = 0
-        self._resumed: dict[str, Any] | None = None
+        self._loaded_checkpoint: dict[str, Any] | None = None
 
     @property
     def manager(self) -> TrainingManager:
@@ -161,22 +161,29 @@ class ProcGuardStrategy(ReplicaStrategy):
         reject_unsupported_options(trainer)
         accumulation_steps = trainer.accumulate_grad_batches
         reject_accumulation(self._replica.global_batch_size, "accumulate_grad_batches", accumulation_steps)
-        self._loops, self._counted_steps, self._is_in_epochs = TrainingLoops(trainer), None, False
+        self._loops, self._estimated_total_steps, self._has_started_training = (
+            TrainingLoops(trainer),
+            None,
+            False,
+        )
         self._manager = self._replica.join(
-            self._heal, self._healing_state, self.root_device, ["callbacks", METRICS, VALIDATED, LOGGERS]
+            self._heal,
+            self._healing_state,
+            self.root_device,
+            ["callbacks", METRICS_KEY, VALIDATION_METRIC_NAMES_KEY, LOGGER_VERSIONS_KEY],
         )
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
-        self._writer = CheckpointWriter(self._manager, self._is_written, self._take_rank)
-        self._loops.validate_within(partial(evaluation, self._manager, self.root_device))
+        self._writer = CheckpointWriter(self._manager, self._is_written, self._set_replica_index)
+        self._loops.wrap_validation(partial(evaluation, self._manager, self.root_device))
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
-        self._last_step = inf if self._counted_steps is None else self._counted_steps
+        self._lr_schedule_steps = inf if self._estimated_total_steps is None else self._estimated_total_steps
 
     def count_steps(self, estimate: float) -> float:
         trainer = self._trainer
         if self._manager is None or trainer.max_epochs == -1 or trainer.train_dataloader is None:
-            return estimate if self._counted_steps is None else self._counted_steps
+            return estimate if self._estimated_total_steps is None else self._estimated_total_steps
         loaders = [each.loader for each in self._loops.loaders()]
         if any(each.is_streaming for each in loaders):
             return estimate
@@ -184,17 +191,17 @@ class ProcGuardStrategy(ReplicaStrategy):
         replicas = 1 if fixed else self._expected_replicas()
         sizes = [(each.dataset_size, fixed or each.share_size * replicas) for each in orders]
         limit = trainer.limit_train_batches
-        per_epoch = limit // trainer.accumulate_grad_batches if isinstance(limit, int) else inf
-        steps = count_steps(sizes, max(1, trainer.max_epochs), per_epoch)
-        self._counted_steps = steps if trainer.max_steps == -1 else min(steps, trainer.max_steps)
-        return self._counted_steps
+        max_steps_per_epoch = limit // trainer.accumulate_grad_batches if isinstance(limit, int) else inf
+        steps = count_steps(sizes, max(1, trainer.max_epochs), max_steps_per_epoch)
+        self._estimated_total_steps = steps if trainer.max_steps == -1 else min(steps, trainer.max_steps)
+        return self._estimated_total_steps
 
     def _expected_replicas(self) -> int:
         settings, arguments = TrainerSettings.read(), self._replica.arguments
         if self._replicas or settings.num_replica_groups:
             return self._replicas or self.manager.expected_replicas
         min_replicas: int = arguments["min_replica_size"]
-        if self._counted_steps is None and not is_alone(
+        if self._estimated_total_steps is None and not is_alone(
             settings, arguments.get("lighthouse_addr"), min_replicas
         ):
             _log.warning(
@@ -210,28 +217,30 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def on_train_start(self) -> None:
         """Load the newest state from a checkpoint or a peer, before the first epoch's hooks."""
-        self._loops.patch_callbacks(self._stop_all, self._is_taken, partial(average_metrics, self.manager))
+        self._loops.patch_callbacks(
+            self._stop_all, self._is_path_taken, partial(average_metrics, self.manager)
+        )
         self._restore_data_position()
         if self.manager.has_checkpoints:
             if self.manager.stops_on_sigterm:
                 self._loops.remove_sigterm_handler()
             ranks, loader = tuple(range(self._replica.ranks)), self._loaders[0].loader
             trained = ModelState(self.lightning_module, self.optimizers[0], ranks)
-            rest = StateFns(self._resume, lambda: self._loops.resuming_state() | self._logger_state())
+            rest = StateFns(self._resume, lambda: self._loops.checkpoint_state() | self._logger_state())
             self._replica.start_checkpoints(self.manager, trained, loader, "lightning", rest)
         self.manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
         self.manager.verify_heals(
-            self.lightning_module, self.optimizers, ESSENTIAL, lambda: self._loaders[0].loader.epoch
+            self.lightning_module, self.optimizers, VERIFIED_STATE_KEYS, lambda: self._loaders[0].loader.epoch
         )
         if not self.manager.catch_up() and self._loops.resumes_within_epoch:
             self._replica.undo_epoch_hooks(
-                self.manager, StateFns(self._loops.load, self._loops.resuming_state)
+                self.manager, StateFns(self._loops.load, self._loops.checkpoint_state)
             )
-        self._is_in_epochs = True
-        self._trainer.should_stop |= self._trainer.global_step >= self._last_step
+        self._has_started_training = True
+        self._trainer.should_stop |= self._trainer.global_step >= self._lr_schedule_steps
 
     def _restore_data_position(self) -> None:
-        saved, self._resumed = self._resumed, None
+        saved, self._loaded_checkpoint = self._loaded_checkpoint, None
         if saved is None and not self._loops.epochs_done:
             return
         # There is no saved data position in a second fit() call, or in a checkpoint written by another
@@ -241,14 +250,14 @@ class ProcGuardStrategy(ReplicaStrategy):
             batches = -(-self._loops.epochs_done * order.dataset_size // order.share_size)
             saved = {MANAGER_KEY: {"step": self._trainer.global_step, "batches_committed": batches}}
         resume(self.manager, saved[MANAGER_KEY])
-        for each, position in zip(self._loaders, saved.get(DATA) or repeat({}), strict=False):
+        for each, position in zip(self._loaders, saved.get(DATA_POSITIONS_KEY) or repeat({}), strict=False):
             each.loader.load_state_dict(position)
 
     def _stop_all(self) -> None:
         self.manager.request_stop("job", "the Trainer's time limit was reached")
 
     def teardown(self) -> None:
-        self._resumed = None  # discard a checkpoint that was loaded only for validation
+        self._loaded_checkpoint = None  # discard a checkpoint that was loaded only for validation
         if self._manager is not None:
             self._loops.restore_callbacks()
             # Lightning exits with code 0 after SIGTERM, so report explicitly that training has not finished.
@@ -302,7 +311,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
         Training stops there even if data is left over because fewer replicas took part than expected.
         """
-        return bool(self._trainer.global_step + 1 == self._last_step != self._trainer.max_steps)
+        return bool(self._trainer.global_step + 1 == self._lr_schedule_steps != self._trainer.max_steps)
 
     @property
     def _has_all_batches(self) -> bool:
@@ -314,8 +323,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._has_healed = False
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        if self._batch is not None:
-            args = (self._batch, *args[1:])
+        if self._retry_batch is not None:
+            args = (self._retry_batch, *args[1:])
         self._log_replicas()
         return super().training_step(*args, **kwargs)
 
@@ -342,7 +351,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         try:
             while True:
                 try:
-                    vote = partial(self._vote, closure, optimizer)
+                    vote = partial(self._run_closure_and_commit, closure, optimizer)
                     return super().optimizer_step(optimizer, vote, model, **kwargs)
                 except _StepNotCommitted:
                     self.manager.exit_if_stopped()
@@ -351,14 +360,14 @@ class ProcGuardStrategy(ReplicaStrategy):
                         raise StopIteration from None  # ends Lightning's loops
                     self._is_retrying = True
                     self._loops.rewind_step()
-                    self._batch = self._retry_step(optimizer)
+                    self._retry_batch = self._retry_step(optimizer)
         finally:
-            self._batch, self._is_retrying = None, False
+            self._retry_batch, self._is_retrying = None, False
 
-    def _vote(self, closure: Callable[[], Any], optimizer: Any) -> Any:
-        loss, self._batch = closure(), None
+    def _run_closure_and_commit(self, closure: Callable[[], Any], optimizer: Any) -> Any:
+        loss, self._retry_batch = closure(), None
         while self._has_global_batch and loss is not None and not self._has_all_batches:
-            loss = self._loops.accumulate_within(self._loops.fetch(), optimizer)
+            loss = self._loops.accumulate_extra_batch(self._loops.fetch(), optimizer)
         if loss is None:
             raise UsageError(
                 "training_step returned None, but the other replicas need its gradients; return a loss for "
@@ -381,7 +390,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step. The first surviving replica takes global rank 0, so that it logs."""
         if self._manager is not None and WriterElection(self._manager).is_first_alive():
-            self._take_rank(0)
+            self._set_replica_index(0)
         return super().validation_step(*args, **kwargs)
 
     def on_validation_end(self) -> None:
@@ -398,9 +407,9 @@ class ProcGuardStrategy(ReplicaStrategy):
                 raise UsageError(
                     f"{component} does not support a time-based val_check_interval, because replicas would "
                     "validate at different steps; specify a number of batches: "
-                    f"Trainer({COUNTED_IN_BATCHES['val_check_interval']})"
+                    f"Trainer({BATCH_COUNT_EXAMPLES['val_check_interval']})"
                 )
-            if self._loops.monitors_training(each, is_plateau):
+            if self._loops.monitors_training_metric(each, is_plateau):
                 raise UsageError(
                     f"{component} monitors {each.monitor!r}, a training metric that differs between "
                     "replicas. Monitor a metric that validation_step logs"
@@ -418,32 +427,32 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _retry_step(self, optimizer: Any) -> Any:
         """Redo gradient accumulation with new batches, and return the final batch for Lightning's closure."""
         self._writer.flush()
-        self._batch, ahead = None, self._trainer.accumulate_grad_batches
+        self._retry_batch, batches_left = None, self._trainer.accumulate_grad_batches
         while True:
-            batch, ahead = self._loops.fetch(), ahead - 1
+            batch, batches_left = self._loops.fetch(), batches_left - 1
             if self._has_healed:  # on_train_batch_start ran before the heal, so call it again
-                self._loops.call_batch_start_hooks(batch, ahead)
+                self._loops.call_batch_start_hooks(batch, batches_left)
             if self._has_global_batch or self._has_all_batches:
                 self._has_healed = False
                 return batch
-            self._loops.accumulate(batch, ahead, optimizer)
+            self._loops.accumulate(batch, batches_left, optimizer)
 
     # --- state --------------------------------------------------------------------------------------
 
     def _logger_state(self) -> dict[str, Any]:
-        return {LOGGERS: self._log_directories.state_dict()}
+        return {LOGGER_VERSIONS_KEY: self._log_directories.state_dict()}
 
     def _healing_state(self) -> dict[str, Any]:
         return self._loops.healing_state() | self._logger_state()
 
     def _resume(self, state: dict[str, Any]) -> None:
-        self._log_directories.load_state_dict(state.get(LOGGERS, []))
+        self._log_directories.load_state_dict(state.get(LOGGER_VERSIONS_KEY, []))
         self._loops.resume(state)
 
     def _heal(self, state: dict[str, Any]) -> None:
-        self._log_directories.load_state_dict(state[LOGGERS])
-        (self._loops.heal if self._is_in_epochs else self._loops.resume)(state)
-        self._writer.healed()
+        self._log_directories.load_state_dict(state[LOGGER_VERSIONS_KEY])
+        (self._loops.heal if self._has_started_training else self._loops.resume)(state)
+        self._writer.on_healed()
         self._has_healed = True
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
@@ -454,15 +463,15 @@ class ProcGuardStrategy(ReplicaStrategy):
         if self._manager is None:
             super().save_checkpoint(checkpoint, filepath, storage_options)
             if not self.is_global_zero:
-                warn_of_nothing_saved(filepath)
+                warn_save_skipped(filepath)
             return
         checkpoint[MANAGER_KEY] = self._manager.state_dict()
-        checkpoint[DATA] = [each.loader.state_dict() for each in self._loaders]
+        checkpoint[DATA_POSITIONS_KEY] = [each.loader.state_dict() for each in self._loaders]
         self._writer.save(
             filepath, partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
         )
 
-    def _is_taken(self, filepath: Any, exists: bool) -> bool:
+    def _is_path_taken(self, filepath: Any, exists: bool) -> bool:
         """Return whether Lightning must choose another name for a checkpoint because the path is in use.
 
         Lightning's own check runs only on global rank 0. This one runs on every replica, so that none of them
@@ -486,7 +495,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, weights_only)
-        self._resumed = checkpoint
+        self._loaded_checkpoint = checkpoint
         return checkpoint
 
     @property

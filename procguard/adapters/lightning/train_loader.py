@@ -17,14 +17,14 @@ class TrainLoader:
     def __init__(
         self,
         loader: ElasticLoader,
-        begin: Callable[[], None],
-        before: Callable[[], None],
-        after: Callable[[], None],
+        on_iter: Callable[[], None],
+        before_fetch: Callable[[], None],
+        after_fetch: Callable[[], None],
     ) -> None:
         self.loader = loader
-        self._begin = begin
-        self._before = before
-        self._after = after
+        self._on_iter = on_iter
+        self._before_fetch = before_fetch
+        self._after_fetch = after_fetch
 
     @property
     def dataset(self) -> Any:
@@ -39,11 +39,11 @@ class TrainLoader:
         return sampler.order.epochs_before(sampler.step_shares.stop)
 
     def __iter__(self) -> TrainLoader:
-        self._begin()
+        self._on_iter()
         return self
 
     def __next__(self) -> Any:
-        self._before()
+        self._before_fetch()
         batch = self.loader.take()
-        self._after()
+        self._after_fetch()
         return batch

@@ -13,13 +13,13 @@ from lightning.pytorch.callbacks import (
 
 from procguard.errors import UsageError
 
-COUNTED_IN_BATCHES = {
+BATCH_COUNT_EXAMPLES = {
     "limit_train_batches": "limit_train_batches=100",
     "val_check_interval": "val_check_interval=100, check_val_every_n_epoch=None",
 }
 """A valid example for each ``Trainer`` argument that must not be a fraction of an epoch."""
 SEARCH_HINT = "run the search once without this strategy, then use the result on all replicas"
-CALLBACKS = {
+UNSUPPORTED_CALLBACKS = {
     BatchSizeFinder: f"is not supported because all replicas must use the same batch size; {SEARCH_HINT}",
     GradientAccumulationScheduler: (
         "is not supported because data sharding requires a fixed number of batches per step; use one value "
@@ -36,7 +36,7 @@ CALLBACKS = {
 
 def reject_unsupported_options(trainer: Any) -> None:
     for callback in trainer.callbacks:
-        for kind, reason in CALLBACKS.items():
+        for kind, reason in UNSUPPORTED_CALLBACKS.items():
             if isinstance(callback, kind):
                 raise UsageError(f"{type(callback).__name__} {reason}")
     if trainer.overfit_batches > 0:
@@ -54,7 +54,7 @@ def _reject_epoch_fractions(trainer: Any) -> None:
 
     Lightning would reject them later, with a misleading message about ``IterableDataset``.
     """
-    for name, example in COUNTED_IN_BATCHES.items():
+    for name, example in BATCH_COUNT_EXAMPLES.items():
         value = getattr(trainer, name, 1.0)  # the attribute is missing if val_check_interval is a duration
         if 0 < value < 1:
             raise UsageError(

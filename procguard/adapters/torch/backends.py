@@ -20,7 +20,7 @@ import torch.distributed as dist
 from procguard.adapters.collective.fenced_group import Place
 from procguard.adapters.torch.completion import CompletionWatcher, OnComplete, Operation, wait_briefly
 from procguard.adapters.torch.payload import Payload
-from procguard.adapters.torch.quorum import WaitHandles, first_line
+from procguard.adapters.torch.quorum import WaitHandles, short_error_message
 from procguard.errors import CollectiveTimeout, ConfigError
 
 DTYPES = (
@@ -60,7 +60,7 @@ class GlooBackend:
     def _launch(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         works = [self._gloo.allreduce([flat], allreduce_options(payload.op)) for flat in payload.flats]
         futures = [work.get_future() for work in works]
-        problem = partial(_gloo_problem, futures, self._place, self._timeout_s)
+        problem = partial(_first_error, futures, self._place, self._timeout_s)
         has_ended = partial(_all_done, payload.flats, futures)
         operation = Operation(has_ended, problem, on_complete, has_ended, partial(_wait_for, works))
         self._watcher.add(operation)
@@ -77,7 +77,7 @@ class GlooBackend:
         """
 
 
-def _all_done(flats: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
+def _all_done(keep_alive: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
     """Return whether all futures are done.
 
     ``keep_alive`` holds references to the tensors being reduced, so that they are not freed on one of
@@ -97,7 +97,7 @@ def _wait_for(works: Sequence[dist.Work], timeout_s: float) -> None:
             work.wait(timedelta(seconds=left_s))
 
 
-def _gloo_problem(
+def _first_error(
     futures: Sequence[torch.futures.Future[Any]], place: Place, timeout_s: float
 ) -> Exception | None:
     for future in futures:
@@ -106,7 +106,7 @@ def _gloo_problem(
         except Exception as error:  # noqa: BLE001  # any Gloo error means that the operation failed
             if "Timed out" in str(error):
                 return timeout_error(place, timeout_s)
-            return RuntimeError(first_line(error))
+            return RuntimeError(short_error_message(error))
     return None
 
 

@@ -25,10 +25,10 @@ def after_backward(callback: Callable[[], None]) -> None:
     # The callback is queued in two stages so that it runs after the end-of-backward callbacks of DDP and
     # FSDP, which write the gradients.
     queue = torch.autograd.Variable._execution_engine.queue_callback
-    queue(partial(queue, partial(_pass_ended, callback)))
+    queue(partial(queue, partial(_run_or_defer, callback)))
 
 
-def _pass_ended(callback: Callable[[], None]) -> None:
+def _run_or_defer(callback: Callable[[], None]) -> None:
     enclosing = torch._C._current_autograd_node()
     following = [node for node, _ in enclosing.next_functions if node is not None] if enclosing else []
     if not following:
@@ -37,8 +37,8 @@ def _pass_ended(callback: Callable[[], None]) -> None:
 
     # A nested backward pass has ended, so defer the callback to the enclosing pass. Hook that pass's next
     # node, because autograd ignores hooks added to the node that is currently running.
-    def resume(gradients: Any) -> None:
+    def requeue(gradients: Any) -> None:
         handle.remove()
         after_backward(callback)
 
-    handle = following[0].register_prehook(resume)
+    handle = following[0].register_prehook(requeue)

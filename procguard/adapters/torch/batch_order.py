@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-ORDERS_KEPT = 2
+EPOCH_CACHE_SIZE = 2
 """The number of epoch permutations to cache. A batch may span two epochs."""
 
 
@@ -47,12 +47,12 @@ class BatchOrder(NamedTuple):
     def epochs_before(self, share: int) -> int:
         return share * self.share_size // self.dataset_size
 
-    def number(self, place: Place) -> int:
+    def batch_index(self, place: Place) -> int:
         """Return the job-wide index of this rank's batch at ``place``."""
         return (place.share * self.group_world_size + self.group_rank) * self.batches_per_step + place.part
 
     def samples(
-        self, place: Place, of_epoch: Callable[[int, int, int], list[int]] | None = None
+        self, place: Place, epoch_slice: Callable[[int, int, int], list[int]] | None = None
     ) -> list[int]:
         """Return the dataset indices of the batch at ``place``.
 
@@ -60,11 +60,11 @@ class BatchOrder(NamedTuple):
             epoch_slice: overrides the default order. ``epoch_slice(epoch, start, stop)`` must return that
                 slice of the epoch's dataset indices.
         """
-        start, found = self.number(place) * self.batch_size, list[int]()
+        start, found = self.batch_index(place) * self.batch_size, list[int]()
         while len(found) < self.batch_size:
             epoch, first = divmod(start + len(found), self.dataset_size)
             missing = self.batch_size - len(found)
-            found += (of_epoch or self._of_epoch)(epoch, first, first + missing)
+            found += (epoch_slice or self._default_epoch_slice)(epoch, first, first + missing)
         return found
 
     def after(self, place: Place, participants: int) -> Place:
@@ -73,14 +73,14 @@ class BatchOrder(NamedTuple):
             return Place(place.share, place.part + 1)
         return Place(place.share + participants)
 
-    def _of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
+    def _default_epoch_slice(self, epoch: int, first: int, end: int) -> list[int]:
         if not self.shuffle:
             return [*range(first, min(end, self.dataset_size))]
         found: list[int] = shuffled(self.dataset_size, self.seed, epoch)[first:end].tolist()
         return found
 
 
-@lru_cache(maxsize=ORDERS_KEPT)
+@lru_cache(maxsize=EPOCH_CACHE_SIZE)
 def shuffled(size: int, seed: int, epoch: int) -> Any:
     # Replicas may run different NumPy versions, and only the legacy RandomState is stable across them.
     return np.random.RandomState([seed, epoch]).permutation(size)
@@ -110,16 +110,16 @@ class ReadAhead:
             self._next = self._after(place, self._participants)
             yield self._samples(place)
 
-    def seek(self, wanted: Place, participants: int, kept: dict[Place, Any]) -> None:
+    def seek(self, wanted: Place, participants: int, cached: dict[Place, Any]) -> None:
         """Continue prefetching from ``wanted``, skipping batches that are in flight or already cached."""
         self._participants = participants
-        while wanted in self._in_flight or wanted in kept:
+        while wanted in self._in_flight or wanted in cached:
             wanted = self._after(wanted, participants)
         self._next = wanted
 
-    def forget(self) -> None:
+    def clear_in_flight(self) -> None:
         self._in_flight.clear()
 
-    def arrived(self) -> Place:
+    def pop_arrived(self) -> Place:
         """Return the position of the batch that the ``DataLoader`` has just yielded. Call once per batch."""
         return self._in_flight.popleft()

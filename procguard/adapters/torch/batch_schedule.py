@@ -17,11 +17,11 @@ from typing import Protocol
 
 from procguard.adapters.torch.batch_order import BatchOrder, Place
 from procguard.adapters.torch.global_batch import GlobalBatch
-from procguard.adapters.torch.loop import Share, begin_step_for_batch, loop_of
+from procguard.adapters.torch.loop import Contribution, begin_step_for_batch, loop_of
 from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
-PLACEHOLDERS = 16
+NUM_PLACEHOLDERS = 16
 """The number of placeholder batches to cycle through when a step is retried.
 
 A rank that skips a bad batch must still run backward to join the all-reduce. It does so on a *placeholder*
@@ -72,14 +72,18 @@ class BatchSchedule:
         contributes: False if this rank is running on placeholder batches.
     """
 
-    def __init__(self, manager: Steps, order: BatchOrder, global_batch_size: int | None, data: str) -> None:
+    def __init__(
+        self, manager: Steps, order: BatchOrder, global_batch_size: int | None, data_description: str
+    ) -> None:
         _check(order)
         self.order = order
         self.manager = manager
-        self.global_batch = None if global_batch_size is None else GlobalBatch.of(global_batch_size, order)
+        self.global_batch = (
+            None if global_batch_size is None else GlobalBatch.from_size(global_batch_size, order)
+        )
         loop_of(manager).data_ranks = order.group_world_size
         # Replicas on different releases compare this description, so keep its format stable.
-        description = f"data: {order._replace(group_rank=0)}{data}"
+        description = f"data: {order._replace(group_rank=0)}{data_description}"
         if global_batch_size is not None:
             description += f", global_batch_size={global_batch_size}"
         weakref.finalize(self, manager.require_alike(description)).atexit = False
@@ -89,9 +93,9 @@ class BatchSchedule:
         self.contributes = False
         self.requested_epoch: int | None = None
         self.is_abandoned = False
-        self._step = 0
-        self._taken = 0
-        self._committed_before = 0
+        self._assigned_step = 0
+        self._num_fetched = 0
+        self._batches_committed_before_step = 0
 
     @property
     def epoch(self) -> int:
@@ -119,7 +123,7 @@ class BatchSchedule:
     @property
     def batches_left(self) -> int:
         """The number of batches that this rank has yet to fetch in the step."""
-        return len(self.step_places) - self._taken
+        return len(self.step_places) - self._num_fetched
 
     @property
     def has_all_batches(self) -> bool:
@@ -133,7 +137,7 @@ class BatchSchedule:
         early, in which case the next iterator yields the rest of that epoch.
         """
         epoch = self.epoch
-        while self.is_serving_step() or self.epoch == epoch:
+        while self.has_fetched_in_step() or self.epoch == epoch:
             place = self.take()
             epoch = self.epoch  # healing may have changed the epoch
             yield place
@@ -142,13 +146,13 @@ class BatchSchedule:
         """Record the epoch, for loops written for ``DistributedSampler``. It does not affect the order."""
         self.requested_epoch = epoch
 
-    def end_updates(self) -> None:
+    def commit_pending_updates(self) -> None:
         """Commit the step if all batches were fetched but some of several optimizers never stepped."""
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 
-    def give_back(self) -> None:
-        self._taken = 0
+    def rewind_step(self) -> None:
+        self._num_fetched = 0
 
     def begin(self) -> None:
         """Start a step if none is in progress, and assign its batches.
@@ -159,42 +163,46 @@ class BatchSchedule:
             QuorumTimeout: no quorum formed in time.
         """
         manager = self.manager
-        self.end_updates()
+        self.commit_pending_updates()
         if not manager.is_in_step():
             self._check_last_step()
             begin_step_for_batch(manager)
         elif self.is_abandoned:
             begin_step_for_batch(manager)
         self.is_abandoned = False
-        if manager.steps_begun() != self._step:
+        if manager.steps_begun() != self._assigned_step:
             self._enter_step()
         elif self.has_all_batches:
             raise UsageError(
-                f"this step has had its {self.batches_in_step} batches ({self._option}) and has not ended. "
-                "Call step() on the wrapped optimizer after them: pass every optimizer to prepare(), and set "
-                "batches_per_step to accumulate gradients. To read the data without training, loop over "
-                "loader.original; if a DataLoader with workers reads ahead, wrap it in ElasticLoader; if the "
-                "step was abandoned, start another with manager.start_quorum()"
+                f"this step has had its {self.batches_in_step} batches ({self._option_for_errors}) and has "
+                "not ended. Call step() on the wrapped optimizer after them: pass every optimizer to "
+                "prepare(), and set batches_per_step to accumulate gradients. To read the data without "
+                "training, loop over loader.original; if a DataLoader with workers reads ahead, wrap it in "
+                "ElasticLoader; if the step was abandoned, start another with manager.start_quorum()"
             )
 
     def take(self) -> Place:
         """Start a step if none is in progress, and return the position of the next batch."""
         self.begin()
-        self._taken += 1
-        return self.step_places[self._taken - 1]
+        self._num_fetched += 1
+        return self.step_places[self._num_fetched - 1]
 
     def after(self, place: Place, participants: int) -> Place:
         """Predict the position of this rank's next batch, given the number of participating replicas."""
         if self.global_batch is None:
             return self.order.after(place, participants)
-        return Place(self.global_batch.after(place.share, participants))
+        return Place(self.global_batch.next_share(place.share, participants))
 
     @property
-    def _option(self) -> str:
+    def _option_for_errors(self) -> str:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
-    def is_serving_step(self) -> bool:
-        return self._taken > 0 and self.manager.is_in_step() and self.manager.steps_begun() == self._step
+    def has_fetched_in_step(self) -> bool:
+        return (
+            self._num_fetched > 0
+            and self.manager.is_in_step()
+            and self.manager.steps_begun() == self._assigned_step
+        )
 
     def _enter_step(self) -> None:
         manager = self.manager
@@ -204,8 +212,8 @@ class BatchSchedule:
                 ProcGuardError("this replica could not heal, and its samples would be skipped")
             )
         bad = self._bad_batches()
-        first = self._committed_before = manager.batches_committed()
-        self._step, self._taken = manager.steps_begun(), 0
+        first = self._batches_committed_before_step = manager.batches_committed()
+        self._assigned_step, self._num_fetched = manager.steps_begun(), 0
         participants = max(1, manager.num_participants())
         if self.global_batch is None:
             division, start = GlobalBatch(participants), first
@@ -214,7 +222,7 @@ class BatchSchedule:
         self.step_shares = range(start, start + division.shares)
 
         def shares_of(batch_number: int) -> range:
-            part = division.part(0, batch_number - first, participants)
+            part = division.shares_for(0, batch_number - first, participants)
             return range(start + part.start, start + part.stop)
 
         self.own_shares = shares = range(0) if number is None else shares_of(number)
@@ -222,10 +230,12 @@ class BatchSchedule:
         if self.global_batch is not None or bad:
             counted = division.shares - sum(len(shares_of(each)) for each in bad)
             weight = len(shares) / counted if self.contributes else 0.0
-            loop_of(manager).share = Share(self._step, weight, weight, self.global_batch is not None)
+            loop_of(manager).contribution = Contribution(
+                self._assigned_step, weight, weight, self.global_batch is not None
+            )
         # A replica without samples still needs one backward pass to take part in the reduction.
         if not self.contributes:
-            placeholder = self.step_shares.stop + self._step % PLACEHOLDERS if bad else start
+            placeholder = self.step_shares.stop + self._assigned_step % NUM_PLACEHOLDERS if bad else start
             shares = range(placeholder, placeholder + 1)
         self.step_places = [
             Place(share, part) for share in shares for part in range(self.order.batches_per_step)
@@ -247,17 +257,18 @@ class BatchSchedule:
 
     def _check_last_step(self) -> None:
         manager = self.manager
-        if self._step and manager.steps_begun() != self._step:
+        if self._assigned_step and manager.steps_begun() != self._assigned_step:
             raise UsageError(
                 "a step was started after its batch was taken, or without a batch. Taking a batch "
                 "starts the step; otherwise call manager.start_quorum() before it. "
                 "Optimizer.zero_grad() may come after it"
             )
-        if self.batches_left and manager.batches_committed() > self._committed_before:
+        if self.batches_left and manager.batches_committed() > self._batches_committed_before_step:
             raise UsageError(
-                f"the last step took {self._taken} of its {self.batches_in_step} batches ({self._option}); "
-                "the others would be skipped in this epoch. To abandon a step, for example after an error "
-                "in a batch, call manager.report_error(error) and then optimizer.step()"
+                f"the last step took {self._num_fetched} of its {self.batches_in_step} batches "
+                f"({self._option_for_errors}); the others would be skipped in this epoch. To abandon a "
+                "step, for example after an error in a batch, call manager.report_error(error) and then "
+                "optimizer.step()"
             )
 
 

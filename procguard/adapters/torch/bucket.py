@@ -36,31 +36,33 @@ class Bucket:
         num_extras: the number of caller-defined scalars to reduce along with the gradients.
     """
 
-    def __init__(self, parameters: Sequence[torch.Tensor], tracks_use: bool = False, notes: int = 0) -> None:
+    def __init__(
+        self, parameters: Sequence[torch.Tensor], tracks_use: bool = False, num_extras: int = 0
+    ) -> None:
         self.parameters = parameters
-        self._uses_at = sum(local(parameter).numel() for parameter in parameters)
-        self._notes_at = self._uses_at + (len(parameters) if tracks_use else 0)
-        self.size = self._end = self._notes_at + notes
+        self._use_counts_offset = sum(local(parameter).numel() for parameter in parameters)
+        self._extras_offset = self._use_counts_offset + (len(parameters) if tracks_use else 0)
+        self.size = self._extras_end = self._extras_offset + num_extras
         """The number of elements in ``flat``. Increase it before the first use to add padding."""
         self._is_sharded = any(map(is_dtensor, parameters))
         self._unused: list[int] = []
         self._version: int | None = None
         """Version counter of ``flat`` when its reduction started."""
         self.flat: torch.Tensor | None = None
-        self._parts: list[torch.Tensor] = []
-        self._given: dict[int, weakref.ref[torch.Tensor]] = {}
+        self._views: list[torch.Tensor] = []
+        self._assigned_grads: dict[int, weakref.ref[torch.Tensor]] = {}
         """The views that were assigned to ``parameter.grad``, by parameter index."""
 
     def begin(self) -> None:
         """Prepare for a backward pass."""
         self._unused, self._version = [], None
-        for index, given in self._given.items():
+        for index, given in self._assigned_grads.items():
             kept = given()
             if kept is not None and self.parameters[index].grad is not kept:
                 self.flat = None
                 return
 
-    def take(self, index: int, scale: float, *, gives_frozen: bool = False) -> None:
+    def copy_gradient(self, index: int, scale: float, *, include_frozen: bool = False) -> None:
         """Copy a parameter's gradient, times ``scale``, into the bucket and make ``grad`` a view of it.
 
         A missing gradient counts as zeros. A frozen parameter keeps ``grad=None`` so that optimizers skip it,
@@ -78,7 +80,7 @@ class Bucket:
         if is_dtensor(gradient) and gradient.placements != parameter.placements:
             # With sequence parallelism, each rank holds only a partial sum of the gradient.
             parameter.grad = gradient = gradient.redistribute(placements=parameter.placements)
-        part, gradient = self._parts[index], local(gradient)
+        part, gradient = self._views[index], local(gradient)
         is_in_place = gradient is not None and gradient.data_ptr() == part.data_ptr()
         with torch.no_grad():
             if gradient is None or scale == 0:  # multiplying by 0 would keep NaNs
@@ -86,11 +88,11 @@ class Bucket:
                 self._unused.append(index)
             elif not is_in_place or scale != 1:
                 torch.mul(gradient, scale, out=part)
-        if not is_in_place and (gradient is not None or parameter.requires_grad or gives_frozen):
+        if not is_in_place and (gradient is not None or parameter.requires_grad or include_frozen):
             parameter.grad = given = distributed_like(parameter, part.detach())
-            self._given[index] = weakref.ref(given)
+            self._assigned_grads[index] = weakref.ref(given)
 
-    def operand(self, notes: Mapping[int, float]) -> torch.Tensor:
+    def tensor_to_reduce(self, extras: Mapping[int, float]) -> torch.Tensor:
         """Return the flat tensor to reduce. Call this after all gradients have been copied in.
 
         Args:
@@ -98,11 +100,11 @@ class Bucket:
         """
         assert self.flat is not None
         if self._version is None:
-            if self.size > self._notes_at:
-                self.flat[self._notes_at :].zero_()
-            for index, value in notes.items():
-                self.notes()[index].fill_(value)
-            if self._notes_at > self._uses_at:
+            if self.size > self._extras_offset:
+                self.flat[self._extras_offset :].zero_()
+            for index, value in extras.items():
+                self.extras()[index].fill_(value)
+            if self._extras_offset > self._use_counts_offset:
                 used = self.use_counts().fill_(1)
                 for index in self._unused:
                     used[index].zero_()
@@ -110,14 +112,14 @@ class Bucket:
         # Return ``.data`` so that the reduction does not bump the version counter of ``flat``.
         return self.flat.data
 
-    def notes(self) -> torch.Tensor:
+    def extras(self) -> torch.Tensor:
         assert self.flat is not None
-        return self.flat[self._notes_at : self._end]
+        return self.flat[self._extras_offset : self._extras_end]
 
     def use_counts(self) -> torch.Tensor:
         """Return for each parameter how many ranks had a gradient, after the reduction."""
         assert self.flat is not None
-        return self.flat[self._uses_at : self._notes_at]
+        return self.flat[self._use_counts_offset : self._extras_offset]
 
     def was_overwritten(self) -> bool:
         """Return whether other code changed or replaced a gradient after the reduction started."""
@@ -125,7 +127,7 @@ class Bucket:
             return False
         return self.flat._version != self._version or any(
             parameter.grad is not None and local(parameter.grad).data_ptr() != part.data_ptr()
-            for parameter, part in zip(self.parameters, self._parts, strict=True)
+            for parameter, part in zip(self.parameters, self._views, strict=True)
             if part.numel()
         )
 
@@ -135,19 +137,19 @@ class Bucket:
         Args:
             contributed: whether this rank's gradients were included in the reduction.
         """
-        return self._notes_at > self._uses_at and (bool(self._unused) or not contributed)
+        return self._extras_offset > self._use_counts_offset and (bool(self._unused) or not contributed)
 
     def drop_unused(self, use_counts: Sequence[float]) -> None:
         for parameter, count in zip(self.parameters, use_counts, strict=True):
             if not count:
                 parameter.grad = None
 
-    def end(self) -> None:
+    def release_if_sharded(self) -> None:
         """Drop the flat tensor, so that ``zero_grad`` frees sharded gradients as it does under FSDP."""
         if self._is_sharded:
-            self.flat, self._parts = None, []
+            self.flat, self._views = None, []
 
-    def lose(self, flat: torch.Tensor) -> None:
+    def discard_buffer(self, flat: torch.Tensor) -> None:
         """Stop using ``flat`` after an aborted reduction. Its gradients become zeros in a new tensor."""
         if self.flat is flat:
             self.flat = self._version = None
@@ -155,22 +157,22 @@ class Bucket:
         for index, parameter in enumerate(self.parameters):
             if parameter.grad is not None and local(parameter.grad).untyped_storage().data_ptr() == lost:
                 parameter.grad = None
-                self.take(index, 1)
+                self.copy_gradient(index, 1)
 
     def _allocate(self) -> None:
         shards = [local(parameter) for parameter in self.parameters]
         first = shards[0]
         if first.device.type == "cpu":
             keep_freed_memory()
-        sizes = [*(shard.numel() for shard in shards), self.size - self._uses_at]
+        sizes = [*(shard.numel() for shard in shards), self.size - self._use_counts_offset]
         with torch.inference_mode(False):  # the tensor is reused later, outside inference mode
             self.flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
-            self._parts = [
+            self._views = [
                 # Optimizers are fastest if the gradient has the parameter's strides (e.g. channels last).
                 part.as_strided(parameter.size(), torch.empty_like(parameter, device="meta").stride())
                 for parameter, part in zip(shards, self.flat.split(sizes)[:-1], strict=True)
             ]
-        self._given = {}
+        self._assigned_grads = {}
 
 
 @cache
@@ -190,7 +192,7 @@ def buckets_of(
     first_bytes: float,
     cap_bytes: float,
     tracks_use: bool = False,
-    notes: int = 0,
+    num_extras: int = 0,
 ) -> list[Bucket]:
     """Divide the parameters into buckets in the order of the backward pass, last layer first.
 
@@ -202,13 +204,13 @@ def buckets_of(
     free_bytes = 0.0
     for parameter in reversed(parameters):
         size_bytes = local(parameter).numel() * parameter.element_size()
-        is_same_kind = bool(buckets) and _kind(buckets[-1][0]) == _kind(parameter)
+        is_same_kind = bool(buckets) and _dtype_and_device(buckets[-1][0]) == _dtype_and_device(parameter)
         if not is_same_kind or size_bytes > free_bytes:
             free_bytes = cap_bytes if buckets else min(first_bytes, cap_bytes)
             buckets.append([])
         buckets[-1].append(parameter)
         free_bytes -= size_bytes
-    return [Bucket(bucket, tracks_use, notes) for bucket in buckets]
+    return [Bucket(bucket, tracks_use, num_extras) for bucket in buckets]
 
 
 def pad(buckets: Sequence[Bucket], ranks: int) -> None:
@@ -226,7 +228,7 @@ def pad(buckets: Sequence[Bucket], ranks: int) -> None:
         taken.add(bucket.size)
 
 
-def _kind(parameter: torch.Tensor) -> tuple[torch.dtype, torch.device]:
+def _dtype_and_device(parameter: torch.Tensor) -> tuple[torch.dtype, torch.device]:
     return parameter.dtype, parameter.device
 
 

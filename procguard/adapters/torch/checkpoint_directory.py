@@ -26,7 +26,7 @@ DATA_FILE = "procguard_data.json"
 
 @contextmanager
 def staged(
-    manager: Manager, loader: ElasticLoader, target: Path, *, all_ranks: bool, merges: bool = False
+    manager: Manager, loader: ElasticLoader, target: Path, *, all_ranks: bool, keep_other_files: bool = False
 ) -> Iterator[Path]:
     """Yield a staging directory to write a checkpoint to. On success, move it to ``target``.
 
@@ -45,7 +45,7 @@ def staged(
         yield staging / target.name
         barrier()
         if leads:
-            _publish(manager, loader, staging / target.name, target, merges)
+            _publish(manager, loader, staging / target.name, target, keep_other_files)
     finally:
         if leads:
             shutil.rmtree(staging, ignore_errors=True)
@@ -67,14 +67,16 @@ def resume_from(manager: Manager, loader: ElasticLoader, target: Path) -> bool:
     return counters.exists()
 
 
-def _publish(manager: Manager, loader: ElasticLoader, checkpoint: Path, target: Path, merges: bool) -> None:
+def _publish(
+    manager: Manager, loader: ElasticLoader, checkpoint: Path, target: Path, keep_other_files: bool
+) -> None:
     (checkpoint / MANAGER_FILE).write_text(json.dumps(manager.state_dict()))
     if position := loader.state_dict():
         (checkpoint / DATA_FILE).write_text(json.dumps(position))
     if is_complete(manager, target):
         return
     names = os.listdir(checkpoint)
-    if merges and target.is_dir() and not {*os.listdir(target)} <= {*names}:
+    if keep_other_files and target.is_dir() and not {*os.listdir(target)} <= {*names}:
         # MANAGER_FILE marks the checkpoint as complete, so move it last.
         for name in sorted(names, key=MANAGER_FILE.__eq__):
             _replace(checkpoint / name, target / name)

@@ -53,16 +53,16 @@ class Operation(NamedTuple):
 
     has_ended: Callable[[], bool]
     """Whether the operation has completed or failed. Must not release the GIL."""
-    problem: Callable[[], Exception | None]
+    get_error: Callable[[], Exception | None]
     on_complete: OnComplete
-    is_free: Callable[[], bool]
+    is_released: Callable[[], bool]
     """Whether the backend has released the operation's tensors. Must not release the GIL.
 
     After a timeout, this becomes true later than ``has_ended``.
     """
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
-    is_on_device: Callable[[], bool] = lambda: False
+    has_started_on_device: Callable[[], bool] = lambda: False
     """Whether the GPU has finished the work queued before the operation.
 
     From then on, synchronizing with that GPU may block on the peers.
@@ -79,7 +79,7 @@ class CompletionWatcher:
         self._launched: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
         self._is_closed = False
         self._launching = threading.Lock()
-        self._abort: Callable[[], None] = _nothing
+        self._abort: Callable[[], None] = _noop
         threading.Thread(target=self._run, args=(on_start,), name=name, daemon=True).start()
 
     @contextmanager
@@ -111,8 +111,8 @@ class CompletionWatcher:
         on_start()
         left: list[Operation] = []
         while (operation := self._launched.get()) is not None:
-            left = [each for each in left if not each.is_free()]
-            if self._is_closed or not self._await(operation) or not operation.is_free():
+            left = [each for each in left if not each.is_released()]
+            if self._is_closed or not self._await(operation) or not operation.is_released():
                 left.append(operation)
             del operation  # do not keep the operation's tensors alive while the queue is empty
         with interpreter_exit.delay():
@@ -122,12 +122,12 @@ class CompletionWatcher:
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
             left += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
-        held, self._abort = [self._abort], _nothing
-        release_when(lambda: all(operation.is_free() for operation in left), held)
+        backend_refs, self._abort = [self._abort], _noop
+        release_when(lambda: all(operation.is_released() for operation in left), backend_refs)
 
     def _await(self, operation: Operation) -> bool:
         """Wait for an operation and report its result. Return False if the backend was closed first."""
-        has_ended = self._wait_until(operation, operation.is_on_device)
+        has_ended = self._wait_until(operation, operation.has_started_on_device)
         stalls_at = time.monotonic() + STALL_S
         has_ended = has_ended or self._wait_until(operation, lambda: time.monotonic() > stalls_at)
         if not has_ended and not self._is_closed:
@@ -147,18 +147,18 @@ class CompletionWatcher:
         return True
 
 
-def release_when(is_free: Callable[[], bool], held: list[Any]) -> None:
+def release_when(is_released: Callable[[], bool], backend_refs: list[Any]) -> None:
     """Block until ``is_released()`` is true, and then destroy a backend by clearing ``backend_refs``."""
-    while not is_free():
+    while not is_released():
         time.sleep(ABANDONED_POLL_S)
     with interpreter_exit.delay():
-        held.clear()
+        backend_refs.clear()
 
 
 def _report_result(operation: Operation) -> None:
     with interpreter_exit.delay():
         try:
-            problem = operation.problem()
+            problem = operation.get_error()
         except Exception as error:  # noqa: BLE001  # any PyTorch error means that the operation failed
             problem = without_frames(error)
         operation.on_complete(problem)
@@ -227,7 +227,7 @@ class InterpreterExit:
             self._changed.wait_for(lambda: not self._busy, EXIT_TIMEOUT_S)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return None
 
 

@@ -14,17 +14,17 @@ import numpy as np
 import torch
 from torch.utils.data import RandomSampler
 
-from procguard.adapters.torch.batch_order import ORDERS_KEPT, BatchOrder, Place
+from procguard.adapters.torch.batch_order import EPOCH_CACHE_SIZE, BatchOrder, Place
 from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.errors import UsageError
 
-ENDLESS, LENGTH_MAX = 1 << 28, 1 << 32
+LAZY_LENGTH_THRESHOLD, LENGTH_MAX = 1 << 28, 1 << 32
 """Thresholds for ``len(sampler)``.
 
 A ``RandomSampler`` with replacement that is longer than ``LAZY_LENGTH_THRESHOLD`` is evaluated lazily, in
 blocks. Other samplers are limited to ``LENGTH_MAX``, because an epoch must fit in memory.
 """
-BLOCK = 1 << 12
+LAZY_BLOCK_SIZE = 1 << 12
 
 
 class _Epoch(NamedTuple):
@@ -55,19 +55,21 @@ class CustomOrder:
         self._name = type(sampler).__name__
         if not isinstance(sampler, Sized):
             raise UsageError(f"{self._name} has no __len__; define it as the length of one epoch")
-        for each in nested(sampler):
+        for each in sampler_chain(sampler):
             if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) != 1:
                 raise UsageError(
                     f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
                     "itself; pass a sampler over the whole dataset"
                 )
         self._length = len(sampler)
-        self._is_endless = (
-            type(sampler) is RandomSampler and self._sampler.replacement and self._length > ENDLESS
+        self._is_lazy = (
+            type(sampler) is RandomSampler
+            and self._sampler.replacement
+            and self._length > LAZY_LENGTH_THRESHOLD
         )
-        if self._is_endless and batch_size is not None:
+        if self._is_lazy and batch_size is not None:
             self.batch_size, self.size, self.has_equal_batches = batch_size, self._length, True
-            self._checksum = zlib.crc32(repr(self._slice(0, 0, BLOCK)).encode())
+            self._checksum = zlib.crc32(repr(self._slice(0, 0, LAZY_BLOCK_SIZE)).encode())
             return
         if self._length > LENGTH_MAX:
             raise UsageError(
@@ -96,21 +98,26 @@ class CustomOrder:
     def samples(self, order: BatchOrder, place: Place) -> list[int]:
         if not self._yields_batches:
             return order.samples(place, self._slice)
-        epoch, batch = divmod(order.number(place), self._length)
+        epoch, batch = divmod(order.batch_index(place), self._length)
         return self._slice(epoch, *self._epoch(epoch).bounds[batch : batch + 2])
 
     def _slice(self, epoch: int, first: int, end: int) -> list[int]:
-        if self._is_endless:
+        if self._is_lazy:
             end, size = min(end, self._length), len(self._sampler.data_source)
-            seeds = [[self._seed, epoch, block] for block in range(first // BLOCK, -(-end // BLOCK))]
-            drawn = np.concatenate([np.random.RandomState(each).randint(size, size=BLOCK) for each in seeds])
-            return list(map(int, drawn[first % BLOCK :][: end - first]))
+            seeds = [
+                [self._seed, epoch, block]
+                for block in range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
+            ]
+            drawn = np.concatenate(
+                [np.random.RandomState(each).randint(size, size=LAZY_BLOCK_SIZE) for each in seeds]
+            )
+            return list(map(int, drawn[first % LAZY_BLOCK_SIZE :][: end - first]))
         indices: list[int] = self._epoch(epoch).indices[first:end].tolist()
         return indices
 
     def _epoch(self, epoch: int) -> _Epoch:
         if epoch not in self._epochs:
-            if len(self._epochs) >= ORDERS_KEPT:
+            if len(self._epochs) >= EPOCH_CACHE_SIZE:
                 del self._epochs[max(self._epochs, key=lambda kept: abs(kept - epoch))]
             self._epochs[epoch] = self._draw(epoch)
         return self._epochs[epoch]
@@ -118,7 +125,7 @@ class CustomOrder:
     def _draw(self, epoch: int) -> _Epoch:
         seed = derived_seed(self._seed, epoch)
         with seeded(seed):
-            for each in nested(self._sampler):
+            for each in sampler_chain(self._sampler):
                 if isinstance(getattr(each, "generator", None), torch.Generator):
                     each.generator.manual_seed(seed)
                 if hasattr(each, "set_epoch"):
@@ -141,7 +148,7 @@ class CustomOrder:
         return drawn
 
 
-def nested(sampler: Any) -> Iterator[Any]:
+def sampler_chain(sampler: Any) -> Iterator[Any]:
     """Yield ``sampler``, followed by the samplers that it wraps."""
     while sampler is not None:
         yield sampler

@@ -26,7 +26,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from procguard.adapters.torch.backward_end import NO_BACKWARD, after_backward, current_backward
 from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of, pad
 from procguard.adapters.torch.launch_order import LaunchOrder
-from procguard.adapters.torch.loop import begin_step_after_backward, lacks_step, loop_of
+from procguard.adapters.torch.loop import backward_must_start_step, begin_step_after_backward, loop_of
 from procguard.adapters.torch.nonfinite import FiniteCheck
 from procguard.adapters.torch.parallelism import (
     compute_device,
@@ -35,7 +35,7 @@ from procguard.adapters.torch.parallelism import (
     fsdp_units,
     ranks_share_gradients,
 )
-from procguard.adapters.torch.reduction import Reduces, Reduction, notes_needed
+from procguard.adapters.torch.reduction import Reduction, ReductionManager, num_extras_needed
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.client.checkpoint.shards import local
 from procguard.errors import UsageError
@@ -43,7 +43,7 @@ from procguard.errors import UsageError
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
 """PyTorch's DDP defaults. The first bucket is small so that communication starts early."""
-BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
+TARGET_BUCKET_COUNT, SMALL_BUCKET_MB = 8, 4.0
 """``prepare`` shrinks buckets to reach ``TARGET_BUCKET_COUNT``, down to a size of ``SMALL_BUCKET_MB``.
 
 The last bucket's all-reduce cannot overlap with backward, so it should be a small fraction of the model.
@@ -92,7 +92,7 @@ class DistributedDataParallel(nn.Module):
 
     def __init__(
         self,
-        manager: Reduces,
+        manager: ReductionManager,
         module: nn.Module,
         bucket_cap_mb: float = BUCKET_CAP_MB,
         *,
@@ -107,25 +107,27 @@ class DistributedDataParallel(nn.Module):
         self._local_group: Any = whole_replica.local_group if whole_replica else None
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
         parameters = list(module.parameters())
-        self._known = [weakref.ref(parameter) for parameter in parameters]
-        self._frozen = [weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad]
-        self._reduced = [parameter for parameter in parameters if parameter.requires_grad]
+        self._all_parameters = [weakref.ref(parameter) for parameter in parameters]
+        self._initially_frozen = [
+            weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad
+        ]
+        self._averaged = [parameter for parameter in parameters if parameter.requires_grad]
         """The parameters that were trainable at construction or are trainable now.
 
         The set is independent of freezing history, so that a restarted replica builds the same buckets.
         """
-        self._own_reduced()
-        loop_of(manager).device = compute_device(self._reduced[0])
+        self._register_as_owner()
+        loop_of(manager).device = compute_device(self._averaged[0])
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
-        self._places: dict[int, tuple[int, int]] = {}
+        self._bucket_slots: dict[int, tuple[int, int]] = {}
         """Maps ``id(parameter)`` to ``(bucket index, index within the bucket)``."""
         self._units = fsdp_units(module)
         self._order = LaunchOrder() if self._spans_replica else None
         self._reduction: Reduction | None = None
-        self._finished: Reduction | None = None
+        self._finished_reduction: Reduction | None = None
         """Kept until the commit, because a reduction may defer checks that need a GPU sync."""
-        self._backward = NO_BACKWARD
+        self._backward_id = NO_BACKWARD
         """The ID of the backward pass whose gradients are being reduced."""
         self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired in this step
         self._stale = _StaleGradients()
@@ -133,9 +135,9 @@ class DistributedDataParallel(nn.Module):
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
         """Whether to send buckets during backward. PyTorch's DDP prevents this by rewriting gradients."""
         self._ranks_verified = self._spans_replica
-        self._reduced_in = 0
+        self._reduction_finished_step = 0
         """The value of ``manager.steps_begun()`` when the last reduction finished."""
-        self._begun_in = 0
+        self._reduction_started_step = 0
         """The value of ``manager.steps_begun()`` when the last reduction started."""
         self._gave_gradients_to_frozen = False
         """Whether the last reduction also gave averaged gradients to frozen layers.
@@ -148,11 +150,11 @@ class DistributedDataParallel(nn.Module):
         description = describe(module)
         if getattr(manager, "on_nonfinite", "ignore") != "ignore":
             self._finite = FiniteCheck(manager, spans_replica=self._spans_replica)
-            description += " with on_nonfinite='exclude'" if self._finite.excludes else ""
+            description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
         weakref.finalize(self, manager.require_alike(description)).atexit = False
-        ready = weakref.WeakMethod(self._ready)  # the hooks must not keep this wrapper alive
+        ready = weakref.WeakMethod(self._on_gradient)  # the hooks must not keep this wrapper alive
         for parameter in parameters:
-            _hook(parameter, partial(_call, ready))
+            _register_grad_hook(parameter, partial(_call_if_alive, ready))
         loop_of(manager).add_model(manager, self)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -192,11 +194,11 @@ class DistributedDataParallel(nn.Module):
         """Run the intra-replica collectives that a failed step skipped, so that other ranks do not hang."""
         if self._local_group is None or self._manager.errored() is None or self.has_reduced():
             return
-        if self._begun_in != self._manager.steps_begun():
+        if self._reduction_started_step != self._manager.steps_begun():
             self._abandon_reduction()
         elif self._reduction is None:
             return  # the reduction was abandoned midway, so it is unknown which collectives remain
-        self._backward = NO_BACKWARD
+        self._backward_id = NO_BACKWARD
         self._finish()
 
     def check_before_commit(self) -> None:
@@ -205,7 +207,7 @@ class DistributedDataParallel(nn.Module):
         Raises:
             UsageError: the model has gradients that should have been averaged but were not.
         """
-        self._conclude()
+        self._run_deferred_checks()
         self._check_parameters()
         self._check_ranks()
 
@@ -215,24 +217,24 @@ class DistributedDataParallel(nn.Module):
             self._statistics.apply()
             if self._order is not None:
                 self._order.commit()
-                self._stale.committed(self._reduced)
+                self._stale.on_commit(self._averaged)
         if self._gave_gradients_to_frozen:
-            for parameter in self._reduced:
+            for parameter in self._averaged:
                 if not parameter.requires_grad:
                     parameter.grad = None
 
     def has_reduced(self) -> bool:
         """Return whether this step's gradients have been averaged."""
-        return self._reduced_in == self._manager.steps_begun()
+        return self._reduction_finished_step == self._manager.steps_begun()
 
     def trained(self) -> bytes:
         """Return the parameters' ``requires_grad`` flags, one byte each, for a healing peer to copy."""
-        known = [reference() for reference in self._known]
+        known = [reference() for reference in self._all_parameters]
         return bytes(parameter is not None and parameter.requires_grad for parameter in known)
 
     def train_those(self, trained: bytes) -> None:
         """Apply the ``requires_grad`` flags from a peer's ``trained()``. Frozen parameters lose ``grad``."""
-        for reference, is_trained in zip(self._known, trained, strict=True):
+        for reference, is_trained in zip(self._all_parameters, trained, strict=True):
             if (parameter := reference()) is not None:
                 parameter.requires_grad_(bool(is_trained))
                 if not is_trained:
@@ -240,7 +242,7 @@ class DistributedDataParallel(nn.Module):
 
     def averages(self, parameter: torch.Tensor) -> bool:
         """Return whether the last reduction included this parameter."""
-        return id(parameter) in self._places
+        return id(parameter) in self._bucket_slots
 
     def _before_forward(self) -> None:
         self._abandon_reduction()
@@ -248,25 +250,25 @@ class DistributedDataParallel(nn.Module):
     def _is_accumulating(self) -> bool:
         return not self._is_synchronizing
 
-    def _ready(self, parameter: torch.Tensor) -> None:
-        self._stale.used(parameter)
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
+        self._stale.on_gradient(parameter)
         if self._is_accumulating():
             return
-        if id(parameter) not in self._places and wrapper_of(parameter) not in (None, self):
+        if id(parameter) not in self._bucket_slots and wrapper_of(parameter) not in (None, self):
             return  # another wrapper averages this parameter
         self._arrived.add(id(parameter))
-        if self._backward != current_backward():
+        if self._backward_id != current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
                 # Abandon an unfinished reduction from an earlier step. ``forward`` normally does this, but
                 # not under ``torch.compile``.
                 self._abandon_reduction()
-            self._backward = current_backward()
+            self._backward_id = current_backward()
             after_backward(self._backward_ended)
-        if not self._overlaps or (self._reduction is None and lacks_step(self._manager)):
+        if not self._overlaps or (self._reduction is None and backward_must_start_step(self._manager)):
             return
         reduction = self._reduction = self._reduction or self._new_reduction()
-        if reduction.awaits(*self._places[id(parameter)]):
-            reduction.ready(*self._places[id(parameter)])
+        if reduction.is_gradient_pending(*self._bucket_slots[id(parameter)]):
+            reduction.ready(*self._bucket_slots[id(parameter)])
         else:
             self._overlaps = False
             reduction.retry(
@@ -275,25 +277,25 @@ class DistributedDataParallel(nn.Module):
             )
 
     def _new_reduction(self) -> Reduction:
-        self._conclude()
-        self._arrange()
-        self._begun_in = self._manager.steps_begun()
+        self._run_deferred_checks()
+        self._prepare_buckets()
+        self._reduction_started_step = self._manager.steps_begun()
         return Reduction(
             self._manager, self._buckets, self._statistics, self._local_group, self._finite, self._order
         )
 
-    def _conclude(self) -> None:
-        finished, self._finished = self._finished, None
+    def _run_deferred_checks(self) -> None:
+        finished, self._finished_reduction = self._finished_reduction, None
         if finished is not None and finished.step == self._manager.steps_begun():
-            finished.conclude()
+            finished.sync_before_commit()
 
     def _check_parameters(self) -> None:
         """Raise if a parameter was replaced after wrapping, because its gradient would not be averaged."""
         arrived, self._arrived = self._arrived, set()
-        if len(arrived) >= len(self._reduced):
+        if len(arrived) >= len(self._averaged):
             return
         present = dict(self.module.named_parameters())
-        if {id(each) for each in self._reduced} <= {id(each) for each in present.values()}:
+        if {id(each) for each in self._averaged} <= {id(each) for each in present.values()}:
             return
         for name, parameter in present.items():
             if parameter.grad is not None and wrapper_of(parameter) is None:
@@ -318,22 +320,22 @@ class DistributedDataParallel(nn.Module):
                 "group_rank=0 and group_world_size=1 to the loader"
             )
 
-    def _own_reduced(self) -> None:
-        if not self._reduced:
+    def _register_as_owner(self) -> None:
+        if not self._averaged:
             raise UsageError(f"{type(self.module).__name__} has no parameter that requires a gradient")
-        if any(wrapper_of(parameter) is not None for parameter in self._reduced):
+        if any(wrapper_of(parameter) is not None for parameter in self._averaged):
             raise UsageError(
                 f"a parameter of this {type(self.module).__name__} is in another "
                 "DistributedDataParallel, and would be averaged twice; wrap one module that contains "
                 "both, or delete the other wrapper first"
             )
-        for parameter in self._reduced:
+        for parameter in self._averaged:
             _owners[parameter] = weakref.ref(self)
 
-    def _follow_unfrozen(self) -> None:
+    def _track_unfrozen_parameters(self) -> None:
         """Update ``_averaged`` after layers were frozen or unfrozen, preserving the model's order."""
-        frozen = [parameter for reference in self._frozen if (parameter := reference()) is not None]
-        changed = [each for each in frozen if each.requires_grad is not (id(each) in self._places)]
+        frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
+        changed = [each for each in frozen if each.requires_grad is not (id(each) in self._bucket_slots)]
         changed = [each for each in changed if wrapper_of(each) in (None, self)]
         if not changed:
             return
@@ -348,19 +350,19 @@ class DistributedDataParallel(nn.Module):
                 _owners[parameter] = weakref.ref(self)
             else:
                 del _owners[parameter]
-        known = [parameter for reference in self._known if (parameter := reference()) is not None]
-        self._reduced = [parameter for parameter in known if wrapper_of(parameter) is self]
+        known = [parameter for reference in self._all_parameters if (parameter := reference()) is not None]
+        self._averaged = [parameter for parameter in known if wrapper_of(parameter) is self]
         self._layout = []
 
-    def _arrange(self) -> None:
+    def _prepare_buckets(self) -> None:
         """Rebuild the buckets if the parameters have changed, and prepare them for a backward pass."""
-        self._follow_unfrozen()
-        layout = layout_of(self._reduced)
+        self._track_unfrozen_parameters()
+        layout = layout_of(self._averaged)
         if layout != self._layout:
             self._layout = layout
-            loop_of(self._manager).device = compute_device(self._reduced[0])
+            loop_of(self._manager).device = compute_device(self._averaged[0])
             self._buckets = self._new_buckets()
-            self._places = {
+            self._bucket_slots = {
                 id(parameter): (number, index)
                 for number, bucket in enumerate(self._buckets)
                 for index, parameter in enumerate(bucket.parameters)
@@ -369,44 +371,46 @@ class DistributedDataParallel(nn.Module):
             bucket.begin()
 
     def _new_buckets(self) -> list[Bucket]:
-        parameters = sorted(self._reduced, key=lambda each: self._units.get(id(each), -1))
+        parameters = sorted(self._averaged, key=lambda each: self._units.get(id(each), -1))
         ranks = 1 if self._local_group is None else self._local_group.size()
         cap_bytes = self._bucket_cap_bytes
         if self._spans_replica:
             total_bytes = sum(local(each).nbytes for each in parameters)
-            cap_bytes = min(cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / BUCKETS_WANTED))
-        notes = notes_needed(self._finite, self._order, ranks)
-        buckets = buckets_of(parameters, FIRST_BUCKET_MB * MEBIBYTE, cap_bytes, self._spans_replica, notes)
+            cap_bytes = min(cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
+        num_extras = num_extras_needed(self._finite, self._order, ranks)
+        buckets = buckets_of(
+            parameters, FIRST_BUCKET_MB * MEBIBYTE, cap_bytes, self._spans_replica, num_extras
+        )
         if self._spans_replica:
             pad(buckets, ranks)
         return buckets
 
     def _abandon_reduction(self) -> None:
-        self._backward = NO_BACKWARD
+        self._backward_id = NO_BACKWARD
         reduction, self._reduction = self._reduction, None
         if reduction is not None:
-            reduction.give_up()
+            reduction.abort()
 
     def _backward_ended(self) -> None:
         # Each nested (reentrant) backward queues this callback, but it must run only once.
-        if self._backward != NO_BACKWARD:
-            self._backward = NO_BACKWARD
+        if self._backward_id != NO_BACKWARD:
+            self._backward_id = NO_BACKWARD
             self._finish()
 
     def _finish(self) -> None:
         """Complete the reduction, so that the gradients are averaged when ``backward`` returns."""
-        if lacks_step(self._manager):
+        if backward_must_start_step(self._manager):
             begin_step_after_backward(self._manager)
         reduction, self._reduction = self._reduction or self._new_reduction(), None
         if not self.has_reduced():
-            self._stale.drop(self._reduced)
+            self._stale.drop(self._averaged)
         reduction.finish()
         # PyTorch's DDP sets gradients without firing hooks, so they would be mistaken for stale ones.
         if self._spans_replica and not self._torch_wrappers:
-            self._stale.reduced(self._reduced)
-        self._finished = reduction
-        self._gave_gradients_to_frozen = reduction.gives_frozen
-        self._reduced_in = self._manager.steps_begun()
+            self._stale.on_reduction(self._averaged)
+        self._finished_reduction = reduction
+        self._gave_gradients_to_frozen = reduction.is_non_participant
+        self._reduction_finished_step = self._manager.steps_begun()
 
 
 class _StaleGradients:
@@ -420,13 +424,13 @@ class _StaleGradients:
         self._committed: set[int] = set()
         self._uncommitted: set[int] = set()
 
-    def used(self, parameter: torch.Tensor) -> None:
+    def on_gradient(self, parameter: torch.Tensor) -> None:
         self._uncommitted.discard(id(parameter))
 
-    def reduced(self, parameters: Sequence[torch.Tensor]) -> None:
+    def on_reduction(self, parameters: Sequence[torch.Tensor]) -> None:
         self._uncommitted = set(map(id, parameters)) - self._committed
 
-    def committed(self, parameters: Sequence[torch.Tensor]) -> None:
+    def on_commit(self, parameters: Sequence[torch.Tensor]) -> None:
         self._committed, self._uncommitted = {id(each) for each in parameters if each.grad is not None}, set()
 
     def drop(self, parameters: Sequence[torch.Tensor]) -> None:
@@ -443,7 +447,7 @@ def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
     return wrapper
 
 
-def _hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
+def _register_grad_hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
     """Register a post-accumulate-grad hook, even on a frozen parameter, which may be unfrozen later.
 
     PyTorch rejects hooks on frozen parameters, so ``requires_grad`` is enabled temporarily.
@@ -455,6 +459,6 @@ def _hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None
         parameter.requires_grad_(is_trained)
 
 
-def _call(ready: weakref.WeakMethod[Any], parameter: torch.Tensor) -> None:
+def _call_if_alive(ready: weakref.WeakMethod[Any], parameter: torch.Tensor) -> None:
     if (present := ready()) is not None:
         present(parameter)

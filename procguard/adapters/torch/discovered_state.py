@@ -20,13 +20,13 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.resumed_state import copied, copy_group, restore_group
+from procguard.adapters.torch.resumed_state import clone_state, copy_hyperparameters, restore_hyperparameters
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.checkpoint.stream import encode
 from procguard.errors import UnsupportedState, UsageError
 
-KEY = "discovered"
-METHODS = ("step", "state_dict", "load_state_dict")
+STATE_DICT_KEY = "discovered"
+SCHEDULER_METHODS = ("step", "state_dict", "load_state_dict")
 PLATEAU_FIELDS = ("best", "num_bad_epochs", "cooldown_counter")
 SEARCH_BACKOFF = 16
 """The backoff factor of the search for new schedulers.
@@ -38,12 +38,12 @@ manually in every step, so only the 1st, 16th, 256th, ... change triggers a sear
 _log = logging.getLogger(__name__)
 
 
-class _Mark(NamedTuple):
+class _Snapshot(NamedTuple):
     """Scheduler state dicts and parameter group settings to roll back to."""
 
     schedulers: dict[str, Any]
     groups: list[dict[str, Any]]
-    given_positions: list[Any]
+    managed_last_epochs: list[Any]
     """The ``last_epoch`` of each scheduler in ``managed_schedulers``."""
 
 
@@ -58,21 +58,23 @@ class DiscoveredState:
         wrappers: ProcGuard's optimizer wrappers. A scheduler may refer to a wrapper instead of its optimizer.
     """
 
-    def __init__(self, manager: TrainingManager, optimizers: Sequence[Any], given: Sequence[Any]) -> None:
-        self._manager, self._optimizers, self._given = manager, optimizers, given
+    def __init__(
+        self, manager: TrainingManager, optimizers: Sequence[Any], managed_schedulers: Sequence[Any]
+    ) -> None:
+        self._manager, self._optimizers, self._managed = manager, optimizers, managed_schedulers
         self._loop = loop_of(manager)
         self._schedulers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._scalers: list[Any] = []
         self.wrappers: list[Any] = []
-        self._unclaimed: dict[str, Any] = {}
+        self._pending_states: dict[str, Any] = {}
         """State dicts from a peer or checkpoint, for schedulers and scalers that are not yet discovered."""
-        self._mark: _Mark | None = None
-        self._scaler_marks: list[Any] = []
-        self._undoes = self._has_stepped = False
-        self._agreed: dict[str, int] = {}
+        self._snapshot: _Snapshot | None = None
+        self._scaler_snapshots: list[Any] = []
+        self._needs_rollback = self._has_stepped = False
+        self._synced_last_epochs: dict[str, int] = {}
         """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
-        self._changes, self._search_at = 0, 1
-        manager.register_state_dict_fn(KEY, self._load, self._state)
+        self._unexplained_lr_changes, self._search_threshold = 0, 1
+        manager.register_state_dict_fn(STATE_DICT_KEY, self._load, self._state)
         manager.loop_state = self
 
     def resumed(self) -> None:
@@ -81,46 +83,46 @@ class DiscoveredState:
         If the script steps them before training continues, those calls are rolled back, because the
         checkpoint already includes them.
         """
-        self._undoes, self._mark = True, self._marked()
+        self._needs_rollback, self._snapshot = True, self._take_snapshot()
 
     def state_replaced(self) -> None:
         """Drop the snapshot and pending state dicts, because newer state has been loaded."""
-        self._mark, self._undoes, self._scaler_marks = None, False, []
-        self._unclaimed.clear()
+        self._snapshot, self._needs_rollback, self._scaler_snapshots = None, False, []
+        self._pending_states.clear()
 
     def before_step(self) -> None:
         """Bring the schedulers and scalers up to date before their state is sent to peers or saved."""
         if not self._has_stepped or self._may_have_new_scheduler():
             self._search()
         self.undo()
-        self.agree()
+        self.sync_plateau_schedulers()
 
     def step_began(self) -> None:
         """Take a snapshot to roll back to if this step is discarded."""
-        self._mark = self._marked()
+        self._snapshot = self._take_snapshot()
 
     def step_ended(self, *, committed: bool) -> None:
         """Record whether the step committed. Call this before the loop updates its ``GradScaler``."""
-        self._has_stepped, self._undoes = True, not committed
-        self._scaler_marks = [] if committed else [each.state_dict() for each in self._scalers]
-        if committed and self._unclaimed:
+        self._has_stepped, self._needs_rollback = True, not committed
+        self._scaler_snapshots = [] if committed else [each.state_dict() for each in self._scalers]
+        if committed and self._pending_states:
             self._search()
-            for name in [name for name in self._unclaimed if not name.startswith("scaler")]:
+            for name in [name for name in self._pending_states if not name.startswith("scaler")]:
                 _log.warning("The script has no %s any more; its state is dropped", name)
-                del self._unclaimed[name]
+                del self._pending_states[name]
 
     def undo(self) -> None:
         """Roll back the schedulers and scalers after a discarded step or a resume. Otherwise, do nothing."""
-        marks, self._scaler_marks = self._scaler_marks, []
+        marks, self._scaler_snapshots = self._scaler_snapshots, []
         for scaler, state in zip(self._scalers, marks, strict=False):
             scaler.load_state_dict(state)
-        if not self._undoes or self._mark is None:
+        if not self._needs_rollback or self._snapshot is None:
             return
-        for name, state in self._mark.schedulers.items():
+        for name, state in self._snapshot.schedulers.items():
             scheduler = self._schedulers.get(name)
-            if scheduler is not None and _position(scheduler) != state.get("last_epoch"):
-                scheduler.load_state_dict(copied(state))
-                self._restore_groups(self._mark)
+            if scheduler is not None and _last_epoch(scheduler) != state.get("last_epoch"):
+                scheduler.load_state_dict(clone_state(state))
+                self._restore_groups(self._snapshot)
 
     def use_scaler(self, scaler: Any) -> None:
         """Register the scaler that is stepping the optimizer, and load its pending state dict, if any.
@@ -133,12 +135,15 @@ class DiscoveredState:
             if scaler.get_scale() != scale and self._manager.is_in_step():
                 self._manager.heal_again("its GradScaler had not been restored yet")
 
-    def agree(self) -> None:
+    def sync_plateau_schedulers(self) -> None:
         """Broadcast the first replica's ``ReduceLROnPlateau`` state, since metrics differ by replica."""
         for name, each in sorted(self._schedulers.items()):
-            if not isinstance(each, ReduceLROnPlateau) or self._agreed.get(name, 0) == each.last_epoch:
+            if (
+                not isinstance(each, ReduceLROnPlateau)
+                or self._synced_last_epochs.get(name, 0) == each.last_epoch
+            ):
                 continue
-            self._agreed[name] = each.last_epoch
+            self._synced_last_epochs[name] = each.last_epoch
             groups = each.optimizer.param_groups
             own = [float(getattr(each, field)) for field in PLATEAU_FIELDS] + [float(g["lr"]) for g in groups]
             values = (self._manager.gather_between_steps(own) or [own])[0]
@@ -149,59 +154,60 @@ class DiscoveredState:
             best, bad_epochs, cooldown, *rates = values
             each.best, each.num_bad_epochs, each.cooldown_counter = best, int(bad_epochs), int(cooldown)
             for group, rate in zip(groups, rates, strict=True):
-                restore_group(group, {"lr": rate})
-            each._last_lr = [copied(group["lr"]) for group in groups]
+                restore_hyperparameters(group, {"lr": rate})
+            each._last_lr = [clone_state(group["lr"]) for group in groups]
 
     def _objects(self) -> dict[str, Any]:
         return dict(self._schedulers) | {f"scaler {i}": each for i, each in enumerate(self._scalers, 1)}
 
     def _state(self) -> dict[str, Any]:
-        return self._unclaimed | {name: each.state_dict() for name, each in self._objects().items()}
+        return self._pending_states | {name: each.state_dict() for name, each in self._objects().items()}
 
     def _load(self, state: dict[str, Any]) -> None:
         self.state_replaced()
-        self._unclaimed = dict(state)
+        self._pending_states = dict(state)
         if not state.keys() <= self._objects().keys():
             self._search()
         for name, each in self._objects().items():
-            self._claim(name, each)
+            self._load_pending(name, each)
 
-    def _claim(self, name: str, each: Any) -> bool:
+    def _load_pending(self, name: str, target: Any) -> bool:
         """Load the pending state dict for ``name`` into ``target``. Return False if there is none."""
-        if name not in self._unclaimed:
+        if name not in self._pending_states:
             return False
-        each.load_state_dict(self._unclaimed.pop(name))
-        self._agreed[name] = _position(each)
+        target.load_state_dict(self._pending_states.pop(name))
+        self._synced_last_epochs[name] = _last_epoch(target)
         return True
 
     def _add_scaler(self, scaler: Any) -> None:
         self._scalers.append(scaler)
         self._loop.has_scaler = True
-        self._claim(f"scaler {len(self._scalers)}", scaler)
+        self._load_pending(f"scaler {len(self._scalers)}", scaler)
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for each in self._optimizers for group in each.param_groups]
 
-    def _marked(self) -> _Mark:
-        keeps_all = self._schedulers or self._unclaimed
+    def _take_snapshot(self) -> _Snapshot:
+        keeps_all = self._schedulers or self._pending_states
         groups = [
-            copy_group(group) if keeps_all else {"lr": copied(group.get("lr"))} for group in self._groups()
+            copy_hyperparameters(group) if keeps_all else {"lr": clone_state(group.get("lr"))}
+            for group in self._groups()
         ]
-        states = {name: copied(each.state_dict()) for name, each in self._schedulers.items()}
-        return _Mark(states, groups, [_position(each) for each in self._given])
+        states = {name: clone_state(each.state_dict()) for name, each in self._schedulers.items()}
+        return _Snapshot(states, groups, [_last_epoch(each) for each in self._managed])
 
-    def _restore_groups(self, mark: _Mark) -> None:
+    def _restore_groups(self, mark: _Snapshot) -> None:
         for group, values in zip(self._groups(), mark.groups, strict=False):
-            restore_group(group, values)
+            restore_hyperparameters(group, values)
 
     def _may_have_new_scheduler(self) -> bool:
-        mark = self._mark
-        if mark is None or mark.given_positions != [_position(each) for each in self._given]:
+        mark = self._snapshot
+        if mark is None or mark.managed_last_epochs != [_last_epoch(each) for each in self._managed]:
             return False
         if set(mark.schedulers) != set(self._schedulers):
             return True
         if any(
-            _position(each) != mark.schedulers[name].get("last_epoch")
+            _last_epoch(each) != mark.schedulers[name].get("last_epoch")
             for name, each in self._schedulers.items()
         ):
             return False
@@ -210,30 +216,36 @@ class DiscoveredState:
             not isinstance(rate := group.get("lr"), float) or rate == old.get("lr") for group, old in pairs
         ):
             return False
-        self._changes += 1
-        if self._changes < self._search_at:
+        self._unexplained_lr_changes += 1
+        if self._unexplained_lr_changes < self._search_threshold:
             return False
-        self._search_at *= SEARCH_BACKOFF
+        self._search_threshold *= SEARCH_BACKOFF
         return True
 
     def _search(self) -> None:
         objects = _referrers([*self._optimizers, *self.wrappers])
-        for name, each in self._named([each for each in objects if self._index_of(each) is not None]).items():
+        for name, each in self._named(
+            [each for each in objects if self._optimizer_index(each) is not None]
+        ).items():
             if self._schedulers.get(name) is not each and self._can_send(each):
                 self._schedulers[name] = each
-                self._changes, self._search_at = 0, 1
-                if self._claim(name, each) and self._mark is not None:
-                    self._mark.schedulers[name] = copied(each.state_dict())
+                self._unexplained_lr_changes, self._search_threshold = 0, 1
+                if self._load_pending(name, each) and self._snapshot is not None:
+                    self._snapshot.schedulers[name] = clone_state(each.state_dict())
                     # The new scheduler's constructor reset the learning rates, so restore them.
-                    self._restore_groups(self._mark)
-        if not self._scalers and "scaler 1" in self._unclaimed and len(scalers := _enabled_scalers()) == 1:
+                    self._restore_groups(self._snapshot)
+        if (
+            not self._scalers
+            and "scaler 1" in self._pending_states
+            and len(scalers := _enabled_scalers()) == 1
+        ):
             # Adopt a scaler only if it is the only one. Otherwise, wait for ``use_scaler``.
             self._add_scaler(scalers[0])
 
     def acts_on_optimizer(self, scheduler: Any) -> bool:
-        return self._index_of(scheduler) is not None
+        return self._optimizer_index(scheduler) is not None
 
-    def _index_of(self, candidate: Any) -> int | None:
+    def _optimizer_index(self, candidate: Any) -> int | None:
         target = getattr(candidate, "__dict__", {}).get("optimizer")
         target = getattr(target, "__dict__", {}).get("optim", target)  # unwrap ProcGuard's Optimizer
         return next((index for index, each in enumerate(self._optimizers) if each is target), None)
@@ -241,12 +253,12 @@ class DiscoveredState:
     def _named(self, schedulers: list[Any]) -> dict[str, Any]:
         """Key the schedulers by names that match across processes. Skip managed and nested schedulers."""
         inner = {
-            id(part) for each in (*schedulers, *self._given) for part in vars(each).get("_schedulers", ())
+            id(part) for each in (*schedulers, *self._managed) for part in vars(each).get("_schedulers", ())
         }
-        covered = inner | set(map(id, self._given))
+        covered = inner | set(map(id, self._managed))
         named, counts = {}, Counter[str]()
-        for each in sorted((each for each in schedulers if id(each) not in covered), key=_settings):
-            kind = f"{type(each).__name__} scheduler of optimizer {self._index_of(each)}"
+        for each in sorted((each for each in schedulers if id(each) not in covered), key=_sort_key):
+            kind = f"{type(each).__name__} scheduler of optimizer {self._optimizer_index(each)}"
             counts[kind] += 1
             named[kind if counts[kind] == 1 else f"{kind} ({counts[kind]})"] = each
         return named
@@ -275,7 +287,7 @@ def _referrers(optimizers: Sequence[Any]) -> list[Any]:
 
 
 def _is_scheduler(kind: type) -> bool:
-    has_methods = all(any(name in vars(base) for base in kind.__mro__) for name in METHODS)
+    has_methods = all(any(name in vars(base) for base in kind.__mro__) for name in SCHEDULER_METHODS)
     return has_methods and not issubclass(kind, (torch.optim.Optimizer, torch.nn.Module))
 
 
@@ -286,7 +298,7 @@ def _enabled_scalers() -> list[Any]:
     return [each for each in gc.get_referrers(*kinds) if type(each) in kinds and each.is_enabled()]
 
 
-def _settings(scheduler: Any) -> str:
+def _sort_key(scheduler: Any) -> str:
     """Return a sort key that distinguishes schedulers of the same class by their settings."""
     values = vars(scheduler)
     code = [
@@ -299,5 +311,5 @@ def _settings(scheduler: Any) -> str:
     return repr([code, sorted((key, repr(value)) for key, value in plain.items() if key[0] != "_")])
 
 
-def _position(scheduler: Any) -> Any:
+def _last_epoch(scheduler: Any) -> Any:
     return getattr(scheduler, "last_epoch", None)

@@ -29,19 +29,19 @@ class DuplicateData:
         self._gradients: list[torch.Tensor] = []
         self._has_warned = False
 
-    def saw_inputs(self, inputs: Any) -> None:
-        if self._is_due():
+    def record_inputs(self, inputs: Any) -> None:
+        if self._is_check_step():
             self._inputs += [_fingerprint(each) for each in tree_leaves(inputs) if _is_dense(each)]
 
-    def saw_gradient(self, gradient: torch.Tensor | None) -> None:
+    def record_gradient(self, gradient: torch.Tensor | None) -> None:
         """Record a local gradient, before it is averaged across replicas."""
-        if self._is_due() and _is_dense(gradient):
+        if self._is_check_step() and _is_dense(gradient):
             self._gradients.append(_fingerprint(gradient))
 
     def compare(self) -> None:
         """Compare the fingerprints across replicas. This is a collective; call it before every commit."""
         manager = self._manager
-        if not self._is_due() or manager.errored() is not None or manager.num_participants() < 2:
+        if not self._is_check_step() or manager.errored() is not None or manager.num_participants() < 2:
             return
         own = [_total(self._inputs), _total(self._gradients)]
         extremes = torch.tensor(
@@ -58,7 +58,7 @@ class DuplicateData:
                 manager.current_step(),
             )
 
-    def _is_due(self) -> bool:
+    def _is_check_step(self) -> bool:
         manager = self._manager
         if not manager.is_in_step() or manager.current_step().bit_count() != 1:
             return False

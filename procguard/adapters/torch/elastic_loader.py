@@ -109,11 +109,11 @@ class ElasticLoader:
         self._passes = EpochPasses(self.sampler)
         self._loop = loop_of(manager)
         self._iterator: Callable[[], Any] = lambda: None
-        self._has_checked = False
-        self._seeds = seed_micro_batches
+        self._has_checked_for_enumerate = False
+        self._seeds_batches = seed_micro_batches
         self._peeked: dict[Place, Any] = {}
         """Cache of the current step's batches, for ``peek()`` and for loops with several optimizers."""
-        self._peeked_in = 0
+        self._peeked_at_step = 0
 
     @property
     def dataset(self) -> Any:
@@ -129,7 +129,7 @@ class ElasticLoader:
     @property
     def epoch(self) -> int:
         """The number of epochs whose samples have all been committed."""
-        self._loop.has_asked_position = True
+        self._loop.script_tracks_progress = True
         return self.sampler.epoch
 
     def epochs(self, count: int) -> Iterator[int]:
@@ -207,8 +207,8 @@ class ElasticLoader:
         into_epoch = sampler.step_shares.start * order.share_size % order.dataset_size
         return into_epoch // (order.share_size * self._shares_per_step) * order.batches_per_step + place.part
 
-    def _warn_of_enumerate(self) -> None:
-        self._has_checked = True
+    def _warn_if_enumerated(self) -> None:
+        self._has_checked_for_enumerate = True
         iterator = self._iterator()
         if iterator is not None and any(type(each) is enumerate for each in gc.get_referrers(iterator)):
             _log.warning(
@@ -217,23 +217,25 @@ class ElasticLoader:
             )
 
     def _batches(self, start: int | None) -> Iterator[Any]:
-        passes, is_explicit = self._passes, _is_calling(sys._getframe().f_back)
-        if not (self._has_checked or is_explicit) and getattr(self.sampler.manager, "has_peers", False):
-            self._warn_of_enumerate()
-        is_peek = is_explicit and passes.is_counted and passes.has_looped
+        passes, is_next_call = self._passes, _is_next_call(sys._getframe().f_back)
+        if not (self._has_checked_for_enumerate or is_next_call) and getattr(
+            self.sampler.manager, "has_peers", False
+        ):
+            self._warn_if_enumerated()
+        is_peek = is_next_call and passes.uses_epochs_iterator and passes.has_looped
         if is_peek or getattr(self.sampler.manager, "is_shut_down", False):
             yield from self.original if start is None else enumerate(self.original, start)
             return
-        has_asked = self._loop.has_asked_position
-        with closing(passes.places(is_explicit=is_explicit)) as places:
+        has_asked = self._loop.script_tracks_progress
+        with closing(passes.places(is_next_call=is_next_call)) as places:
             for number, place in enumerate(places):
-                if not (number or is_explicit):
+                if not (number or is_next_call):
                     self._source.begin_pass()
                 batch = self._deliver(place)
                 # Calling ``manager.current_step()`` sets ``script_tracks_progress``. Restore the flag here,
                 # because the caller was the loader and not the script.
-                if is_explicit and not number:
-                    self._loop.has_asked_position = has_asked
+                if is_next_call and not number:
+                    self._loop.script_tracks_progress = has_asked
                 yield batch if start is None else (start + self._index(place), batch)
 
     def take(self) -> Any:
@@ -255,9 +257,9 @@ class ElasticLoader:
         return [self._peeked[place] for place in places]
 
     def _read(self, place: Place) -> Any:
-        if self._peeked_in != (step := self.sampler.manager.steps_begun()):
-            self._peeked, self._peeked_in = {}, step
-        is_reread = self._loop.updates() is not None  # each optimizer may loop over the step's batches
+        if self._peeked_at_step != (step := self.sampler.manager.steps_begun()):
+            self._peeked, self._peeked_at_step = {}, step
+        is_reread = self._loop.prepared_step() is not None  # each optimizer may loop over the step's batches
         if place in self._peeked:
             return self._peeked[place] if is_reread else self._peeked.pop(place)
         try:
@@ -265,15 +267,15 @@ class ElasticLoader:
             return self._peeked.setdefault(place, batch) if is_reread else batch
         finally:
             if report := getattr(self.sampler.manager, "report_samples", None):
-                report(self._source.identify(place))
+                report(self._source.sample_ids(place))
 
     def _deliver(self, place: Place) -> Any:
         batch = self._read(place)
-        if self._seeds:
-            seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.number(place)))
+        if self._seeds_batches:
+            seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.batch_index(place)))
         return batch
 
 
-def _is_calling(frame: FrameType | None) -> bool:
+def _is_next_call(frame: FrameType | None) -> bool:
     """Return whether ``frame`` advances an iterator with a call such as ``next()``, not a ``for`` loop."""
     return frame is not None and "CALL" in dis.opname[frame.f_code.co_code[frame.f_lasti]]

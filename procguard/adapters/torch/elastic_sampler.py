@@ -10,7 +10,7 @@ from torch.utils.data import Sampler
 from procguard.adapters.torch.batch_order import Place
 from procguard.adapters.torch.batch_schedule import BatchSchedule, Steps, batch_order
 from procguard.adapters.torch.custom_order import CustomOrder
-from procguard.adapters.torch.generator_order import DrawnOrder
+from procguard.adapters.torch.generator_order import EpochPermutations
 
 
 class ElasticSampler(BatchSchedule, Sampler[list[int]]):
@@ -56,11 +56,11 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         order = batch_order(size, batch_size, batches_per_step, group_rank, group_world_size, shuffle, seed)
         super().__init__(manager, order, global_batch_size, "" if custom is None else f", {custom}")
         self._custom = custom
-        self._draw: Callable[[int], DrawnOrder] | None = None
+        self._make_permutations: Callable[[int], EpochPermutations] | None = None
         self._seed: int | None = None
-        self._drawn: DrawnOrder | None = None
+        self._permutations: EpochPermutations | None = None
 
-    def follow(self, seed: int, draw: Callable[[int], DrawnOrder]) -> None:
+    def follow(self, seed: int, draw: Callable[[int], EpochPermutations]) -> None:
         """Use another shuffling algorithm, such as that of ``DistributedSampler``.
 
         Args:
@@ -68,14 +68,14 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
             draw: takes the job's seed and returns the permutations of all epochs.
         """
         manager: Any = self.manager
-        self._draw = draw
+        self._make_permutations = draw
         if not manager.current_step():
             manager.order_seed = seed
 
     @property
     def order_seed(self) -> int | None:
         """The shuffling seed that all replicas share, or None if ``follow`` has not been called."""
-        return None if self._draw is None else getattr(self.manager, "order_seed", None)
+        return None if self._make_permutations is None else getattr(self.manager, "order_seed", None)
 
     def __iter__(self) -> Iterator[list[int]]:
         for place in self.places():
@@ -83,11 +83,11 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
     def samples(self, place: Place) -> list[int]:
         """Return the dataset indices of a batch."""
-        if (seed := self.order_seed) != self._seed and self._draw is not None:
+        if (seed := self.order_seed) != self._seed and self._make_permutations is not None:
             self._seed = seed
-            self._drawn = None if seed is None else self._draw(seed)
+            self._permutations = None if seed is None else self._make_permutations(seed)
             if self._custom is not None:
                 self._custom.reseed(self.order.seed if seed is None else seed)
         if self._custom is not None:
             return self._custom.samples(self.order, place)
-        return self.order.samples(place, None if self._drawn is None else self._drawn.of_epoch)
+        return self.order.samples(place, None if self._permutations is None else self._permutations.of_epoch)

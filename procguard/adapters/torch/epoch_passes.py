@@ -31,9 +31,9 @@ _log = logging.getLogger(__name__)
 class _Pass:
     epoch: int
     """The epoch that the script believes it is in."""
-    first_commit: int
-    last_commit: int = -1
-    abstains: bool = False
+    commits_at_start: int
+    commits_at_last_batch: int = -1
+    withholds_gradients: bool = False
     is_in_later_epoch: bool = False
     """Whether healing has moved this replica past ``epoch``. Updated with each batch."""
 
@@ -45,11 +45,11 @@ class EpochPasses:
         self._schedule = schedule
         self._manager: Any = schedule.manager
         self._loop = loop_of(schedule.manager)
-        self._follows_job = isinstance(schedule.manager, TrainingManager)
-        self.is_counted = self.has_looped = False
+        self._has_training_manager = isinstance(schedule.manager, TrainingManager)
+        self.uses_epochs_iterator = self.has_looped = False
         self._counts_from_zero: bool | None = None
         """Whether the script's loop counts epochs from 0, even after a restart. None until that is known."""
-        self._missed = 0
+        self._missed_epochs = 0
         """How many epochs the script's loop is behind the job."""
         self._possible_peek: tuple[int, object, bool] | None = None
         """Set if the script may have fetched the last batch only to inspect it, without training on it.
@@ -60,17 +60,17 @@ class EpochPasses:
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the job's current epoch until ``count`` epochs are complete or training stops."""
         schedule, manager, has_warned = self._schedule, self._manager, False
-        self.is_counted = self._loop.is_counted = True
+        self.uses_epochs_iterator = self._loop.uses_managed_counter = True
         while (epoch := schedule.epoch) < count and not self._has_stopped():
             begun = manager.steps_begun(), schedule.batches_left
             if self._resumed is not None:
                 self._resumed.epoch_begins()
-            self._loop.open_epochs += 1
+            self._loop.num_active_loops += 1
             try:
                 yield epoch
             finally:
-                self._loop.open_epochs -= 1
-            schedule.end_updates()
+                self._loop.num_active_loops -= 1
+            schedule.commit_pending_updates()
             if begun == (manager.steps_begun(), schedule.batches_left) and not self._has_stopped():
                 raise UsageError(
                     f"epoch {epoch} took no batch from the loader, so loader.epochs() would repeat it "
@@ -84,90 +84,96 @@ class EpochPasses:
                     "loader, or limit an epoch with a Subset or a sampler's num_samples",
                     epoch,
                 )
-        if self._follows_job:
+        if self._has_training_manager:
             manager.exit_if_stopped()
             manager.verify_final_weights()
 
-    def places(self, *, is_explicit: bool) -> Generator[Place, None, None]:
+    def places(self, *, is_next_call: bool) -> Generator[Place, None, None]:
         """Run one pass, and yield the position of each batch in the dataset."""
         schedule, manager, token = self._schedule, self._manager, object()
-        schedule.end_updates()
-        if is_explicit and schedule.is_serving_step() and schedule.has_all_batches:
+        schedule.commit_pending_updates()
+        if is_next_call and schedule.has_fetched_in_step() and schedule.has_all_batches:
             yield schedule.step_places[0]
         else:
-            self.undo_peek(is_loop=not is_explicit)
-        if not is_explicit and self._skips():
+            self.undo_peek(is_loop=not is_next_call)
+        if not is_next_call and self._should_skip_pass():
             return
-        self.has_looped |= not is_explicit
+        self.has_looped |= not is_next_call
         current = _Pass(schedule.epoch, self._loop.commits)
-        self._loop.open_epochs += 1
+        self._loop.num_active_loops += 1
         try:
-            while schedule.is_serving_step() or self._continues(current):
+            while schedule.has_fetched_in_step() or self._should_continue(current):
                 place = schedule.take()
-                if not self._admits(current):
+                if not self._reconcile_epoch(current):
                     break
-                self._possible_peek = (manager.steps_begun(), token, True) if is_explicit else None
+                self._possible_peek = (manager.steps_begun(), token, True) if is_next_call else None
                 yield place
-                schedule.end_updates()
-                self._follow_commit(current)
+                schedule.commit_pending_updates()
+                self._stop_withholding_after_commit(current)
                 if self._possible_peek is not None and self._possible_peek[1] is not token:
                     self.undo_peek(is_loop=True)
         except GeneratorExit:
-            if schedule.is_serving_step() and not is_explicit:
+            if schedule.has_fetched_in_step() and not is_next_call:
                 self._possible_peek = manager.steps_begun(), token, False
             raise
         finally:
-            self._loop.open_epochs -= 1
-            self._follow_commit(current)
-            if current.abstains:
+            self._loop.num_active_loops -= 1
+            self._stop_withholding_after_commit(current)
+            if current.withholds_gradients:
                 manager.abstains = False
-        if self._follows_job and (current.is_in_later_epoch or self._loop.commits == current.last_commit):
-            self._missed += max(0, schedule.epoch - current.epoch - 1)
+        if self._has_training_manager and (
+            current.is_in_later_epoch or self._loop.commits == current.commits_at_last_batch
+        ):
+            self._missed_epochs += max(0, schedule.epoch - current.epoch - 1)
 
-    def _continues(self, current: _Pass) -> bool:
+    def _should_continue(self, current: _Pass) -> bool:
         """Return whether the pass should start another step.
 
         A joining replica may begin with a warm-up step that never commits. Its pass then continues until a
         step commits, even if the job has reached a later epoch.
         """
-        if self._schedule.epoch != current.epoch and not current.abstains:
+        if self._schedule.epoch != current.epoch and not current.withholds_gradients:
             return False
-        if self.is_counted:
+        if self.uses_epochs_iterator:
             return not self._has_stopped()
-        if not self._may_have_ended(current) or self._manager.errored() is None:
+        if not self._peers_may_have_finished(current) or self._manager.errored() is None:
             return True
         return not self._manager.peer_has_finished(NOTICE_WAIT_S)
 
-    def _admits(self, current: _Pass) -> bool:
+    def _reconcile_epoch(self, current: _Pass) -> bool:
         """Handle any epoch change caused by healing.
 
         Return True to yield the batch, False to end the pass.
         """
         manager, epoch = self._manager, self._schedule.epoch
-        current.last_commit, current.is_in_later_epoch = self._loop.commits, epoch != current.epoch
-        if not self._follows_job:
+        current.commits_at_last_batch, current.is_in_later_epoch = self._loop.commits, epoch != current.epoch
+        if not self._has_training_manager:
             current.epoch, current.is_in_later_epoch = epoch, False
         elif manager.is_rehearsing():
             # A joining replica withholds its gradients at first, because its peers may reach a later epoch
             # while it warms up.
-            manager.abstains = current.abstains = True
+            manager.abstains = current.withholds_gradients = True
         elif current.is_in_later_epoch and manager.is_participating():
-            manager.abstains = current.abstains = False
-            if self.is_counted or self._counts_from_zero or current.last_commit > current.first_commit:
+            manager.abstains = current.withholds_gradients = False
+            if (
+                self.uses_epochs_iterator
+                or self._counts_from_zero
+                or current.commits_at_last_batch > current.commits_at_start
+            ):
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
             else:
                 # Move this pass to the job's epoch instead of ending it: a script that tracks the epoch
                 # itself expects every pass to commit at least one step.
-                self._missed += epoch - current.epoch
+                self._missed_epochs += epoch - current.epoch
                 current.epoch, current.is_in_later_epoch = epoch, False
-        elif self._may_have_ended(current) and manager.peer_has_finished():
+        elif self._peers_may_have_finished(current) and manager.peer_has_finished():
             self._abandon()
             return False
         return True
 
-    def _follow_commit(self, current: _Pass) -> None:
-        if current.abstains and self._loop.commits > current.last_commit:
-            self._manager.abstains = current.abstains = False
+    def _stop_withholding_after_commit(self, current: _Pass) -> None:
+        if current.withholds_gradients and self._loop.commits > current.commits_at_last_batch:
+            self._manager.abstains = current.withholds_gradients = False
             if current.is_in_later_epoch:
                 # This replica is about to run the script's end-of-epoch code, but its peers are not. That
                 # code may modify the training state, so heal again afterward.
@@ -181,49 +187,57 @@ class EpochPasses:
         """
         schedule, manager = self._schedule, self._manager
         peek, self._possible_peek = self._possible_peek, None
-        if peek is None or peek[0] != manager.steps_begun() or not schedule.is_serving_step():
+        if peek is None or peek[0] != manager.steps_begun() or not schedule.has_fetched_in_step():
             return
         if self._loop.has_updates() or not (schedule.has_all_batches or (is_loop and peek[2])):
             return
-        schedule.give_back()
+        schedule.rewind_step()
         if not manager.has_voted():
             self._abandon()  # the script may have changed the training state since it inspected the batch
 
     def _abandon(self) -> None:
         self._manager.abandon_step()
-        self._schedule.give_back()
+        self._schedule.rewind_step()
         self._schedule.is_abandoned = True
 
     def _has_stopped(self) -> bool:
-        return bool(self._manager.loop_must_end() if self._follows_job else self._manager.should_stop())
+        return bool(
+            self._manager.loop_must_end() if self._has_training_manager else self._manager.should_stop()
+        )
 
     @property
     def _resumed(self) -> ResumedState | None:
-        return self._manager.resumed if self._follows_job else None
+        return self._manager.resumed if self._has_training_manager else None
 
-    def _skips(self) -> bool:
+    def _should_skip_pass(self) -> bool:
         schedule = self._schedule
         requested, schedule.requested_epoch = schedule.requested_epoch, None
-        if self.is_counted or not self._follows_job:
+        if self.uses_epochs_iterator or not self._has_training_manager:
             return False
         if self._counts_from_zero is None:
-            has_asked = self._loop.has_asked_position
-            self._missed = schedule.epoch
-            self._counts_from_zero = not (has_asked or self._manager.may_have_counter(self._missed))
+            has_asked = self._loop.script_tracks_progress
+            self._missed_epochs = schedule.epoch
+            self._counts_from_zero = not (
+                has_asked or self._manager.may_have_epoch_counter(self._missed_epochs)
+            )
             if self._counts_from_zero and self._resumed is not None:
-                self._resumed.loop_replays()
-            if self._counts_from_zero and self._missed:
+                self._resumed.on_loop_restarted()
+            if self._counts_from_zero and self._missed_epochs:
                 _log.warning(
                     "The job has completed %d epochs, so the first %d passes over the loader are empty. To "
                     "skip them, write: for epoch in loader.epochs(n)",
-                    *[self._missed] * 2,
+                    *[self._missed_epochs] * 2,
                 )
         is_past = self._counts_from_zero or (requested is not None and requested < schedule.epoch)
-        skips = self._missed > 0 and (is_past or self._manager.peer_has_finished())
-        self._missed -= skips
+        skips = self._missed_epochs > 0 and (is_past or self._manager.peer_has_finished())
+        self._missed_epochs -= skips
         if skips and self._resumed is not None:
-            self._resumed.epoch_replayed()
+            self._resumed.on_epoch_skipped()
         return skips
 
-    def _may_have_ended(self, current: _Pass) -> bool:
-        return self._missed > 0 and not self.is_counted and self._loop.commits == current.first_commit
+    def _peers_may_have_finished(self, current: _Pass) -> bool:
+        return (
+            self._missed_epochs > 0
+            and not self.uses_epochs_iterator
+            and self._loop.commits == current.commits_at_start
+        )

@@ -17,15 +17,15 @@ from torch import nn
 from procguard.adapters.torch.state_difference import tolerance
 from procguard.client.checkpoint.shards import local
 
-BLOCK = 1 << 18
-SAMPLE = 8
+SKETCH_BLOCK_NUMEL = 1 << 18
+SNAPSHOT_NUMEL = 8
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
 """Parameters of the heuristic that detects a checkpoint load after training.
 
 The first ``CALIBRATION_STEPS`` steps measure how much the training loop changes the weights outside
 ``optimizer.step()``, for example by clamping. A change ``USUAL_CHANGE_FACTOR`` times larger counts as a load.
 """
-NONFINITE = 1e30
+NONFINITE_SENTINEL = 1e30
 
 
 class FinalWeights:
@@ -40,7 +40,7 @@ class FinalWeights:
         self._names = {id(each): name for name, each in model.named_parameters()}
         # Accelerate wraps each optimizer, so unwrap it.
         self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]
-        self._updated: tuple[int, list[torch.Tensor]] | None = None
+        self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
         self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]
         self._usual_change, self._calibrations = (0, 0.0), 0
@@ -51,8 +51,8 @@ class FinalWeights:
 
     def compare(
         self,
-        maximize: Callable[[torch.Tensor], torch.Tensor | None],
-        compares: Callable[[str], bool],
+        allreduce_max: Callable[[torch.Tensor], torch.Tensor | None],
+        name_filter: Callable[[str], bool],
         steps: int,
     ) -> tuple[list[str], list[str]] | None:
         """Return two lists of parameter names: those that diverged, and those that differ only by rounding.
@@ -64,15 +64,15 @@ class FinalWeights:
         named = {
             self._names.get(id(each), f"parameter {i}"): each for i, each in enumerate(self._parameters())
         }
-        named = {name: each for name, each in named.items() if compares(name)}
+        named = {name: each for name, each in named.items() if name_filter(name)}
         sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
-        if named and self._is_as_trained():
-            index = torch.arange(BLOCK, dtype=torch.float64, device="cpu")
+        if named and self._is_unchanged_since_training():
+            index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
             phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
             basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
             own = torch.stack([_sketch(each, basis) for each in named.values()])
             sketches = torch.stack([own, -own])
-        if (extremes := maximize(sketches)) is None:
+        if (extremes := allreduce_max(sketches)) is None:
             return None
         spreads, norms = extremes.sum(0).amax(1).tolist(), extremes[0, :, 2].tolist()
         errors, rounding = list[str](), list[str]()
@@ -84,7 +84,7 @@ class FinalWeights:
     def _parameters(self) -> list[torch.Tensor]:
         return [p for each in self._optimizers for group in each.param_groups for p in group["params"]]
 
-    def _sample(self) -> tuple[int, list[torch.Tensor]]:
+    def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
         """Return the sum of the parameters' version counters, and a copy of a few parameter values.
 
         The counters reveal in-place changes. The values reveal writes to ``.data``, which the counters miss.
@@ -92,35 +92,35 @@ class FinalWeights:
         parameters = self._parameters()
         trained = [each for each in parameters if each.requires_grad]
         ends = [local(each).detach() for each in (*trained[:1], *trained[-1:])]
-        values = [each.as_strided((min(SAMPLE, each.numel()),), (1,)).clone() for each in ends]
+        values = [each.as_strided((min(SNAPSHOT_NUMEL, each.numel()),), (1,)).clone() for each in ends]
         return sum(each._version for each in parameters), values
 
     def _record(self, *arguments: object) -> None:
-        self._updated = None if torch.compiler.is_compiling() else self._sample()
+        self._last_snapshot = None if torch.compiler.is_compiling() else self._snapshot()
 
     def _calibrate(self, *arguments: object) -> None:
         if (
             not torch.compiler.is_compiling()
-            and self._updated is not None
+            and self._last_snapshot is not None
             and self._calibrations < CALIBRATION_STEPS
         ):
             self._calibrations += 1
-            changes, distance = self._change()
+            changes, distance = self._change_since_step()
             self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
 
-    def _change(self) -> tuple[int, float]:
+    def _change_since_step(self) -> tuple[int, float]:
         """Return (in-place writes, L1 change of the snapshot values) since the last optimizer step."""
-        assert self._updated is not None
-        (changes, before), (present, now) = self._updated, self._sample()
+        assert self._last_snapshot is not None
+        (changes, before), (present, now) = self._last_snapshot, self._snapshot()
         if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:
             return present - changes, math.inf
         moved = [(one - other).abs().nan_to_num(0.0).sum() for one, other in zip(before, now, strict=True)]
         return present - changes, float(sum(moved))
 
-    def _is_as_trained(self) -> bool:
-        if self._updated is None:
+    def _is_unchanged_since_training(self) -> bool:
+        if self._last_snapshot is None:
             return False
-        changes, distance = self._change()
+        changes, distance = self._change_since_step()
         return (
             changes in (0, self._usual_change[0])
             and distance <= USUAL_CHANGE_FACTOR * self._usual_change[1] < math.inf
@@ -132,11 +132,13 @@ def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
     values = (torch.view_as_real(values) if values.is_complex() else values).flatten()
     basis = basis[:, : len(values)].to(values.device)
     total = torch.zeros(3, dtype=torch.float64, device=values.device)
-    for number, narrow in enumerate(values.split(BLOCK)):
+    for number, narrow in enumerate(values.split(SKETCH_BLOCK_NUMEL)):
         block = narrow.float()
         # Avoid matmul, because autocast or TF32 would lower its precision.
         total[:2] += (basis[:, : len(block)] * block).sum(1) * (-1) ** number.bit_count()
         total[2] += block.square().sum()
     total[2] = total[2].sqrt()
     total = total.cpu()
-    return total if total.isfinite().all() else total.new_tensor([NONFINITE, NONFINITE, 0.0])
+    return (
+        total if total.isfinite().all() else total.new_tensor([NONFINITE_SENTINEL, NONFINITE_SENTINEL, 0.0])
+    )

@@ -18,34 +18,34 @@ import torch
 class ManagedFuture(torch.futures.Future[Any]):
     """A PyTorch future that completes when ``inner`` does."""
 
-    def __init__(self, awaited: Future[Any], devices: list[torch.device]) -> None:
+    def __init__(self, inner: Future[Any], devices: list[torch.device]) -> None:
         super().__init__(devices=devices)
-        self._awaited: Future[Any] | None = awaited  # cleared on completion to break the reference cycle
-        awaited.add_done_callback(self._settle)
+        self._inner: Future[Any] | None = inner  # cleared on completion to break the reference cycle
+        inner.add_done_callback(self._settle)
 
     def wait(self) -> Any:
-        awaited = self._awaited
-        if awaited is not None:
+        inner = self._inner
+        if inner is not None:
             with suppress(Exception):  # if ``inner`` failed, ``super().wait()`` raises its error
-                awaited.result()
+                inner.result()
         return super().wait()
 
-    def _settle(self, awaited: Future[Any]) -> None:
-        error = awaited.exception()
+    def _settle(self, inner: Future[Any]) -> None:
+        error = inner.exception()
         if error is None:
-            self.set_result(awaited.result())
+            self.set_result(inner.result())
         else:
             self.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
-        self._awaited = None
+        self._inner = None
 
 
-def torch_future(awaited: Future[Any], value: Any) -> ManagedFuture:
+def torch_future(inner: Future[Any], value: Any) -> ManagedFuture:
     """Wrap one of the Manager's futures as a PyTorch future.
 
     Args:
         value: tensors on the same devices as the eventual result. PyTorch needs the CUDA devices in advance.
     """
-    return ManagedFuture(awaited, sorted(_cuda_devices(value), key=str))
+    return ManagedFuture(inner, sorted(_cuda_devices(value), key=str))
 
 
 def _cuda_devices(value: Any) -> set[torch.device]:

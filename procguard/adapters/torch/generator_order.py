@@ -9,23 +9,23 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from procguard.adapters.torch.batch_order import ORDERS_KEPT
-from procguard.adapters.torch.custom_order import nested
-from procguard.adapters.torch.seeding import SEEDS
+from procguard.adapters.torch.batch_order import EPOCH_CACHE_SIZE
+from procguard.adapters.torch.custom_order import sampler_chain
+from procguard.adapters.torch.seeding import SEED_MODULUS
 
 
 def generator_seed(loader: DataLoader[Any]) -> int | None:
     """Return a seed derived from the generator of a loader's sampler, or None if it has no generator."""
-    found = (getattr(each, "generator", None) for each in nested(loader.batch_sampler))
+    found = (getattr(each, "generator", None) for each in sampler_chain(loader.batch_sampler))
     generator = next((each for each in found if isinstance(each, torch.Generator)), None)
     if generator is None:
         return None
     seed, state = generator.initial_seed(), generator.get_state()
     is_unused = torch.equal(state, torch.Generator(generator.device).manual_seed(seed).get_state())
-    return seed % SEEDS if is_unused else zlib.crc32(state.numpy())
+    return seed % SEED_MODULUS if is_unused else zlib.crc32(state.numpy())
 
 
-class DrawnOrder(Protocol):
+class EpochPermutations(Protocol):
     """A permutation of the dataset indices for each epoch."""
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]: ...
@@ -43,7 +43,7 @@ class DistributedOrder(NamedTuple):
         return indices
 
 
-@lru_cache(maxsize=ORDERS_KEPT)
+@lru_cache(maxsize=EPOCH_CACHE_SIZE)
 def _permutation(size: int, seed: int) -> torch.Tensor:
     return torch.randperm(size, generator=torch.Generator().manual_seed(seed), device="cpu")
 
@@ -66,7 +66,7 @@ class GeneratorOrder:
         while epoch not in self._epochs:
             self._epochs[self._next_epoch] = self._draw()
             # Cache one extra epoch, because prefetching runs ahead of the current step.
-            self._epochs.pop(self._next_epoch - ORDERS_KEPT - 1, None)
+            self._epochs.pop(self._next_epoch - EPOCH_CACHE_SIZE - 1, None)
             self._next_epoch += 1
         indices: list[int] = self._epochs[epoch][first:end].tolist()
         return indices

@@ -19,7 +19,7 @@ class GlobalBatch(NamedTuple):
     shares: int
 
     @classmethod
-    def of(cls, size: int, order: BatchOrder) -> GlobalBatch:
+    def from_size(cls, size: int, order: BatchOrder) -> GlobalBatch:
         """Convert ``size`` from samples to shares. Raises ``UsageError`` if there is a remainder."""
         if isinstance(size, bool) or not isinstance(size, int) or size < 1:
             raise UsageError(f"global_batch_size is {size!r}; use a positive integer")
@@ -38,16 +38,16 @@ class GlobalBatch(NamedTuple):
             )
         return cls(shares)
 
-    def part(self, step: int, index: int, participants: int) -> range:
+    def shares_for(self, step: int, index: int, participants: int) -> range:
         """Split a step evenly among ``participants`` replicas, and return the shares of replica ``index``."""
         each, extra = divmod(self.shares, participants)
         first = step * self.shares + index * each + min(index, extra)
         return range(first, first + each + (index < extra))
 
-    def after(self, share: int, participants: int) -> int:
+    def next_share(self, share: int, participants: int) -> int:
         """Return the same replica's next share after ``share``. It may belong to the next step."""
         step, offset = divmod(share, self.shares)
         each, extra = divmod(self.shares, participants)
         index = offset // (each + 1) if offset < extra * (each + 1) else (offset - extra) // each
-        own = self.part(step, index, participants)
+        own = self.shares_for(step, index, participants)
         return share + 1 if share + 1 in own else own.start + self.shares

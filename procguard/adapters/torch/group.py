@@ -27,8 +27,8 @@ from procguard.adapters.collective.fenced_group import (
     GroupWork,
     Place,
     Task,
-    check_place,
-    seconds,
+    check_configure_args,
+    positive_seconds,
 )
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
@@ -39,7 +39,7 @@ from procguard.adapters.torch.futures import torch_future
 from procguard.adapters.torch.nccl import NcclBackend
 from procguard.adapters.torch.payload import Payload, new_pool
 from procguard.adapters.torch.quorum import Backend, TorchQuorum, WaitHandles, backend_error
-from procguard.adapters.torch.store import await_ranks, missing, sync_stores
+from procguard.adapters.torch.store import await_ranks, describe_missing_ranks, sync_stores
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
@@ -61,7 +61,7 @@ class TorchWork(GroupWork[TorchQuorum]):
         waits: WaitHandles,
     ) -> None:
         super().__init__(group, quorum, future)
-        self._order, self._wait_briefly, self._is_computing = waits
+        self._stream_wait, self._wait_briefly, self._is_computing = waits
 
     def wait_for_device(self, limit: timedelta) -> timedelta:
         """Wait until this rank's GPU has produced the operands, and return what is left of ``limit``."""
@@ -82,9 +82,9 @@ class TorchWork(GroupWork[TorchQuorum]):
 
         Returns False if that is not possible.
         """
-        if self._order is not None:
-            self._order()
-        return self._order is not None
+        if self._stream_wait is not None:
+            self._stream_wait()
+        return self._stream_wait is not None
 
 
 class TorchProcessGroup(FencedGroup[TorchQuorum]):
@@ -124,7 +124,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             ranks=ranks,
             pool=self._pool,
             in_place=in_place,
-            stages_cuda=self._stages_cuda,
+            stage_on_cpu=self._stages_cuda,
         )
 
     # --- the ProcessGroup interface -----------------------------------------------------------------
@@ -149,17 +149,17 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             CollectiveTimeout: a peer did not connect within ``timeout``.
             CollectiveError: a peer is unreachable.
         """
-        check_place(handles, rank, quorum_id, split_handle)
-        place, timeout_s = Place(quorum_id, rank, tuple(handles)), seconds(timeout)
-        quorum = self._install(place, timeout_s)
+        check_configure_args(handles, rank, quorum_id, split_handle)
+        place, timeout_s = Place(quorum_id, rank, tuple(handles)), positive_seconds(timeout)
+        quorum = self._switch_quorum(place, timeout_s)
         if place.world_size == 1:
-            quorum.finish(quorum.forming)
+            quorum.finish(quorum.connect_task)
         else:
-            self._start(quorum, partial(self._form, quorum, timeout))
+            self._connect_in_background(quorum, partial(self._rendezvous, quorum, timeout))
         try:
-            self._await(quorum.forming.future, quorum, "configure", timeout_s)
+            self._await(quorum.connect_task.future, quorum, "configure", timeout_s)
         except CollectiveTimeout as error:
-            absent = missing(place) or "torch to connect the ranks"
+            absent = describe_missing_ranks(place) or "torch to connect the ranks"
             raise CollectiveTimeout(f"{error}: waiting for {absent}", quorum_id) from None
 
     def allreduce(
@@ -174,9 +174,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         By default, the operation reduces a copy and writes the tensors only on success. ``in_place`` avoids
         that copy, but a failed operation may then keep writing to the tensors.
         """
-        self._check_not_inherited()
+        self._check_not_forked()
         quorum = self._quorum
-        if quorum is None or not quorum.forming.future.done():
+        if quorum is None or not quorum.connect_task.future.done():
             raise UsageError("allreduce before configure(); configure the process group first")
         payload = self._payload(buffers, op, quorum.place.world_size, in_place)
         task, is_in_place = Task(payload), payload.is_in_place
@@ -184,7 +184,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             waits = quorum.submit(task)
         else:
             waits = self._submit_checked(quorum, task, _announcement(payload, op, step))
-        return TorchWork(self, quorum, task.future, waits if is_in_place else waits._replace(order=None))
+        return TorchWork(
+            self, quorum, task.future, waits if is_in_place else waits._replace(stream_wait=None)
+        )
 
     def confirm(self, step: int) -> GroupWork[Any]:
         """Start a barrier that succeeds only if all ranks completed the same collectives in ``step``."""
@@ -226,7 +228,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         self._ring.shutdown()
         interpreter_exit.unregister(self._at_exit)
 
-    def _form(self, quorum: TorchQuorum, timeout: timedelta) -> None:
+    def _rendezvous(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Wait for all ranks, then connect the backend through a store that is replicated over the ring."""
         place, store = quorum.place, dist.HashStore()
         # Give the ring a longer timeout, so that the user sees the timeout error of ``configure`` or of the
@@ -241,12 +243,12 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             backend.connect()
             connected.set()
 
-        self._start(quorum, connect)
+        self._connect_in_background(quorum, connect)
         sync_stores(self._ring, place, store, connected.is_set)
         # Finish configuring only after ``sync_stores``, because it shares the ring with announcements.
-        quorum.finish(quorum.forming)
+        quorum.finish(quorum.connect_task)
 
-    def _start(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
+    def _connect_in_background(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
         """Run ``connect`` on a daemon thread, so that an abort does not have to wait for it."""
 
         def run() -> None:
@@ -254,7 +256,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
                 try:
                     connect()
                 except Exception as error:  # noqa: BLE001 # configure() re-raises the error
-                    if wait([quorum.forming.future], ABORT_GRACE_S).done:
+                    if wait([quorum.connect_task.future], ABORT_GRACE_S).done:
                         return  # the quorum has already connected or been aborted
                     if not isinstance(error, CollectiveError):
                         error = backend_error(

@@ -18,7 +18,7 @@ from procguard.adapters.torch.updates import OptimizerList
 from procguard.client.checkpoint.shards import is_dtensor
 from procguard.errors import UsageError
 
-ADDED = "added_groups"
+ADDED_GROUPS_KEY = "added_groups"
 
 
 def register_parts(
@@ -70,21 +70,26 @@ def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
     model.load_state_dict(values)
 
 
-def _optimizer_state(optimizer: Any, parameters: Sequence[torch.Tensor], first_groups: int) -> dict[str, Any]:
+def _optimizer_state(
+    optimizer: Any, parameters: Sequence[torch.Tensor], num_initial_groups: int
+) -> dict[str, Any]:
     """Return the optimizer's state dict, plus the parameter groups that were added after ``prepare()``.
 
     Each added group is stored as a list of indices into ``parameters``.
     """
     state: dict[str, Any] = optimizer.state_dict()
-    if added := optimizer.param_groups[first_groups:]:
+    if added := optimizer.param_groups[num_initial_groups:]:
         indices = {id(each): index for index, each in enumerate(parameters)}
-        state[ADDED] = [[indices.get(id(each)) for each in group["params"]] for group in added]
+        state[ADDED_GROUPS_KEY] = [[indices.get(id(each)) for each in group["params"]] for group in added]
     return state
 
 
 def _load_optimizer(optimizer: Any, parameters: Sequence[torch.Tensor], state: dict[str, Any]) -> None:
     state = dict(state)
-    added, missing = state.pop(ADDED, []), len(state.get("param_groups", ())) - len(optimizer.param_groups)
+    added, missing = (
+        state.pop(ADDED_GROUPS_KEY, []),
+        len(state.get("param_groups", ())) - len(optimizer.param_groups),
+    )
     if 0 < missing <= len(added):
         restore_groups(optimizer, [[parameters[index] for index in group] for group in added[-missing:]])
     optimizer.load_state_dict(state)

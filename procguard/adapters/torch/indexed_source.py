@@ -20,41 +20,41 @@ from procguard.adapters.torch.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.seeding import derived_seed, seed_host
 from procguard.errors import UsageError
 
-COPIED = (
+COPIED_LOADER_OPTIONS = (
     *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
     *("generator", "prefetch_factor"),
 )
-TORCHDATA = "torchdata.stateful_dataloader.sampler"
+TORCHDATA_SAMPLERS = "torchdata.stateful_dataloader.sampler"
 """The module that defines torchdata's versions of ``BatchSampler`` and ``RandomSampler``."""
 
 
 class IndexedSource:
     """Loads the batches that an ``ElasticSampler`` assigns to this rank. ``options`` go to the sampler."""
 
-    def __init__(self, manager: Steps, loader: DataLoader[Any], seeds: bool, **options: Any) -> None:
+    def __init__(self, manager: Steps, loader: DataLoader[Any], seed_batches: bool, **options: Any) -> None:
         self.sampler = _sampler_for(manager, loader, **options)
         self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
         self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
-        self._started_for: tuple[int, int | None] = 0, None
+        self._iterator_key: tuple[int, int | None] = 0, None
         """The (epoch, shuffling seed) of the ``DataLoader`` iterator, which is recreated when either changes.
 
         The epoch is fixed at 0 unless the workers must restart in each epoch.
         """
-        self._seeds = seeds
+        self._seeds_batches = seed_batches
         self._ahead = ReadAhead(self._request, self.sampler.after)
-        copied = {name: getattr(loader, name) for name in COPIED}
-        dataset: Any = _SeededDataset(loader.dataset) if seeds else loader.dataset
+        copied = {name: getattr(loader, name) for name in COPIED_LOADER_OPTIONS}
+        dataset: Any = _SeededDataset(loader.dataset) if seed_batches else loader.dataset
         self._loader = DataLoader(dataset, batch_sampler=self._ahead, **copied)
         self._batches: Iterator[Any] | None = None
-        self._kept: dict[Place, Any] = {}
+        self._prefetched: dict[Place, Any] = {}
 
     def read(self, wanted: Place) -> Any:
         epoch, step = self.sampler.epoch if self._restarts_workers else 0, self.sampler.manager.current_step()
-        if self._started_for != (epoch, self.sampler.order_seed):
-            self._started_for = epoch, self.sampler.order_seed
+        if self._iterator_key != (epoch, self.sampler.order_seed):
+            self._iterator_key = epoch, self.sampler.order_seed
             self._stop()
-        self._kept = {place: batch for place, batch in self._kept.items() if place >= wanted}
-        self._ahead.seek(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
+        self._prefetched = {place: batch for place, batch in self._prefetched.items() if place >= wanted}
+        self._ahead.seek(wanted, max(1, self.sampler.manager.num_participants()), self._prefetched)
         if self._batches is None:
             # Creating a ``DataLoader`` iterator advances the global RNG. Prevent that after step 0, so that a
             # restart does not change the random numbers that training uses.
@@ -62,16 +62,16 @@ class IndexedSource:
                 self._loader.generator = torch.Generator().manual_seed(derived_seed(self._root_seed, step))
             with torch.random.fork_rng([], enabled=step > 0):
                 self._batches = iter(self._loader)
-        while wanted not in self._kept:
+        while wanted not in self._prefetched:
             try:
                 batch = next(self._batches)
             except BaseException:  # after an error, the iterator is dead or has skipped a batch
                 self._batches = None
-                self._ahead.forget()
+                self._ahead.clear_in_flight()
                 raise
-            if (place := self._ahead.arrived()) >= wanted:
-                self._kept[place] = batch
-        return self._kept.pop(wanted)
+            if (place := self._ahead.pop_arrived()) >= wanted:
+                self._prefetched[place] = batch
+        return self._prefetched.pop(wanted)
 
     def begin_pass(self) -> None:
         """Stop non-persistent workers before a new epoch, so that new ones see changes to the dataset."""
@@ -79,10 +79,10 @@ class IndexedSource:
             self._stop()
 
     def _stop(self) -> None:
-        self._batches, self._kept = None, {}
-        self._ahead.forget()
+        self._batches, self._prefetched = None, {}
+        self._ahead.clear_in_flight()
 
-    def identify(self, place: Place) -> list[int]:
+    def sample_ids(self, place: Place) -> list[int]:
         return self.sampler.samples(place)
 
     def state_dict(self) -> dict[str, str]:
@@ -98,7 +98,11 @@ class IndexedSource:
 
     def _request(self, place: Place) -> list[int]:
         order, indices = self.sampler.order, self.sampler.samples(place)
-        return [derived_seed(order.seed, 0, order.number(place)), *indices] if self._seeds else indices
+        return (
+            [derived_seed(order.seed, 0, order.batch_index(place)), *indices]
+            if self._seeds_batches
+            else indices
+        )
 
 
 class _SeededDataset:
@@ -128,10 +132,10 @@ def _sampler_for(manager: Steps, loader: DataLoader[Any], **options: Any) -> Ela
     dataset: Any = loader.dataset
     if batches is None:
         raise UsageError("the DataLoader has batch_size=None; set batch_size or batch_sampler")
-    if type(batches) is BatchSampler or type(batches).__module__ == TORCHDATA:
+    if type(batches) is BatchSampler or type(batches).__module__ == TORCHDATA_SAMPLERS:
         sampler = batches.sampler
         is_random = isinstance(sampler, RandomSampler) or (
-            (type(sampler).__module__, type(sampler).__name__) == (TORCHDATA, "RandomSampler")
+            (type(sampler).__module__, type(sampler).__name__) == (TORCHDATA_SAMPLERS, "RandomSampler")
         )
         shuffles = is_random and not sampler.replacement and sampler.num_samples == len(dataset)
         if shuffles or isinstance(sampler, SequentialSampler):

@@ -9,7 +9,7 @@ from procguard.adapters.torch.rank_group import RankGroup
 from procguard.env import TrainerSettings
 from procguard.wire.messages import BadBatch, Directive, Incarnation, Participant, Quorum, QuorumId, StopScope
 
-SUSPECT_AFTER = 3
+BAD_BATCH_FAILURES = 3
 """With ``skip_bad_batches``, a batch is skipped after it has failed this many times in a row."""
 
 
@@ -29,17 +29,17 @@ class LoneMembership:
     """
 
     incarnation = Incarnation(0, 1)
-    # Without a lighthouse, quorums are not cached across steps (``can_stand``), and there is no peer to fetch
-    # the initial state from (``can_observe``).
-    can_stand = can_observe = is_lighthouse_unreachable = False
+    # Without a lighthouse, quorums are not cached across steps (``can_reuse_quorum``), and there is no
+    # peer to fetch the initial state from (``can_observe``).
+    can_reuse_quorum = can_observe = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
         self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size
         self.listening_pids: list[int] = []
         self.training_thread: int | None = None
         self._job_id, self._ranks = job_id, ranks
-        self._number = 1
-        self._wanted = self._agreed = StopScope.NONE
+        self._quorum_number = 1
+        self._requested_stop = self._agreed_stop = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum whose only member is this replica.
@@ -48,24 +48,28 @@ class LoneMembership:
         that all ranks stop at the same step.
         """
         # A failed step aborts the process group, so change the quorum ID to have the group reconfigured.
-        self._number += request.commit_failures > 0
-        stops = request.stops if self.group_world_size == 1 else self._agreed
+        self._quorum_number += request.commit_failures > 0
+        stops = request.stops if self.group_world_size == 1 else self._agreed_stop
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
         directive = None
-        if request.commit_failures >= SUSPECT_AFTER and request.report and request.report.batch is not None:
+        if (
+            request.commit_failures >= BAD_BATCH_FAILURES
+            and request.report
+            and request.report.batch is not None
+        ):
             text = f"batch {request.report.batch} failed {request.commit_failures} times in a row"
             directive = Directive(bad_batches=(BadBatch(request.report.batch, text, False),))
-        return Quorum(QuorumId(0, self._number), self._job_id, (member,), directive=directive)
+        return Quorum(QuorumId(0, self._quorum_number), self._job_id, (member,), directive=directive)
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: object = None) -> bool:
         """Return whether the step commits on all ranks."""
-        has_failed, stops = self._ranks.begin_max([not commits, self._wanted])()
-        self._agreed = StopScope(stops)
+        has_failed, stops = self._ranks.begin_max([not commits, self._requested_stop])()
+        self._agreed_stop = StopScope(stops)
         return not has_failed
 
-    def update_status(self, *, stops: StopScope | None = None, **others: object) -> None:
-        if stops is not None:
-            self._wanted = stops
+    def update_status(self, *, stop_scope: StopScope | None = None, **others: object) -> None:
+        if stop_scope is not None:
+            self._requested_stop = stop_scope
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
         timer = threading.Timer(delay_s, call)
@@ -78,4 +82,4 @@ class LoneMembership:
     def _ignore(self, *arguments: object, **keywords: object) -> None:
         """There is no lighthouse to notify."""
 
-    announce = check_group = update_vitals = leave = _ignore
+    record_leave_reason = check_group = update_vitals = leave = _ignore

@@ -16,24 +16,24 @@ import torch
 
 from procguard.errors import CollectiveMismatch, ProcGuardError
 
-TURNS_MAX = 16
+TURN_ONE_HOT_SIZE = 16
 SKIP_TURN_WINDOW_STEPS = 32
 
 
-class Share(NamedTuple):
+class Contribution(NamedTuple):
     """How much this replica contributes to a step. Replicas may process different numbers of samples."""
 
     step: int
     """Identifies the step, as ``manager.steps_begun()``."""
     weight: float
     """Factor for this replica's gradients. The weights of all replicas sum to 1."""
-    portion: float
+    loss_fraction: float
     """This replica's fraction of all loss terms in the step, such as its fraction of the tokens."""
     is_required: bool
     """Whether the step must be discarded if this replica's gradients are unusable."""
 
 
-class Turns:
+class OptimizerTurns:
     """Keeps replicas in sync when a loop alternates between optimizers, each in its own step (a *turn*).
 
     For example, a GAN may train its discriminator in one step and its generator in the next. A restarted
@@ -55,8 +55,11 @@ class Turns:
         """Fail the step unless all replicas are about to step the same optimizer."""
         if len(self._optimizers) < 2 or manager.errored() is not None or manager.num_participants() < 1:
             return
-        turn = next((i for i, each in enumerate(self._optimizers) if each() is optimizer), -1) % TURNS_MAX
-        counts = torch.zeros(TURNS_MAX, device=device)
+        turn = (
+            next((i for i, each in enumerate(self._optimizers) if each() is optimizer), -1)
+            % TURN_ONE_HOT_SIZE
+        )
+        counts = torch.zeros(TURN_ONE_HOT_SIZE, device=device)
         counts[turn] = 1
         manager.allreduce(counts, "sum").wait()
         counts[turn] = 0
@@ -64,7 +67,7 @@ class Turns:
             text = "the replicas are in different turns: they stepped the optimizers of different models"
             manager.report_error(CollectiveMismatch(text, manager.quorum_id()))
 
-    def stepped(self, manager: Any) -> None:
+    def resync_after_mismatch(self, manager: Any) -> None:
         """If ``check`` failed and this replica healed recently, skip one turn to match the peers."""
         if len(self._optimizers) < 2:
             return
@@ -100,16 +103,16 @@ class WrappedModel(Protocol):
 class Loop:
     models: WeakValueDictionary[int, WrappedModel] = field(default_factory=WeakValueDictionary)
     """Maps ``id(model)`` to each live DDP wrapper, in order of creation."""
-    has_had_model: bool = False
-    schedulers: int = 0
+    has_registered_callbacks: bool = False
+    num_schedulers: int = 0
     """Used to give each LR scheduler a unique state dict key."""
     has_optimizer: bool = False
     data_ranks: int = 1
     """Number of ranks in the replica that receive different batches."""
     batch_step: int | None = None
     """Set when fetching a batch starts a step, so that the next ``zero_grad`` does not start another."""
-    share: Share | None = None
-    streams: int = 0
+    contribution: Contribution | None = None
+    num_streams: int = 0
     """Used to give each streaming loader a unique state dict key."""
     has_scaler: bool = False
     """Whether a ``GradScaler`` is in use, so that non-finite gradients are expected."""
@@ -117,16 +120,16 @@ class Loop:
     """The device for tensors that are passed to collectives."""
     commits: int = 0
     """The number of steps committed since this process started. Only ``TrainingManager`` updates it."""
-    has_asked_position: bool = False
+    script_tracks_progress: bool = False
     """Whether the script has read or set the job's step or epoch, and so can resume its own loop."""
     is_in_iteration: bool = False
     """Whether the body of ``for step in manager.steps(...)`` is running. That iterator starts each step."""
-    is_counted: bool = False
+    uses_managed_counter: bool = False
     """Whether the script loops over ``loader.epochs()`` or ``manager.steps()`` instead of its own counter."""
-    open_epochs: int = 0
+    num_active_loops: int = 0
     """How many ``for batch in loader`` and ``for epoch in loader.epochs(...)`` loops are running."""
-    turns: Turns = field(default_factory=Turns)
-    updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
+    turns: OptimizerTurns = field(default_factory=OptimizerTurns)
+    prepared_step: Callable[[], Any] = field(default_factory=lambda: lambda: None)
     """A weak reference to the ``PreparedStep`` that coordinates multiple optimizers, if there is one."""
 
     def add_model(self, manager: Any, model: WrappedModel) -> None:
@@ -134,9 +137,11 @@ class Loop:
 
         Its ``requires_grad`` flags become part of the state that peers heal from.
         """
-        if not self.has_had_model:
-            self.has_had_model = True
-            manager.register_state_dict_fn("trained parameters", self._load_trained, self._trained)
+        if not self.has_registered_callbacks:
+            self.has_registered_callbacks = True
+            manager.register_state_dict_fn(
+                "trained parameters", self._load_requires_grad_flags, self._requires_grad_flags
+            )
             if hasattr(manager, "check_before_commit"):
                 manager.check_before_commit(self._check_models)
         self.models[id(model)] = model
@@ -148,21 +153,21 @@ class Loop:
 
     def has_updates(self) -> bool:
         """Return whether there are multiple optimizers and one has already stepped in this iteration."""
-        return (step := self.updates()) is not None and step.has_updates
+        return (step := self.prepared_step()) is not None and step.has_updates
 
     def end_updates(self) -> None:
         """At the end of a loop iteration, commit the step even if some of the optimizers did not step."""
-        if (step := self.updates()) is not None:
+        if (step := self.prepared_step()) is not None:
             step.end()
 
     def _check_models(self) -> None:
         for model in self.models.values():
             model.check_before_commit()
 
-    def _trained(self) -> list[bytes]:
+    def _requires_grad_flags(self) -> list[bytes]:
         return [model.trained() for model in self.models.values()]
 
-    def _load_trained(self, trained: list[bytes]) -> None:
+    def _load_requires_grad_flags(self, trained: list[bytes]) -> None:
         for model, flags in zip(self.models.values(), trained, strict=False):
             model.train_those(flags)
 
@@ -173,13 +178,13 @@ def loop_of(manager: Any) -> Loop:
     return loop
 
 
-def share_of(manager: Any) -> Share:
+def contribution_of(manager: Any) -> Contribution:
     """Return this replica's contribution to the current step. Blocks until the quorum has formed."""
-    share, step = loop_of(manager).share, manager.steps_begun()
-    if share is not None and share.step == step:
-        return share
+    contribution, step = loop_of(manager).contribution, manager.steps_begun()
+    if contribution is not None and contribution.step == step:
+        return contribution
     equal = 1 / max(1, manager.num_participants())
-    return Share(step, equal, equal, is_required=False)
+    return Contribution(step, equal, equal, is_required=False)
 
 
 def begin_step_for_batch(manager: Any) -> None:
@@ -198,7 +203,7 @@ def begin_step(manager: Any) -> None:
         manager.start_quorum()
 
 
-def lacks_step(manager: Any) -> bool:
+def backward_must_start_step(manager: Any) -> bool:
     """Return whether no step has started yet, as in loops that call ``zero_grad`` after ``backward``."""
     return loop_of(manager).has_optimizer and not manager.is_in_step()
 

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.torch.batch_schedule import BatchSchedule
-from procguard.adapters.torch.loop import loop_of, share_of
+from procguard.adapters.torch.loop import contribution_of, loop_of
 from procguard.errors import UsageError
 
 
@@ -34,7 +34,7 @@ class MicroBatches:
     def __iter__(self) -> Iterator[Any]:
         self._check_step()
         if self._schedule.has_all_batches and loop_of(self._manager).has_updates():
-            self._schedule.give_back()  # serve the same batches again, for the next optimizer
+            self._schedule.rewind_step()  # serve the same batches again, for the next optimizer
         if self._schedule.has_all_batches:
             raise UsageError("this step's batches were already taken; use peek() to inspect them beforehand")
         while self._schedule.batches_left:
@@ -44,7 +44,7 @@ class MicroBatches:
     @property
     def weight(self) -> float:
         """This replica's weight in the gradient average. It is 0 if the replica only runs a dummy batch."""
-        return share_of(self._manager).weight if self._schedule.contributes else 0.0
+        return contribution_of(self._manager).weight if self._schedule.contributes else 0.0
 
     def peek(self) -> list[Any]:
         """Load and return the remaining batches without consuming them."""
@@ -62,7 +62,9 @@ class MicroBatches:
         own, total = self._sum(count, float(self._schedule.contributes))
         if not (total and self.weight):
             return 1.0
-        loop_of(self._manager).share = share_of(self._manager)._replace(portion=own / total)
+        loop_of(self._manager).contribution = contribution_of(self._manager)._replace(
+            loss_fraction=own / total
+        )
         return total * self.weight
 
     def average(self, loss: float | torch.Tensor) -> float:

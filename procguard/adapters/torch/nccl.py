@@ -88,21 +88,21 @@ class NcclBackend:
         self._timeout_s = timeout_s
         self._device = device
         self._barrier, self._waiting = barrier, waiting
-        with torch.cuda.device(device), _environment(WITHOUT_WATCHDOG):
+        with torch.cuda.device(device), _temporary_environment(WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, place.rank, place.world_size, options)
-            self._completions = torch.cuda.Stream(device)
+            self._completion_stream = torch.cuda.Stream(device)
             # A high priority keeps this stream out of the stream pool that NCCL draws from.
-            self._results = torch.cuda.Stream(device, priority=-1)
+            self._result_stream = torch.cuda.Stream(device, priority=-1)
         self._closed: Future[Any] = Future()
-        self._communicator = threading.Lock()
+        self._communicator_lock = threading.Lock()
         """Serializes collective launches, status polls and the abort, which race in PyTorch:
 
         - Polling during a launch caches the status "in progress", which hides all later errors.
         - Polling during an abort blocks while holding the GIL.
         - Aborting during a launch leaves the launching thread polling a null communicator.
         """
-        self._kinds: set[Hashable] = set()
-        self._newest = torch.cuda.Event()
+        self._seen_collective_kinds: set[Hashable] = set()
+        self._inputs_ready_event = torch.cuda.Event()
         self._launcher = _take_launcher()
         self._watcher = CompletionWatcher("procguard-nccl", partial(torch.cuda.set_device, device), waiting)
 
@@ -122,10 +122,10 @@ class NcclBackend:
         combination of dtype, reduce op and size (rounded to a power of two).
         """
         stream, done = torch.cuda.current_stream(self._device), torch.cuda.Event()
-        ready = self._newest = stream.record_event()
+        ready = self._inputs_ready_event = stream.record_event()
         kinds = {(flat.dtype, payload.op, flat.nbytes.bit_length()) for flat in payload.flats}
-        is_new = not kinds <= self._kinds
-        self._kinds |= kinds
+        is_new = not kinds <= self._seen_collective_kinds
+        self._seen_collective_kinds |= kinds
         with self._waiting() if is_new else nullcontext():
             if is_new:
                 self._barrier()
@@ -135,7 +135,7 @@ class NcclBackend:
             raise timeout_error(self._place, self._timeout_s)
         launched.result()
         return WaitHandles(
-            order=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing
+            stream_wait=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing
         )
 
     def close(self) -> None:
@@ -144,7 +144,7 @@ class NcclBackend:
         self._watcher.close(self._release_launcher)
 
     def _is_computing(self) -> bool:
-        return not self._newest.query()
+        return not self._inputs_ready_event.query()
 
     def _release_launcher(self) -> None:
         self._launcher.call(partial(_idle_launchers.append, self._launcher))
@@ -152,9 +152,9 @@ class NcclBackend:
     def _abort(self) -> None:
         with interpreter_exit.delay():
             torch.cuda.set_device(self._device)
-            if self._communicator.acquire(timeout=LAUNCH_GRACE_S):
+            if self._communicator_lock.acquire(timeout=LAUNCH_GRACE_S):
                 # The abort itself needs no lock, because later launches see that the backend is closed.
-                self._communicator.release()
+                self._communicator_lock.release()
             try:
                 self._nccl.abort()
             except RuntimeError as error:
@@ -171,12 +171,12 @@ class NcclBackend:
         with interpreter_exit.delay(), self._watcher.launching():
             torch.cuda.set_device(self._device)
             works = []
-            with self._communicator, torch.cuda.stream(stream):
+            with self._communicator_lock, torch.cuda.stream(stream):
                 self._check_open()
                 for flat in payload.flats:
                     works.append(self._nccl.allreduce([flat], allreduce_options(payload.op)))
                     _retire_for_graph_capture()
-            with torch.cuda.stream(self._completions):
+            with torch.cuda.stream(self._completion_stream):
                 for work in works:
                     work.get_future().wait()  # blocks the stream only; work.wait() would block this thread
                 done.record()
@@ -185,8 +185,8 @@ class NcclBackend:
             def has_ended() -> bool:
                 return done.query() or self._has_completed(works) or time.monotonic() > deadline
 
-            problem, deliver = partial(self._problem, works), partial(self._deliver, on_complete)
-            is_free, poll = partial(_has_run, payload.flats, done), partial(poll_until, has_ended)
+            problem, deliver = partial(self._get_error, works), partial(self._deliver, on_complete)
+            is_free, poll = partial(_kernels_finished, payload.flats, done), partial(poll_until, has_ended)
             self._watcher.add(Operation(has_ended, problem, deliver, is_free, poll, ready.query))
 
     def _check_open(self) -> None:
@@ -195,15 +195,15 @@ class NcclBackend:
 
     def _has_completed(self, works: Sequence[dist.Work]) -> bool:
         """Return whether all ``works`` have finished or failed. Returns False if the lock is busy."""
-        if not self._communicator.acquire(blocking=False):
+        if not self._communicator_lock.acquire(blocking=False):
             return False
         try:
             return not self._closed.done() and all(work.is_completed() for work in works)
         finally:
-            self._communicator.release()
+            self._communicator_lock.release()
 
-    def _problem(self, works: Sequence[dist.Work]) -> Exception | None:
-        with self._communicator, torch.cuda.stream(self._completions):
+    def _get_error(self, works: Sequence[dist.Work]) -> Exception | None:
+        with self._communicator_lock, torch.cuda.stream(self._completion_stream):
             self._check_open()
             for work in works:
                 if not work.is_completed():
@@ -213,7 +213,7 @@ class NcclBackend:
 
     def _deliver(self, on_complete: OnComplete, problem: Exception | None) -> None:
         """Run ``on_complete`` on a side stream, as a later collective may block the training stream."""
-        with torch.cuda.stream(self._results):
+        with torch.cuda.stream(self._result_stream):
             on_complete(problem)
 
 
@@ -224,7 +224,7 @@ def _take_launcher() -> JobThread:
 
 
 @contextmanager
-def _environment(values: dict[str, str]) -> Iterator[None]:
+def _temporary_environment(values: dict[str, str]) -> Iterator[None]:
     with _environment_lock:
         before = {name: os.environ.get(name) for name in values}
         os.environ.update(values)
@@ -242,7 +242,7 @@ def _wait_in_stream(event: torch.cuda.Event, device: torch.device) -> None:
     torch.cuda.current_stream(device).wait_event(event)
 
 
-def _has_run(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
+def _kernels_finished(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
     """Return whether the kernels have finished. ``flats`` is passed only to keep their buffers alive."""
     return bool(event.query())
 
@@ -252,12 +252,12 @@ def _retire_for_graph_capture() -> None:
 
     In PyTorch 2.6, CUDA graph capture blocks until this count reaches zero.
     """
-    if (retire := _pending_query_counter()) is not None:
+    if (retire := _find_dec_pending_event_queries()) is not None:
         retire()
 
 
 @cache
-def _pending_query_counter() -> Callable[[], object] | None:
+def _find_dec_pending_event_queries() -> Callable[[], object] | None:
     """Return ``at::cuda::CUDAGraph::dec_pending_event_queries``, which has no Python binding."""
     if not torch.__version__.startswith("2.6."):
         return None

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from procguard.adapters.torch.loop import loop_of, share_of
+from procguard.adapters.torch.loop import contribution_of, loop_of
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.errors import CollectiveError
 
@@ -30,7 +30,7 @@ OVERFLOWS_MAX = 5
 
 Occasional overflows are normal. Steps in which all replicas overflow do not count.
 """
-EXCLUDED, FINITE_BEFORE = 0, 1
+EXCLUDED, LAST_CHECK_FINITE = 0, 1
 """Indices of the flags in the last bucket.
 
 - ``EXCLUDED``: this replica sent zeros instead of its gradients.
@@ -52,10 +52,10 @@ class FiniteCheck:
 
     def __init__(self, manager: Any, *, spans_replica: bool) -> None:
         self._manager = manager
-        self.excludes = manager.on_nonfinite == "exclude"
+        self.exclusion_enabled = manager.on_nonfinite == "exclude"
         ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
-        self._can_defer = self.excludes and (spans_replica or ranks == 1)
-        self.defers = False
+        self._can_defer = self.exclusion_enabled and (spans_replica or ranks == 1)
+        self.defers_allreduce = False
         """Whether this step's all-reduce is deferred until the backward pass ends."""
         self.expects_exclusion = False
         """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
@@ -70,8 +70,8 @@ class FiniteCheck:
 
     def begin(self) -> None:
         step = self._manager.current_step()
-        self.defers = self._can_defer and (step == self._step or self._is_excluded)
-        self.expects_exclusion = self.excludes and (step != self._step + 1 or self._saw_exclusion)
+        self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
+        self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
         self._finite_before = self._was_finite is True
         self._step, self._sums, self._is_excluded = step, [], False
 
@@ -86,7 +86,7 @@ class FiniteCheck:
             return None
         return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
 
-    def judge(self, are_finite: bool | None) -> bool:
+    def decide_exclusion(self, are_finite: bool | None) -> bool:
         """Record the check's result, and return whether this replica must send zeros.
 
         If the gradients should be excluded but cannot be, reports an error to the Manager instead.
@@ -97,19 +97,21 @@ class FiniteCheck:
         if is_finite:
             self._overflows = 0
         is_faulty = not is_finite and (not loop_of(manager).has_scaler or self._overflows >= OVERFLOWS_MAX)
-        if self.defers and dist.is_initialized() and dist.get_world_size() > 1:
+        if self.defers_allreduce and dist.is_initialized() and dist.get_world_size() > 1:
             is_faulty = any(all_gather_values(is_faulty))
-        self._is_excluded = is_faulty and self.defers and not share_of(manager).is_required
+        self._is_excluded = is_faulty and self.defers_allreduce and not contribution_of(manager).is_required
         if not is_faulty or manager.errored() is not None:
             return self._is_excluded
-        if not self.excludes:
-            _log.warning("%s; on_nonfinite='exclude' would keep them out of the average", self._problem())
+        if not self.exclusion_enabled:
+            _log.warning(
+                "%s; on_nonfinite='exclude' would keep them out of the average", self._error_message()
+            )
             return False
         manager.report_nonfinite()
         if self._is_excluded:
-            _log.warning("%s; they are excluded from the average", self._problem())
+            _log.warning("%s; they are excluded from the average", self._error_message())
         else:
-            manager.report_error(FloatingPointError(self._problem()))
+            manager.report_error(FloatingPointError(self._error_message()))
         return self._is_excluded
 
     def flags(self, rank: int) -> list[int]:
@@ -117,10 +119,10 @@ class FiniteCheck:
 
         Flags are summed by the all-reduce and only tested for nonzero, so low-precision dtypes are safe.
         """
-        finite_before = self._was_finite is True if self.defers else self._finite_before
-        return [EXCLUDED] * self._is_excluded + [FINITE_BEFORE + rank] * finite_before
+        finite_before = self._was_finite is True if self.defers_allreduce else self._finite_before
+        return [EXCLUDED] * self._is_excluded + [LAST_CHECK_FINITE + rank] * finite_before
 
-    def correction(self, flags: Sequence[float], rank: int, *, is_late: bool) -> float:
+    def rescale_factor(self, flags: Sequence[float], rank: int, *, gradients_in_use: bool) -> float:
         """Return the factor by which to scale the averaged gradients to make up for excluded replicas.
 
         Args:
@@ -129,15 +131,17 @@ class FiniteCheck:
                 If a replica was excluded, the step fails instead.
         """
         manager, self._saw_exclusion = self._manager, bool(flags[EXCLUDED])
-        self._overflows = self._overflows + 1 if self._follows_overflow and flags[FINITE_BEFORE + rank] else 0
+        self._overflows = (
+            self._overflows + 1 if self._follows_overflow and flags[LAST_CHECK_FINITE + rank] else 0
+        )
         if not self._saw_exclusion:
             return 1.0
-        if is_late:
+        if gradients_in_use:
             reason = "another replica's gradients were excluded unexpectedly"
             manager.report_error(CollectiveError(reason, manager.quorum_id()))
             return 1.0
-        portion = 0.0 if self._is_excluded else share_of(manager).portion
-        total = torch.full((1,), portion, dtype=torch.float64, device=loop_of(manager).device)
+        loss_fraction = 0.0 if self._is_excluded else contribution_of(manager).loss_fraction
+        total = torch.full((1,), loss_fraction, dtype=torch.float64, device=loop_of(manager).device)
         manager.allreduce(total, "sum").wait()
         included: float = total.item()
         if not included and manager.errored() is None:
@@ -146,5 +150,5 @@ class FiniteCheck:
             )
         return 1 / included if included else 1.0
 
-    def _problem(self) -> str:
+    def _error_message(self) -> str:
         return f"Replica {self._manager.replica_id()} has non-finite gradients in step {self._step}"

@@ -17,7 +17,7 @@ from procguard.client.checkpoint.shards import local
 from procguard.errors import UsageError
 
 
-class Commits(Protocol):
+class ManagerLike(Protocol):
     """The Manager methods that the optimizer uses."""
 
     def start_quorum(self) -> None: ...
@@ -33,7 +33,7 @@ class Commits(Protocol):
     def report_error(self, error: Exception) -> None: ...
 
 
-class Schedule(Protocol):
+class SchedulerLike(Protocol):
     """A scheduler from ``torch.optim.lr_scheduler``, or any object with the same methods."""
 
     def step(self) -> None: ...
@@ -71,7 +71,7 @@ class Optimizer(torch.optim.Optimizer):
     """
 
     def __init__(
-        self, manager: Commits, optim: torch.optim.Optimizer, scheduler: Schedule | None = None
+        self, manager: ManagerLike, optim: torch.optim.Optimizer, scheduler: SchedulerLike | None = None
     ) -> None:
         self.manager = manager
         self.optim = optim
@@ -109,13 +109,13 @@ class Optimizer(torch.optim.Optimizer):
             self.optim.step()
             return False
         if not self.manager.is_in_step():
-            raise UsageError(self._why_no_step())
-        if (problem := self._problem()) and self.manager.errored() is None:
+            raise UsageError(self._no_step_message())
+        if (problem := self._misuse_message()) and self.manager.errored() is None:
             self.manager.report_error(UsageError(problem))
             raise UsageError(problem)
         return self._commit()
 
-    def _why_no_step(self) -> str:
+    def _no_step_message(self) -> str:
         return (
             "no step is in progress; zero_grad() starts one. To use two torch optimizers, wrap "
             "only one, and step the other one yourself when optimizer.step() returns True"
@@ -130,10 +130,10 @@ class Optimizer(torch.optim.Optimizer):
             self._apply()
             if self.scheduler is not None:
                 self.scheduler.step()
-        loop.turns.stepped(self.manager)
+        loop.turns.resync_after_mismatch(self.manager)
         return commits
 
-    def _wrappers(self) -> set[DistributedDataParallel]:
+    def _ddp_wrappers(self) -> set[DistributedDataParallel]:
         """Return the DDP wrappers of the optimized models. Checks one trainable parameter per group."""
         trained = (next((p for p in group["params"] if p.requires_grad), None) for group in self.param_groups)
         found = {wrapper_of(parameter) for parameter in trained if parameter is not None}
@@ -142,7 +142,7 @@ class Optimizer(torch.optim.Optimizer):
     def _begin_step(self) -> None:
         # After a graceful stop, starting a step would make this replica rejoin the job, so a trailing
         # zero_grad() must not start one. If training does continue, backward() starts the next step.
-        if not (self._wrappers() and self.manager.should_stop()):
+        if not (self._ddp_wrappers() and self.manager.should_stop()):
             begin_step(self.manager)
 
     def _is_state_initialization(self) -> bool:
@@ -153,13 +153,13 @@ class Optimizer(torch.optim.Optimizer):
         """
         if self.optim.state or any(group.get("lr", 1) != 0 for group in self.param_groups):
             return False
-        if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._wrappers()):
+        if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
             return False
         gradients = [p.grad for group in self.param_groups for p in group["params"] if p.requires_grad]
         return all(gradient is not None and not local(gradient).any() for gradient in gradients)
 
-    def _problem(self) -> str | None:
-        if all(wrapper.has_reduced() for wrapper in self._wrappers()):
+    def _misuse_message(self) -> str | None:
+        if all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
             return None
         return (
             "the gradients of this step were not averaged: its last backward() was skipped or ran inside "
@@ -243,7 +243,7 @@ def _is_required(parameter: inspect.Parameter) -> bool:
     return parameter.default is parameter.empty and not catches_all
 
 
-def register_scheduler(manager: Any, scheduler: Schedule) -> None:
+def register_scheduler(manager: Any, scheduler: SchedulerLike) -> None:
     """Register a scheduler's state with the Manager, so that recovering replicas load it from a peer."""
-    number = loop_of(manager).schedulers = loop_of(manager).schedulers + 1
+    number = loop_of(manager).num_schedulers = loop_of(manager).num_schedulers + 1
     manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)

@@ -82,7 +82,7 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
             "the same model on all ranks. Wrap pipeline stages in ProcGuard's DistributedDataParallel"
         )
     if wrappers := ddp_modules(model):
-        _require_span("torch's DDP", min(each.process_group.size() for each in wrappers), ranks)
+        _require_all_ranks("torch's DDP", min(each.process_group.size() for each in wrappers), ranks)
         averaged = [
             parameter
             for each in wrappers
@@ -94,7 +94,7 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
     meshes = [each.device_mesh for each in model.parameters() if is_dtensor(each)]
     if not meshes:
         return Parallelism(rank, ranks, dist.group.WORLD)
-    _require_span("the model's device mesh", max(mesh.size() for mesh in meshes), ranks)
+    _require_all_ranks("the model's device mesh", max(mesh.size() for mesh in meshes), ranks)
     groups = [group for module in fsdp_modules(model) for group in _parameter_groups(module)]
     if not groups:
         return Parallelism(0, 1)  # tensor parallelism only: all ranks need the same batch
@@ -139,7 +139,7 @@ def _parameter_groups(module: Any) -> list[Any]:
     return [group for group in groups if group is not None]
 
 
-def _require_span(what: str, size: int, ranks: int) -> None:
+def _require_all_ranks(what: str, size: int, ranks: int) -> None:
     if size != ranks:
         raise UsageError(
             f"{what} spans {size} of the {ranks} ranks of this replica, so the ranks would train different "

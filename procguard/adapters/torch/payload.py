@@ -21,7 +21,7 @@ OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": Red
 """Gloo has no AVG, so "avg" maps to SUM. ``Payload`` divides the result afterward."""
 
 
-class Kind(NamedTuple):
+class BufferKey(NamedTuple):
     dtype: torch.dtype
     device: torch.device
 
@@ -53,28 +53,28 @@ class Payload:
         ranks: int,
         pool: BufferPool[torch.Tensor],
         in_place: bool = False,
-        stages_cuda: bool = False,
+        stage_on_cpu: bool = False,
     ) -> None:
         if op not in OPS:
             raise UsageError(f"op {op!r} is not known; use one of {', '.join(OPS)}")
         for index, buffer in enumerate(buffers):
-            _check(index, buffer, device_type, dtypes, stages_cuda)
+            _validate_buffer(index, buffer, device_type, dtypes, stage_on_cpu)
             if buffer.is_complex() and op in ("max", "min"):
                 raise UsageError(f"buffer {index} is complex, so {op!r} is undefined; use 'sum' or 'avg'")
         self._buffers = list(buffers)
         self._divisor = ranks if op == "avg" else 1
         self._pool = pool
         self.op = OPS[op]
-        groups: dict[Kind, list[torch.Tensor]] = {}
+        groups: dict[BufferKey, list[torch.Tensor]] = {}
         for buffer in buffers:
             if buffer.numel():
-                device = torch.device("cpu") if stages_cuda else buffer.device
-                groups.setdefault(Kind(buffer.dtype, device), []).append(buffer.detach())
+                device = torch.device("cpu") if stage_on_cpu else buffer.device
+                groups.setdefault(BufferKey(buffer.dtype, device), []).append(buffer.detach())
         self.flats: list[torch.Tensor] = []
-        self._copied: list[tuple[Kind, list[torch.Tensor], torch.Tensor]] = []
+        self._copied: list[tuple[BufferKey, list[torch.Tensor], torch.Tensor]] = []
         with torch.no_grad():
             for kind, tensors in groups.items():
-                is_staged = stages_cuda and tensors[0].is_cuda
+                is_staged = stage_on_cpu and tensors[0].is_cuda
                 is_dense = len(tensors) == 1 and tensors[0].is_contiguous() and not tensors[0].is_conj()
                 can_view = in_place and is_dense and not is_staged
                 flat = tensors[0].view(-1) if can_view else self._copy(kind, tensors)
@@ -85,7 +85,7 @@ class Payload:
         """Whether the backend writes the final result directly into the caller's tensors."""
         return not self._copied and self._divisor == 1
 
-    def _copy(self, kind: Kind, tensors: list[torch.Tensor]) -> torch.Tensor:
+    def _copy(self, kind: BufferKey, tensors: list[torch.Tensor]) -> torch.Tensor:
         flat = self._pool.take(kind, sum(tensor.numel() for tensor in tensors))
         sources = [tensor if tensor.device == kind.device else tensor.cpu() for tensor in tensors]
         torch.cat([source.reshape(-1) for source in sources], out=flat)
@@ -116,19 +116,19 @@ class Payload:
 
 
 def _flat_tensor(kind: Hashable, size: int) -> torch.Tensor:
-    assert isinstance(kind, Kind)
+    assert isinstance(kind, BufferKey)
     return torch.empty(size, dtype=kind.dtype, device=kind.device)
 
 
-def _check(
-    index: int, buffer: Any, device_type: str, dtypes: Sequence[torch.dtype], stages_cuda: bool
+def _validate_buffer(
+    index: int, buffer: Any, device_type: str, dtypes: Sequence[torch.dtype], stage_on_cpu: bool
 ) -> None:
     what = f"buffer {index}"
     if not isinstance(buffer, torch.Tensor):
         raise UsageError(f"{what} is a {type(buffer).__name__}; pass torch tensors")
     if buffer.layout is not torch.strided:
         raise UsageError(f"{what} has layout {buffer.layout}; pass dense tensors")
-    if buffer.device.type != device_type and not (stages_cuda and buffer.is_cuda):
+    if buffer.device.type != device_type and not (stage_on_cpu and buffer.is_cuda):
         raise UsageError(
             f"{what} is on {buffer.device}, and this process group reduces on {device_type}; move it there, "
             "or use ProcessGroupGloo for cpu and ProcessGroupNCCL for cuda"

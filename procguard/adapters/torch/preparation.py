@@ -25,17 +25,22 @@ from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.generator_order import DistributedOrder, generator_seed
 from procguard.adapters.torch.healed_parts import register_parts
-from procguard.adapters.torch.indexed_source import COPIED
+from procguard.adapters.torch.indexed_source import COPIED_LOADER_OPTIONS
 from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.optimizer import Optimizer, Schedule, register_scheduler, required_arguments
+from procguard.adapters.torch.optimizer import (
+    Optimizer,
+    SchedulerLike,
+    register_scheduler,
+    required_arguments,
+)
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
-from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
+from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, unknown_parameter_error
 from procguard.adapters.torch.prepared_step import PreparedStep
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.resumed_state import ResumedState
 from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, join_for_trainer, process_group_for
 from procguard.adapters.torch.training_manager import TrainingManager
-from procguard.adapters.torch.worker_signals import surviving_sigterm
+from procguard.adapters.torch.worker_signals import with_sigterm_safe_workers
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.step.train_state import DEFAULT_PART
 from procguard.errors import UsageError
@@ -55,7 +60,7 @@ def prepare(
     model: nn.Module | Sequence[nn.Module],
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     loader: DataLoader[Any] | None,
-    scheduler: Schedule | Sequence[Schedule] | None = None,
+    scheduler: SchedulerLike | Sequence[SchedulerLike] | None = None,
     *,
     scheduler_interval: Literal["step", "epoch", "manual"] = "step",
     batches_per_step: int = 1,
@@ -146,7 +151,7 @@ def prepare(
     given = [name for name, value in options.items() if value != prepare.__kwdefaults__[name]]  # type: ignore[index]
     if loader is None and given:
         raise UsageError(f"{given[0]} requires a loader; pass one, or accumulate with model.no_sync()")
-    models, optimizers = _listed(model), _listed(optimizer)
+    models, optimizers = _as_list(model), _as_list(optimizer)
     device = _validate(models, optimizers)
     schedulers = _schedulers_for(optimizers, scheduler, scheduler_interval, has_loader=loader is not None)
     if device.type == "cuda":
@@ -189,9 +194,9 @@ def prepare(
         committing, discovered = _wrap_optimizers(
             manager, [*wrapped.values()], optimizers, schedulers, sampler, duplicates
         )
-        manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
+        manager.builtin_state_keys = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
-        manager.verify_heals(whole, optimizers, sorted(manager.own_parts), epoch)
+        manager.verify_heals(whole, optimizers, sorted(manager.builtin_state_keys), epoch)
         if manager.has_checkpoints:
             state = ModelState(whole, saved_optimizer, tuple(range(ranks)))
             manager.start_checkpoints(saved := ManagerState(state, sampler, dict.fromkeys(covered)))
@@ -201,38 +206,43 @@ def prepare(
                     optimizers,
                     manager.script_parts,
                     saved.reload_model,
-                    is_in_epoch="in_epoch" in progress,
+                    is_mid_epoch="in_epoch" in progress,
                 )
         manager.catch_up()
         if manager.current_step():
             discovered.resumed()
-        loop_of(manager).has_asked_position = False
+        loop_of(manager).script_tracks_progress = False
         results = [wrapped.get(id(each), each) for each in models]
-        return manager, _like(model, results), _like(optimizer, committing), elastic
+        return (
+            manager,
+            _match_container_type(model, results),
+            _match_container_type(optimizer, committing),
+            elastic,
+        )
     except BaseException:
         manager.shutdown(wait=False)
         raise
 
 
-def _listed(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, (list, tuple)) else [value]
 
 
-def _like(given: Any, results: list[Any]) -> Any:
+def _match_container_type(given: Any, results: list[Any]) -> Any:
     return results if isinstance(given, list) else tuple(results) if isinstance(given, tuple) else results[0]
 
 
 def _schedulers_for(
     optimizers: list[Any], given: Any, interval: str, *, has_loader: bool
-) -> list[tuple[Schedule | None, str]]:
+) -> list[tuple[SchedulerLike | None, str]]:
     if interval not in ("step", "epoch", "manual"):
         raise UsageError(f"scheduler_interval is {interval!r}; use 'step', 'epoch' or 'manual'")
     if interval == "epoch" and not has_loader:
         raise UsageError(
             "scheduler_interval='epoch' requires a loader; pass one, or step the scheduler yourself"
         )
-    found: list[tuple[Schedule | None, str]] = [(None, interval)] * len(optimizers)
-    for scheduler in [each for each in _listed(given) if each is not None]:
+    found: list[tuple[SchedulerLike | None, str]] = [(None, interval)] * len(optimizers)
+    for scheduler in [each for each in _as_list(given) if each is not None]:
         own = [i for i, each in enumerate(optimizers) if each is getattr(scheduler, "optimizer", None)]
         index = own[0] if own else 0 if len(optimizers) == 1 else None
         if index is None or found[index][0] is not None:
@@ -248,7 +258,7 @@ def _wrap_optimizers(
     manager: TrainingManager,
     models: list[PreparedModel],
     optimizers: list[Any],
-    schedulers: list[tuple[Schedule | None, str]],
+    schedulers: list[tuple[SchedulerLike | None, str]],
     sampler: BatchSchedule | None,
     duplicates: DuplicateData | None,
 ) -> tuple[list[PreparedOptimizer], DiscoveredState]:
@@ -294,7 +304,7 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
     for group in chain.from_iterable(each.param_groups for each in optimizers):
         for parameter in group["params"]:
             if id(parameter) not in known:
-                raise foreign_parameter(parameter)
+                raise unknown_parameter_error(parameter)
     devices = {local(parameter).device for parameter in model.parameters()}
     if len(devices) != 1 or any(device.type not in ("cpu", "cuda") for device in devices):
         raise UsageError(
@@ -351,7 +361,7 @@ def loader_for(
     keeps_order = False
     if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
         keeps_order, seed = seed is None and sampler.shuffle, sampler.seed if seed is None else seed
-        copied = {name: getattr(loader, name) for name in (*COPIED, "persistent_workers")}
+        copied = {name: getattr(loader, name) for name in (*COPIED_LOADER_OPTIONS, "persistent_workers")}
         loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
     if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
         if generator_seed(loader) is not None:
@@ -361,7 +371,7 @@ def loader_for(
         seed = 0
     elastic = ElasticLoader(
         manager,
-        surviving_sigterm(loader) if manager.stops_on_sigterm else loader,
+        with_sigterm_safe_workers(loader) if manager.stops_on_sigterm else loader,
         seed=seed,
         group_rank=ranks.data_rank,
         group_world_size=ranks.data_ranks,

@@ -17,7 +17,7 @@ from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.ddp import DistributedDataParallel, WholeReplica, wrapper_of
 from procguard.adapters.torch.duplicate_data import DuplicateData
 from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.optimizer import Optimizer, Schedule
+from procguard.adapters.torch.optimizer import Optimizer, SchedulerLike
 from procguard.adapters.torch.prepared_step import PreparedStep
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.checkpoint.shards import is_dtensor, local
@@ -57,7 +57,7 @@ class PreparedModel(DistributedDataParallel):
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         output = super().forward(*args, **kwargs)
         if not torch.compiler.is_compiling() and self._duplicates is not None and torch.is_grad_enabled():
-            self._duplicates.saw_inputs((args, kwargs))
+            self._duplicates.record_inputs((args, kwargs))
         return output
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
@@ -68,7 +68,7 @@ class PreparedModel(DistributedDataParallel):
         """
         by_layout: dict[Any, list[torch.Tensor]] = {}
         with torch.no_grad():
-            for each in self._reduced:
+            for each in self._averaged:
                 layout = (each.device_mesh, each.placements) if is_dtensor(each) else None
                 gradient = torch.zeros_like(each) if each.grad is None else each.grad
                 dtype = torch.promote_types(gradient.dtype, torch.float32)
@@ -79,21 +79,21 @@ class PreparedModel(DistributedDataParallel):
             norms = torch.cat([each.full_tensor() if is_dtensor(each) else each for each in stacks])
             total = torch.linalg.vector_norm(norms, norm_type)
             factor = (max_norm / (total + 1e-6)).clamp(max=1.0)
-            for each in self._reduced:
+            for each in self._averaged:
                 if each.grad is not None:
                     local(each.grad).mul_(factor)
         return total
 
     def __getattr__(self, name: str) -> Any:
-        return _attribute(self, name)
+        return _getattr_or_forward(self, name)
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         return ModelCopy, (self.module,)
 
-    def _ready(self, parameter: torch.Tensor) -> None:
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
         if self._duplicates is not None:
-            self._duplicates.saw_gradient(parameter.grad)
-        super()._ready(parameter)
+            self._duplicates.record_gradient(parameter.grad)
+        super()._on_gradient(parameter)
 
     def _before_forward(self) -> None:
         super()._before_forward()
@@ -121,10 +121,10 @@ class ModelCopy(nn.Module):
         return self.module(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
-        return _attribute(self, name)
+        return _getattr_or_forward(self, name)
 
 
-def _attribute(wrapper: nn.Module, name: str) -> Any:
+def _getattr_or_forward(wrapper: nn.Module, name: str) -> Any:
     try:
         return nn.Module.__getattr__(wrapper, name)
     except AttributeError:
@@ -142,14 +142,16 @@ class PreparedOptimizer(Optimizer):
         self,
         manager: TrainingManager,
         optim: torch.optim.Optimizer,
-        scheduler: Schedule | None,
+        scheduler: SchedulerLike | None,
         scheduler_interval: str,
         shared: PreparedStep,
     ) -> None:
         super().__init__(manager, optim, None if scheduler_interval == "manual" else scheduler)
         self.scheduler, self.scheduler_interval = scheduler, scheduler_interval
-        self._shared = shared  # keeps the gradient hooks alive even if the script drops the model wrapper
-        self._last_position = (-1, 0)
+        self._prepared_step = (
+            shared  # keeps the gradient hooks alive even if the script drops the model wrapper
+        )
+        self._last_scheduler_position = (-1, 0)
         """Recorded by ``advance_scheduler``, to detect a training loop that also steps the scheduler."""
         shared.optimizers.append(self)
 
@@ -160,45 +162,49 @@ class PreparedOptimizer(Optimizer):
         weights provisionally and return whether they did. Their updates are rolled back if the commit fails.
         """
         if "found_inf" in self.__dict__ and (scaler := _calling_scaler()) is not None:
-            self._shared.discovered.use_scaler(scaler)
+            self._prepared_step.discovered.use_scaler(scaler)
         if self.manager.is_in_step():
-            for model in self._averaging():
+            for model in self._optimized_models():
                 model.end_failed_step()
         return super().step(closure)
 
-    def _averaging(self) -> Collection[Any]:
-        models = self._shared.models
-        return models if len(models) == 1 else [each for each in models if each in self._wrappers()]
+    def _optimized_models(self) -> Collection[Any]:
+        models = self._prepared_step.models
+        return models if len(models) == 1 else [each for each in models if each in self._ddp_wrappers()]
 
     def _commit(self) -> bool:
-        return self._shared.step(self, self._apply)
+        return self._prepared_step.step(self, self._apply)
 
     def advance_scheduler(self, steps: int, epochs: int) -> None:
         """Advance the scheduler by ``steps`` or by ``epochs``, depending on ``scheduler_interval``."""
         if self.scheduler is not None and self.scheduler_interval != "manual":
             for _ in range(steps if self.scheduler_interval == "step" else epochs):
                 self.scheduler.step()
-            self._last_position = self._position()
+            self._last_scheduler_position = self._scheduler_position()
 
-    def _position(self) -> tuple[int, int]:
+    def _scheduler_position(self) -> tuple[int, int]:
         return self.manager.current_step(), getattr(self.scheduler, "last_epoch", 0)
 
     def _begin_step(self) -> None:
-        is_begun_elsewhere = self._shared.sampler is not None or loop_of(self.manager).is_in_iteration
+        is_begun_elsewhere = self._prepared_step.sampler is not None or loop_of(self.manager).is_in_iteration
         if not (is_begun_elsewhere or self.manager.is_in_step()):
             self.manager.exit_if_stopped()  # exit now, before the training loop consumes another batch
             super()._begin_step()
 
-    def _why_no_step(self) -> str:
+    def _no_step_message(self) -> str:
         return (
             "no step is in progress; a batch of the loader starts one, or zero_grad() if there is no loader. "
             "Pass all optimizers to prepare() in a list. The step ends once each of them has stepped, so an "
             "optimizer that steps several times on one batch must come first"
         )
 
-    def _problem(self) -> str | None:
-        position, sampler, models = self._position(), self._shared.sampler, self._shared.models
-        if position[0] == self._last_position[0] and position != self._last_position:
+    def _misuse_message(self) -> str | None:
+        position, sampler, models = (
+            self._scheduler_position(),
+            self._prepared_step.sampler,
+            self._prepared_step.models,
+        )
+        if position[0] == self._last_scheduler_position[0] and position != self._last_scheduler_position:
             return (
                 "scheduler.step() was called by the training loop, but optimizer.step() already advances the "
                 "scheduler passed to prepare(); remove that call, or keep it and do not pass the scheduler"
@@ -209,16 +215,16 @@ class PreparedOptimizer(Optimizer):
                 "batches; call it once after each loop over loader.micro_batches()"
             )
         if len(models) > 1:  # a step need not use every model
-            used = {wrapper_of(each) for each in self._with_gradients()}
+            used = {wrapper_of(each) for each in self._parameters_with_grad()}
             models = [each for each in models if each in used and each.has_reduced()]
         if any(model.has_reduced() for model in models):
-            for each in self._with_gradients():
-                if not any(model.averages(each) for model in self._shared.models):
-                    return str(foreign_parameter(each))
+            for each in self._parameters_with_grad():
+                if not any(model.averages(each) for model in self._prepared_step.models):
+                    return str(unknown_parameter_error(each))
             return None
-        return super()._problem()
+        return super()._misuse_message()
 
-    def _with_gradients(self) -> list[torch.Tensor]:
+    def _parameters_with_grad(self) -> list[torch.Tensor]:
         groups = self.param_groups
         return [
             each
@@ -238,7 +244,7 @@ def _calling_scaler() -> GradScaler | None:
     return None
 
 
-def foreign_parameter(parameter: torch.Tensor) -> UsageError:
+def unknown_parameter_error(parameter: torch.Tensor) -> UsageError:
     """Return the error for a parameter that is in the optimizer but not in any prepared model."""
     return UsageError(
         f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the model passed to "

@@ -52,10 +52,10 @@ class PreparedStep:
         self.optimizers: list[Any] = []
         self._updates = Updates(optimizers)
         self._duplicates = duplicates
-        self._watches_decay = sampler is not None
+        self._checks_lr_decay = sampler is not None
         self._mismatches = 0
         if len(optimizers) > 1:
-            loop_of(manager).updates = weakref.ref(self)
+            loop_of(manager).prepared_step = weakref.ref(self)
 
     @property
     def has_updates(self) -> bool:
@@ -69,7 +69,7 @@ class PreparedStep:
         they can be rolled back.
         """
         manager, index = self._manager, self.optimizers.index(optimizer)
-        if self._updates.add(index):
+        if self._updates.record_step(index):
             return self._commit(update)
         if self._updates.counts[index] > UPDATES_MAX:
             raise UsageError(
@@ -96,7 +96,7 @@ class PreparedStep:
         manager, sampler, stepped = self._manager, self.sampler, list(self._updates.counts)
         epoch, committed = 0 if sampler is None else sampler.epoch, False
         try:
-            self.discovered.agree()
+            self.discovered.sync_plateau_schedulers()
             if self._duplicates is not None:
                 self._duplicates.compare()
             committed = manager.should_commit()
@@ -110,8 +110,8 @@ class PreparedStep:
         epochs = 0 if sampler is None else sampler.epoch - epoch
         for index, optimizer in enumerate(self.optimizers):
             optimizer.advance_scheduler(steps=int(index in stepped), epochs=epochs)
-        if self._watches_decay:
-            self._watches_decay = not (epoch or epochs or self._warn_of_decay())
+        if self._checks_lr_decay:
+            self._checks_lr_decay = not (epoch or epochs or self._warn_if_lr_decays_fast())
         return True
 
     def _check_mismatch(self) -> None:
@@ -130,7 +130,7 @@ class PreparedStep:
                     "manager.current_step(), not by enumerate(loader), a loss or a random number"
                 )
 
-    def _warn_of_decay(self) -> bool:
+    def _warn_if_lr_decays_fast(self) -> bool:
         for each in self.optimizers:
             scheduler = each.scheduler
             if each.scheduler_interval == "step" and isinstance(scheduler, (StepLR, ExponentialLR)):

@@ -28,7 +28,7 @@ StreamWait = Callable[[], None]
 class WaitHandles(NamedTuple):
     """Callbacks for waiting on a collective in flight. Those that a backend does not support are None."""
 
-    order: StreamWait | None = None
+    stream_wait: StreamWait | None = None
     wait_briefly: Callable[[], None] | None = None
     """Blocks for a few milliseconds at most. Avoids a thread handoff if the collective finishes that soon."""
     is_computing: Callable[[], bool] | None = None
@@ -56,14 +56,14 @@ class TorchQuorum(GroupQuorum):
 
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
         super().__init__(place, timeout_s, on_end)
-        self._launching = threading.Lock()
+        self._launch_lock = threading.Lock()
         """Serializes backend calls. They can block, so ending the quorum must never take this lock."""
         self._backend: Backend | None = None
 
     def adopt(self, backend: Backend) -> None:
         """Attach an already connected backend, and mark the quorum as ready for collectives."""
         self.attach(backend)
-        self.finish(self.forming)
+        self.finish(self.connect_task)
 
     def attach(self, backend: Backend) -> None:
         """Use this backend from now on, or close it if the quorum has already ended."""
@@ -82,7 +82,7 @@ class TorchQuorum(GroupQuorum):
     def launch(self, task: Task) -> WaitHandles:
         """Start a task that has already been registered. With a single replica, it completes immediately."""
         problem: Exception | None = None
-        with self._launching:
+        with self._launch_lock:
             with self._lock:
                 if task not in self._tasks:
                     return WaitHandles()
@@ -127,14 +127,14 @@ class TorchQuorum(GroupQuorum):
 
 
 def backend_error(what: str, error: BaseException, place: Place) -> CollectiveError:
-    text = f"{what}: {first_line(error)}"
+    text = f"{what}: {short_error_message(error)}"
     if "Duplicate GPU" in text:
         fix = "give each replica its own GPUs with CUDA_VISIBLE_DEVICES, or pass pg=ProcessGroupGloo()"
         return DeviceConflict(f"{text}; {fix}", place.quorum_id)
     return CollectiveError(text, place.quorum_id)
 
 
-def first_line(error: BaseException) -> str:
+def short_error_message(error: BaseException) -> str:
     """Return an error's message without PyTorch's stack trace, source paths and advice."""
     text = (str(error).strip().splitlines() or [type(error).__name__])[0].partition(" This is typically ")[0]
     if reason := str(error).partition("Last error:")[2].strip():  # NCCL appends the root cause here

@@ -22,9 +22,9 @@ BUCKETS_IN_FLIGHT = 3
 
 
 @dataclass
-class _Transit:
+class _BucketInFlight:
     flat: torch.Tensor
-    average: Callable[[torch.Tensor], Any]
+    allreduce_shard: Callable[[torch.Tensor], Any]
     scatter: Any
     received: torch.Tensor | None = None
     """With Gloo, the all-to-all output: every rank's version of this rank's shard, not yet summed."""
@@ -48,11 +48,11 @@ class RankExchange:
         self._size, self._rank = group.size(), group.rank()
         self._stream = _side_stream(device) if device.type == "cuda" else None
         self._uses_nccl = device.type == "cuda" and "nccl" in dist.get_backend_config(group)
-        self._scattering: deque[_Transit] = deque()
-        self._averaging: deque[_Transit] = deque()
+        self._scattering: deque[_BucketInFlight] = deque()
+        self._averaging: deque[_BucketInFlight] = deque()
         self._gathers: list[Any] = []
 
-    def start(self, flat: torch.Tensor, average: Callable[[torch.Tensor], Any]) -> None:
+    def start(self, flat: torch.Tensor, allreduce_shard: Callable[[torch.Tensor], Any]) -> None:
         """Start reducing a bucket. Its size must be a multiple of the number of ranks.
 
         Args:
@@ -61,12 +61,12 @@ class RankExchange:
         with self._in_side_stream():
             if self._uses_nccl:
                 scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-                work = scatter(self._part(flat), flat, group=self._group, async_op=True)
-                self._scattering.append(_Transit(flat, average, work))
+                work = scatter(self._local_shard(flat), flat, group=self._group, async_op=True)
+                self._scattering.append(_BucketInFlight(flat, allreduce_shard, work))
             else:  # use all-to-all, because Gloo implements reduce-scatter as a full all-reduce
                 received = torch.empty_like(flat)
                 work = dist.all_to_all_single(received, flat, group=self._group, async_op=True)
-                self._scattering.append(_Transit(flat, average, work, received))
+                self._scattering.append(_BucketInFlight(flat, allreduce_shard, work, received))
             while len(self._scattering) > (0 if self._uses_nccl else 1):
                 self._average_next()
             if len(self._scattering) + len(self._averaging) > BUCKETS_IN_FLIGHT:
@@ -90,13 +90,13 @@ class RankExchange:
         if self._stream is not None:
             torch.cuda.current_stream(self._stream.device).wait_stream(self._stream)
 
-    def _part(self, flat: torch.Tensor) -> torch.Tensor:
+    def _local_shard(self, flat: torch.Tensor) -> torch.Tensor:
         return flat.view(self._size, -1)[self._rank]
 
     def _average_next(self) -> None:
         transit = self._scattering.popleft()
         self._wait(transit.scatter)
-        part = self._part(transit.flat)
+        part = self._local_shard(transit.flat)
         if transit.received is not None:
             first, second, *others = transit.received.view(self._size, -1)
             torch.add(first, second, out=part)
@@ -104,7 +104,7 @@ class RankExchange:
                 part += other
         transit.scatter = transit.received = None
         self._averaging.append(transit)
-        transit.work = transit.average(part)
+        transit.work = transit.allreduce_shard(part)
 
     def _gather_next(self) -> None:
         transit = self._averaging.popleft()
@@ -112,7 +112,9 @@ class RankExchange:
             transit.work.synchronize()
         if self._uses_nccl:
             gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-            self._gathers.append(gather(transit.flat, self._part(transit.flat), self._group, async_op=True))
+            self._gathers.append(
+                gather(transit.flat, self._local_shard(transit.flat), self._group, async_op=True)
+            )
             return
         # Broadcast each shard instead of using Gloo's all-gather, which copies the data twice.
         for rank, part in enumerate(transit.flat.view(self._size, -1)):

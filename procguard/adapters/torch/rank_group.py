@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from procguard.adapters.torch.quorum import first_line
+from procguard.adapters.torch.quorum import short_error_message
 from procguard.errors import CheckpointError, ReplicaGroupLost, UsageError
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class RankGroup:
         self._wait(dist.all_gather(gathered, own, self._group, async_op=True))
         return [json.loads(each.numpy().tobytes()) for each in gathered]
 
-    def together(self, function: Callable[[], T]) -> T:
+    def run_on_all_ranks(self, function: Callable[[], T]) -> T:
         """Call ``function``. If any rank raises ``UsageError`` or ``CheckpointError``, all ranks do."""
         try:
             result = function()
@@ -78,6 +78,6 @@ class RankGroup:
             except RuntimeError as error:
                 if has_ended:
                     raise ReplicaGroupLost(
-                        f"another rank has failed ({first_line(error)}); restart all ranks"
+                        f"another rank has failed ({short_error_message(error)}); restart all ranks"
                     ) from None
             self.check()

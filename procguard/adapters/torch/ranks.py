@@ -6,7 +6,7 @@ import zlib
 
 from procguard.env import TrainerSettings
 
-NAMED_REPLICAS = 1 << 16
+REPLICA_ID_HASH_RANGE = 1 << 16
 
 
 def job_rank() -> int:
@@ -21,5 +21,5 @@ def job_rank() -> int:
     settings = TrainerSettings.read()
     replica = settings.replica_group_id
     if replica is None:
-        replica = zlib.crc32((settings.replica_id or "").encode()) % NAMED_REPLICAS
+        replica = zlib.crc32((settings.replica_id or "").encode()) % REPLICA_ID_HASH_RANGE
     return replica * (settings.group_world_size or 1) + (settings.group_rank or 0)

@@ -16,8 +16,8 @@ import torch.distributed as dist
 
 from procguard.adapters.torch.bucket import Bucket
 from procguard.adapters.torch.launch_order import LaunchOrder
-from procguard.adapters.torch.loop import share_of
-from procguard.adapters.torch.nonfinite import FINITE_BEFORE, FiniteCheck
+from procguard.adapters.torch.loop import contribution_of
+from procguard.adapters.torch.nonfinite import LAST_CHECK_FINITE, FiniteCheck
 from procguard.adapters.torch.rank_exchange import RankExchange
 from procguard.adapters.torch.readback import Readback
 from procguard.adapters.torch.running_statistics import RunningStatistics
@@ -28,7 +28,7 @@ POSITION, FLAGS = 0, 1
 """Offsets into the extra values at the end of each bucket. See ``Reduction``."""
 
 
-class Reduces(Protocol):
+class ReductionManager(Protocol):
     """The Manager methods that gradient averaging uses."""
 
     def require_alike(self, description: str) -> Callable[[], None]: ...
@@ -96,41 +96,41 @@ class Reduction:
         self._stream: Any = None
         self._has_failed = False
         self.step = manager.steps_begun()
-        self.gives_frozen = False
+        self.is_non_participant = False
         """If True, frozen parameters also receive gradients, because healing may unfreeze them."""
         self._quorum_id = 0
         self._order = order
-        self._scale = self._share() / ranks
+        self._scale = self._replica_weight() / ranks
         learned = None if order is None else order.begin(self._quorum_id, len(buckets))
-        self._sequence = learned or list(range(len(buckets)))
+        self._bucket_order = learned or list(range(len(buckets)))
         self._measures_order = order is not None and learned is None and len(buckets) > 1
         self._statistics = statistics
         self._check = check
         if self._check is not None:
             self._check.begin()
-        self._defers = self._check is not None and self._check.defers
+        self._waits_for_backward = self._check is not None and self._check.defers_allreduce
         """Whether all communication waits until backward has ended and the gradients have been checked."""
-        self._can_be_late = device.type == "cuda" and getattr(manager, "confirms_steps", False)
+        self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
 
         The values that it reads may fail the step. Postponing it therefore requires a barrier before each
         commit, so that no peer commits in the meantime.
         """
-        self._judges_late = self._can_be_late and not self._defers
-        self._unread: Readback | None = None
-        if not self._defers:
+        self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
+        self._pending_readback: Readback | None = None
+        if not self._waits_for_backward:
             self._reduce_statistics()
 
-    def awaits(self, bucket: int, index: int) -> bool:
+    def is_gradient_pending(self, bucket: int, index: int) -> bool:
         return index in self._missing[bucket]
 
     def ready(self, bucket: int, index: int) -> None:
         """Copy a gradient into its bucket, and start reducing the buckets that are complete."""
-        self._take(bucket, index)
+        self._copy_to_bucket(bucket, index)
         if self._exchange is not None:
             self._exchange.poll()
-        while not self._defers and self._started < len(self._sequence):
-            if self._missing[self._sequence[self._started]]:
+        while not self._waits_for_backward and self._started < len(self._bucket_order):
+            if self._missing[self._bucket_order[self._started]]:
                 break
             self._start_next()
 
@@ -146,27 +146,27 @@ class Reduction:
             raise error
         for number, missing in enumerate(self._missing):
             for index in sorted(missing):
-                self._take(number, index)
-        if self._defers:
-            self._judge()
+                self._copy_to_bucket(number, index)
+        if self._waits_for_backward:
+            self._handle_nonfinite()
             self._reduce_statistics()
-        while self._started < len(self._sequence):
+        while self._started < len(self._bucket_order):
             self._start_next()
         if self._exchange is not None:
             self._exchange.finish()
         while self._works:
             self._works.pop(0).synchronize()
-        self._read_notes()
+        self._read_extras()
         for bucket in self._buckets:
-            bucket.end()
+            bucket.release_if_sharded()
 
-    def conclude(self) -> None:
+    def sync_before_commit(self) -> None:
         """Complete the GPU-to-host sync if ``finish`` postponed it. This can still fail the step."""
-        unread, self._unread = self._unread, None
+        unread, self._pending_readback = self._pending_readback, None
         if unread is not None and self._manager.errored() is None:  # a sync could hang after a failure
-            self._apply_notes(unread.values(), is_late=True)
+            self._apply_extras(unread.values(), is_late=True)
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Abandon an interrupted backward pass.
 
         If any bucket has already been sent, the step fails, because another backward pass would send that
@@ -177,9 +177,9 @@ class Reduction:
             work.give_up(error)
         if self._started and self.step == self._manager.steps_begun():
             self.fail(error)
-        for number in self._sequence[: self._started]:
+        for number in self._bucket_order[: self._started]:
             if (bucket := self._buckets[number]).flat is not None:
-                bucket.lose(bucket.flat)
+                bucket.discard_buffer(bucket.flat)
 
     def fail(self, error: Exception) -> None:
         """Prevent the step from committing."""
@@ -190,21 +190,21 @@ class Reduction:
         """Prevent the step from committing, without blaming this replica or its batch."""
         self.fail(CollectiveError(reason, self._quorum_id))
 
-    def _share(self) -> float:
+    def _replica_weight(self) -> float:
         try:
-            self.gives_frozen = not self._manager.is_participating()
+            self.is_non_participant = not self._manager.is_participating()
             if hasattr(self._manager, "quorum_id"):
                 self._quorum_id = self._manager.quorum_id()
-            if self.gives_frozen and self._manager.batch_number() is not None:
+            if self.is_non_participant and self._manager.batch_number() is not None:
                 raise ProcGuardError("this replica could not heal, so the average would lack its gradients")
-            return share_of(self._manager).weight
+            return contribution_of(self._manager).weight
         except UsageError:
             raise
         except Exception as error:  # noqa: BLE001  # e.g. no quorum; should_commit raises the error again
             self.fail(error)
             return 1.0
 
-    def _take(self, number: int, index: int) -> None:
+    def _copy_to_bucket(self, number: int, index: int) -> None:
         bucket, missing = self._buckets[number], self._missing[number]
         missing.remove(index)
         if not missing:
@@ -217,40 +217,40 @@ class Reduction:
         if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
             # Check a gradient for non-finite values before copying it, so that the copy hits the cache.
             self._check.add(local(gradient).detach())
-        bucket.take(index, self._scale, gives_frozen=self.gives_frozen)
+        bucket.copy_gradient(index, self._scale, include_frozen=self.is_non_participant)
 
     def _are_finite(self, check: FiniteCheck) -> torch.Tensor | None:
-        return check.are_finite(bool(self._scale) and not self.gives_frozen)
+        return check.are_finite(bool(self._scale) and not self.is_non_participant)
 
-    def _judge(self) -> None:
+    def _handle_nonfinite(self) -> None:
         """Handle non-finite gradients by failing the step or by replacing them with zeros."""
         if self._check is None:
             return
         are_finite = self._are_finite(self._check)
-        if self._check.judge(None if are_finite is None else bool(are_finite)):
+        if self._check.decide_exclusion(None if are_finite is None else bool(are_finite)):
             self._scale = 0.0
             for bucket in self._buckets:
                 for index in range(len(bucket.parameters)):
-                    bucket.take(index, 0.0)
+                    bucket.copy_gradient(index, 0.0)
 
     def _reduce_statistics(self) -> None:
-        excludes = self._check is not None and self._check.excludes
+        excludes = self._check is not None and self._check.exclusion_enabled
         if (values := self._statistics.gather(self._scale, repair=excludes)) is not None:
             if self._local_group is not None:
                 dist.all_reduce(values, group=self._local_group)
             self._reduce(values)
 
     def _start_next(self) -> None:
-        number = self._sequence[self._started]
+        number = self._bucket_order[self._started]
         self._started += 1
-        notes = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
-        if self._started == len(self._sequence):
-            if not (self._defers or self._judges_late):
-                self._judge()  # may fail the step; peers cannot have committed yet
-            if self._check is not None and self._check.excludes:
-                notes |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
+        extras = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
+        if self._started == len(self._bucket_order):
+            if not (self._waits_for_backward or self._postpones_finite_check):
+                self._handle_nonfinite()  # may fail the step; peers cannot have committed yet
+            if self._check is not None and self._check.exclusion_enabled:
+                extras |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
         bucket = self._buckets[number]
-        flat = bucket.operand(notes)
+        flat = bucket.tensor_to_reduce(extras)
         average = partial(self._reduce, on_lost=partial(_replace_memory, bucket, bucket.flat, self._stream))
         if self._exchange is None:
             average(flat)
@@ -270,7 +270,7 @@ class Reduction:
         self._works.append(work)
         return work
 
-    def _read_notes(self) -> None:
+    def _read_extras(self) -> None:
         check = self._check
         if any(bucket.flat is None for bucket in self._buckets):
             return  # a bucket's reduction was aborted, so the step has failed
@@ -279,57 +279,61 @@ class Reduction:
             # While a joining replica runs its warm-up step, no replica contributes gradients, so every
             # parameter looks unused. Keep ``.grad`` anyway, because the training loop expects it.
             if (
-                bucket.may_have_unused(contributed=not self.gives_frozen)
+                bucket.may_have_unused(contributed=not self.is_non_participant)
                 and not self._manager.is_rehearsing()
             ):
                 wanted["uses", number] = bucket.use_counts()
-        is_urgent = bool(wanted) or not self._can_be_late or (check is not None and check.expects_exclusion)
+        is_urgent = (
+            bool(wanted) or not self._can_postpone_sync or (check is not None and check.expects_exclusion)
+        )
         if self._measures_order:
-            wanted["positions"] = torch.stack([each.notes()[POSITION].real.float() for each in self._buckets])
-        if check is not None and check.excludes:
-            wanted["flags"] = self._buckets[self._sequence[-1]].notes()[FLAGS:]
-        if check is not None and self._judges_late:
+            wanted["positions"] = torch.stack(
+                [each.extras()[POSITION].real.float() for each in self._buckets]
+            )
+        if check is not None and check.exclusion_enabled:
+            wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]
+        if check is not None and self._postpones_finite_check:
             if (are_finite := self._are_finite(check)) is None:
-                check.judge(None)
+                check.decide_exclusion(None)
             else:
                 wanted["finite"] = are_finite
         if wanted and is_urgent:
-            self._apply_notes(Readback(wanted).values(), is_late=False)
+            self._apply_extras(Readback(wanted).values(), is_late=False)
         elif wanted:
-            self._unread = Readback(wanted)
+            self._pending_readback = Readback(wanted)
 
-    def _apply_notes(self, notes: dict[Hashable, list[float]], *, is_late: bool) -> None:
-        if self._check is not None and "finite" in notes:
-            self._check.judge(bool(notes["finite"][0]))
+    def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
+        if self._check is not None and "finite" in extras:
+            self._check.decide_exclusion(bool(extras["finite"][0]))
         if self._has_failed or self._manager.errored() is not None:
             return  # the step has failed, so the extras were not reduced
-        if self._order is not None and "positions" in notes:
-            self._order.propose(self._quorum_id, notes["positions"])
+        if self._order is not None and "positions" in extras:
+            self._order.propose(self._quorum_id, extras["positions"])
         correction = 1.0
-        if self._check is not None and "flags" in notes:
-            correction = self._check.correction(notes["flags"], self._rank, is_late=is_late)
+        if self._check is not None and "flags" in extras:
+            correction = self._check.rescale_factor(extras["flags"], self._rank, gradients_in_use=is_late)
         if correction != 1:
             self._statistics.rescale(correction)
         for number, bucket in enumerate(self._buckets):
             if correction != 1:
-                bucket.operand({}).mul_(correction)
-            if ("uses", number) in notes:
-                bucket.drop_unused(notes["uses", number])
+                bucket.tensor_to_reduce({}).mul_(correction)
+            if ("uses", number) in extras:
+                bucket.drop_unused(extras["uses", number])
 
 
-def notes_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: int) -> int:
-    if check is not None and check.excludes:
-        return FLAGS + FINITE_BEFORE + ranks
+def num_extras_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: int) -> int:
+    if check is not None and check.exclusion_enabled:
+        return FLAGS + LAST_CHECK_FINITE + ranks
     return 0 if order is None else FLAGS
 
 
 def _replace_memory(bucket: Bucket, flat: torch.Tensor, stream: Any) -> None:
     """Give a bucket new memory, allocated on the same CUDA stream as its old memory."""
     if stream is None:
-        bucket.lose(flat)
+        bucket.discard_buffer(flat)
         return
     current = torch.cuda.current_stream(stream.device)
     stream.wait_stream(current)
     with torch.cuda.stream(stream):
-        bucket.lose(flat)
+        bucket.discard_buffer(flat)
     current.wait_stream(stream)

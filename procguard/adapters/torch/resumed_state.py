@@ -19,12 +19,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from procguard.adapters.torch.state_difference import listed
+from procguard.adapters.torch.state_difference import format_keys
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.checkpoint.state_tree import transform
 from procguard.client.step.train_state import StateFns
 
-SAMPLE = 8
+FINGERPRINT_NUMEL = 8
 
 _log = logging.getLogger(__name__)
 
@@ -42,15 +42,19 @@ class ResumedState:
         self,
         model: nn.Module,
         optimizers: Sequence[Any],
-        script_parts: Callable[[], Mapping[str, StateFns]],
+        get_registered_state: Callable[[], Mapping[str, StateFns]],
         reload_model: Callable[[], None],
         *,
-        is_in_epoch: bool,
+        is_mid_epoch: bool,
     ) -> None:
-        self._optimizers, self._script_parts, self._reload_model = optimizers, script_parts, reload_model
-        self._is_in_epoch = is_in_epoch
+        self._optimizers, self._get_registered_state, self._reload_model = (
+            optimizers,
+            get_registered_state,
+            reload_model,
+        )
+        self._is_mid_epoch = is_mid_epoch
         self._parameters = dict(model.named_parameters())
-        self._weights = self._sample()
+        self._weights = self._fingerprint_weights()
         self._resumed_groups = self._copy_groups()
         self._groups: list[dict[str, Any]] = []
         self._parts: dict[str, Any] | None = None
@@ -59,13 +63,13 @@ class ResumedState:
         """Take the snapshot. Call after the script's setup, just before ``loader.epochs`` yields an epoch."""
         if self._parts is None:
             self._restore_weights()
-            self._parts = self._copy_parts() if self._is_in_epoch else {}
-            if self._is_in_epoch:
+            self._parts = self._copy_parts() if self._is_mid_epoch else {}
+            if self._is_mid_epoch:
                 self._groups = self._copy_groups()
             else:
                 self._weights = {}
 
-    def epoch_replayed(self) -> None:
+    def on_epoch_skipped(self) -> None:
         """Revert hyperparameter changes made while the loop repeated an already completed epoch.
 
         For example, ``for epoch in range(n)`` starts at 0 again after a resume. The loader yields no batches
@@ -74,22 +78,22 @@ class ResumedState:
         if self._parts is None:
             self._parts = self._copy_parts()
         self._restore_groups(self._resumed_groups)
-        self._groups = self._resumed_groups if self._is_in_epoch else []
+        self._groups = self._resumed_groups if self._is_mid_epoch else []
 
-    def loop_replays(self) -> None:
+    def on_loop_restarted(self) -> None:
         """Revert hyperparameter changes since a mid-epoch resume. Call when the loop restarts at epoch 0."""
-        if self._is_in_epoch:
-            self.epoch_replayed()
+        if self._is_mid_epoch:
+            self.on_epoch_skipped()
 
     def restore(self) -> None:
         """Restore the weights, hyperparameters and registered state. Call before the first step."""
         self._restore_weights()
         self._restore_groups(self._groups)
-        parts = self._script_parts()
+        parts = self._get_registered_state()
         for key, state in (self._parts or {}).items():
             parts[key].load(transform(state, lambda path, value: value))
 
-    def _sample(self) -> dict[str, tuple[int, bytes]]:
+    def _fingerprint_weights(self) -> dict[str, tuple[int, bytes]]:
         """Return each parameter's version counter and first few bytes, to detect later changes.
 
         The bytes are needed because a write through ``.data`` does not increment the version counter.
@@ -97,37 +101,37 @@ class ResumedState:
         return {name: (each._version, _first_bytes(local(each))) for name, each in self._parameters.items()}
 
     def _restore_weights(self) -> None:
-        now = self._sample() if self._weights else {}
+        now = self._fingerprint_weights() if self._weights else {}
         if changed := [name for name, sample in self._weights.items() if sample != now[name]]:
             _log.warning(
                 "The script changed %s after the job had resumed, so the model is loaded from the checkpoint "
                 "again. Initialize or load weights before prepare()",
-                listed(changed),
+                format_keys(changed),
             )
             self._reload_model()
-            self._weights = self._sample()
+            self._weights = self._fingerprint_weights()
 
     def _copy_parts(self) -> dict[str, Any]:
-        return {key: transform(each.save(), _host_copy) for key, each in self._script_parts().items()}
+        return {key: transform(each.save(), _host_copy) for key, each in self._get_registered_state().items()}
 
     def _copy_groups(self) -> list[dict[str, Any]]:
-        return [copy_group(group) for each in self._optimizers for group in each.param_groups]
+        return [copy_hyperparameters(group) for each in self._optimizers for group in each.param_groups]
 
     def _restore_groups(self, copies: list[dict[str, Any]]) -> None:
         groups = [group for each in self._optimizers for group in each.param_groups]
         for group, values in zip(groups, copies, strict=False):
-            restore_group(group, values)
+            restore_hyperparameters(group, values)
 
 
-def copied(state: Any) -> Any:
+def clone_state(state: Any) -> Any:
     return transform(state, lambda path, value: value.clone() if isinstance(value, torch.Tensor) else value)
 
 
-def copy_group(group: dict[str, Any]) -> dict[str, Any]:
-    return {key: copied(value) for key, value in group.items() if key not in ("params", "param_names")}
+def copy_hyperparameters(group: dict[str, Any]) -> dict[str, Any]:
+    return {key: clone_state(value) for key, value in group.items() if key not in ("params", "param_names")}
 
 
-def restore_group(group: dict[str, Any], values: dict[str, Any]) -> None:
+def restore_hyperparameters(group: dict[str, Any], values: dict[str, Any]) -> None:
     """Set a parameter group's hyperparameters. Tensors are updated in place to keep CUDA graphs valid."""
     for key, value in values.items():
         if isinstance(group.get(key), torch.Tensor):
@@ -137,7 +141,7 @@ def restore_group(group: dict[str, Any], values: dict[str, Any]) -> None:
 
 
 def _first_bytes(tensor: torch.Tensor) -> bytes:
-    values = tensor.detach().as_strided((min(SAMPLE, tensor.numel()),), (1,))
+    values = tensor.detach().as_strided((min(FINGERPRINT_NUMEL, tensor.numel()),), (1,))
     return bytes(values.cpu().view(torch.uint8).tolist())
 
 

@@ -41,7 +41,7 @@ class DistributedSampler(TorchSampler):
         num_replicas: int | None = None,
         **kwargs: Any,
     ) -> None:
-        rank, size = _group(group_rank, num_replicas)
+        rank, size = _resolve_rank_and_size(group_rank, num_replicas)
         _check("replica_rank", replica_rank, "num_replica_groups", num_replica_groups)
         _check("group_rank", rank, "num_replicas", size)
         self.global_rank = rank + size * replica_rank
@@ -49,7 +49,7 @@ class DistributedSampler(TorchSampler):
         super().__init__(dataset, num_replicas=self.global_world_size, rank=self.global_rank, **kwargs)
 
 
-def _group(rank: int | None, size: int | None) -> tuple[int, int]:
+def _resolve_rank_and_size(rank: int | None, size: int | None) -> tuple[int, int]:
     is_known = dist.is_available() and dist.is_initialized()
     if rank is None:
         rank = dist.get_rank() if is_known else int(os.environ.get("RANK", "0"))
@@ -58,8 +58,9 @@ def _group(rank: int | None, size: int | None) -> tuple[int, int]:
     return rank, size
 
 
-def _check(what: str, rank: int, counted: str, count: int) -> None:
+def _check(what: str, rank: int, count_name: str, count: int) -> None:
     if not 0 <= rank < count:
         raise UsageError(
-            f"{what} {rank} of {counted} {count}: a rank must be at least 0 and less than the number of ranks"
+            f"{what} {rank} of {count_name} {count}: a rank must be at least 0 and less than the number of "
+            "ranks"
         )

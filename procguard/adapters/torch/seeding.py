@@ -9,14 +9,14 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-SEEDS = 2**32
+SEED_MODULUS = 2**32
 STRIDE = 0x9E3779B1
 """Multiplies the base seed, so that runs with adjacent base seeds do not reuse each other's batch seeds."""
 
 
 def batch_seed(seed: int, number: int) -> int:
     """Return the seed for a micro-batch's forward pass, given its index since the start of the job."""
-    return (seed * STRIDE + number) % SEEDS
+    return (seed * STRIDE + number) % SEED_MODULUS
 
 
 def derived_seed(seed: int, *position: int) -> int:

@@ -48,7 +48,7 @@ class ShardReaders:
         if shard is not None and cursor.block not in shard.blocks and cursor.block != shard.next_block:
             self._close(key)
         if key not in self._open:
-            self._open[key] = self._opened(epoch, cursor)
+            self._open[key] = self._open_shard(epoch, cursor)
         shard = self._open[key]
         shard.blocks = {number: block for number, block in shard.blocks.items() if number >= cursor.block}
         shard.request(cursor.block)
@@ -81,11 +81,11 @@ class ShardReaders:
             worker.kill()
         self._workers.clear()
 
-    def _opened(self, epoch: int, cursor: Cursor) -> _OpenShard:
+    def _open_shard(self, epoch: int, cursor: Cursor) -> _OpenShard:
         loader, key, size = self._loader, (epoch, cursor.shard), self._shards.block_size
         if not loader.num_workers:
             stream = ShardStream(self._shards, *key, cursor.block, cursor.state)
-            return _OpenShard(lambda _: stream.read(size), cursor.block, ahead=0, worker=None)
+            return _OpenShard(lambda _: stream.read(size), cursor.block, prefetch_blocks=0, worker=None)
         load = Counter(shard.worker for shard in self._open.values())
         number = min(range(loader.num_workers), key=load.__getitem__)
         if number not in self._workers:
@@ -93,12 +93,12 @@ class ShardReaders:
             arguments = self._shards, number, loader.worker_init_fn
             self._workers[number] = _WorkerProcess(context, arguments)
         worker = self._workers[number].executor
-        ahead = -(-(loader.prefetch_factor or 1) * (loader.batch_size or 1) // size)
+        prefetch_blocks = -(-(loader.prefetch_factor or 1) * (loader.batch_size or 1) // size)
 
         def request(block: int) -> Future[Block]:
             return worker.submit(_read_in_worker, key, cursor if block == cursor.block else None)
 
-        return _OpenShard(request, cursor.block, ahead, number)
+        return _OpenShard(request, cursor.block, prefetch_blocks, number)
 
     def _close(self, key: Key) -> None:
         if (number := self._open.pop(key).worker) is not None:
@@ -133,15 +133,19 @@ class _WorkerProcess:
 
 class _OpenShard:
     def __init__(
-        self, request: Callable[[int], Block | Future[Block]], block: int, ahead: int, worker: int | None
+        self,
+        request: Callable[[int], Block | Future[Block]],
+        block: int,
+        prefetch_blocks: int,
+        worker: int | None,
     ) -> None:
-        self._request, self._ahead = request, ahead
+        self._request, self._prefetch_blocks = request, prefetch_blocks
         self.worker = worker
         self.next_block = block
         self.blocks: dict[int, Block | Future[Block]] = {}
 
     def request(self, number: int) -> None:
-        while self.next_block <= number + self._ahead:
+        while self.next_block <= number + self._prefetch_blocks:
             self.blocks[self.next_block] = self._request(self.next_block)
             self.next_block += 1
 

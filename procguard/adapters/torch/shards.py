@@ -22,7 +22,7 @@ from procguard.errors import UnsupportedState, UsageError
 
 BLOCK_SAMPLES = 32
 """The default block size. A nonzero ``shuffle_buffer`` overrides it."""
-PROBE_SAMPLES = 7
+PROBE_BLOCK_SIZE = 7
 PROBE_BLOCKS = 3
 
 
@@ -77,14 +77,14 @@ class Shards:
         """
         for shard in range(self.count):
             stream = ShardStream(self, 0, shard, 0, b"")
-            blocks = [stream.read(PROBE_SAMPLES) for _ in range(PROBE_BLOCKS)]
+            blocks = [stream.read(PROBE_BLOCK_SIZE) for _ in range(PROBE_BLOCKS)]
             if not blocks[0].samples:
                 continue
             state = blocks[0].state
             for number, expected in enumerate(blocks[1:], 1):
                 if not state:
                     break
-                resumed = ShardStream(self, 0, shard, number, state).read(PROBE_SAMPLES)
+                resumed = ShardStream(self, 0, shard, number, state).read(PROBE_BLOCK_SIZE)
                 if not _equal(resumed.samples, expected.samples):
                     raise UsageError(
                         f"{self.name} yields different samples after load_state_dict(), so a failure would "

@@ -11,7 +11,7 @@ import torch
 
 from procguard.client.checkpoint.state_tree import by_path
 
-NAMED_MAX = 4
+KEYS_SHOWN_MAX = 4
 TOLERANCE_MIN, TOLERANCE_MAX = 1e-4, 2e-2
 _MISSING = object()
 
@@ -22,7 +22,7 @@ class Difference(NamedTuple):
     errors: list[str]
     """Keys that differ by more than rounding can explain."""
     rounding: list[str]
-    additional: list[str]
+    nonessential: list[str]
     """Keys outside the ``essential`` paths that were passed to ``compare``. These are never errors."""
     peer_nonfinite: list[str]
     """Keys whose values are finite on this replica, but NaN or infinite on the peer."""
@@ -49,13 +49,17 @@ def tolerance(dtype: torch.dtype, steps: int) -> float:
     return min(TOLERANCE_MAX, max(TOLERANCE_MIN, 4 * torch.finfo(dtype).eps * math.sqrt(steps)))
 
 
-def listed(keys: Sequence[str]) -> str:
-    more = f" and {len(keys) - NAMED_MAX} more" if len(keys) > NAMED_MAX else ""
-    return ", ".join(map(repr, keys[:NAMED_MAX])) + more
+def format_keys(keys: Sequence[str]) -> str:
+    more = f" and {len(keys) - KEYS_SHOWN_MAX} more" if len(keys) > KEYS_SHOWN_MAX else ""
+    return ", ".join(map(repr, keys[:KEYS_SHOWN_MAX])) + more
 
 
 def compare(
-    own: Any, peers: Any, essential: Sequence[str], compares: Callable[[str], bool], steps: int
+    local_state: Any,
+    peer_state: Any,
+    essential: Sequence[str],
+    should_compare: Callable[[str], bool],
+    steps: int,
 ) -> Difference:
     """Compare two states that were identical ``steps`` optimizer steps ago.
 
@@ -64,16 +68,16 @@ def compare(
     Args:
         essential: dotted key prefixes of the state that must match. Differences elsewhere are not errors.
     """
-    ours, theirs = by_path(own), by_path(peers)
+    ours, theirs = by_path(local_state), by_path(peer_state)
     found, prefixes = Difference([], [], [], []), tuple(f".{name}." for name in essential)
     for path in sorted(ours | theirs, key=lambda path: isinstance(ours.get(path), torch.Tensor)):
         one, other = _comparable(ours.get(path, _MISSING)), _comparable(theirs.get(path, _MISSING))
         if isinstance(one, (dict, list, tuple)) or isinstance(other, (dict, list, tuple)):
             continue
-        if compares(path) and (distance := _distance(one, other, steps)):
+        if should_compare(path) and (distance := _distance(one, other, steps)):
             key = path.strip(".")
             if not path.startswith(prefixes):
-                found.additional.append(key)
+                found.nonessential.append(key)
             elif _is_finite(one) and not _is_finite(other):
                 found.peer_nonfinite.append(key)
             else:

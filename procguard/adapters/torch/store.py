@@ -28,7 +28,7 @@ from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import Kind, greet, split_handle
 from procguard.adapters.torch.backends import check_gloo_interfaces
 
-ANSWER_TIMEOUT_S = 0.5
+PROBE_TIMEOUT_S = 0.5
 POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
 
 
@@ -48,7 +48,8 @@ def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected
     while True:
         mine = {key: store.get(key) for key in _keys(store, place.rank) if key not in known}
         reports = [
-            msgpack.decode(text) for text in _gather(ring, place, msgpack.encode((is_connected(), mine)))
+            msgpack.decode(payload)
+            for payload in _gather(ring, place, msgpack.encode((is_connected(), mine)))
         ]
         if all(connected for connected, _ in reports):
             return
@@ -61,15 +62,15 @@ def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected
             pause_s = min(pause_s * 2, POLL_S_MAX)
 
 
-def _gather(ring: RingProcessGroup, place: Place, text: bytes) -> list[bytes]:
+def _gather(ring: RingProcessGroup, place: Place, payload: bytes) -> list[bytes]:
     """All-gather byte strings, by summing zeroed buffers in which each rank fills its own slice."""
     sizes = np.zeros(place.world_size, np.int64)
-    sizes[place.rank] = len(text)
+    sizes[place.rank] = len(payload)
     ring.allreduce([sizes], quorum_id=place.quorum_id).wait()
     ends = np.cumsum(sizes)
     starts = ends - sizes
     words = np.zeros(-(-int(ends[-1]) // 4), np.int32)
-    words.view(np.uint8)[starts[place.rank] : ends[place.rank]] = np.frombuffer(text, np.uint8)
+    words.view(np.uint8)[starts[place.rank] : ends[place.rank]] = np.frombuffer(payload, np.uint8)
     ring.allreduce([words], quorum_id=place.quorum_id).wait()
     whole = words.tobytes()
     return [whole[start:end] for start, end in zip(starts, ends, strict=True)]
@@ -86,28 +87,28 @@ def _keys(store: Store, rank: int) -> list[str]:
     return [key for key in known if store.check([key])]
 
 
-def missing(place: Place) -> str:
+def describe_missing_ranks(place: Place) -> str:
     """List the ranks that have not joined this quorum or do not respond.
 
     Thread-safe. Blocks for at most ``PROBE_TIMEOUT_S``.
     """
     others = [rank for rank in range(place.world_size) if rank != place.rank]
     threads = ThreadPoolExecutor(len(others) or 1)
-    answers = {rank: threads.submit(_answers, place, rank) for rank in others}
-    done = wait(answers.values(), ANSWER_TIMEOUT_S).done
+    answers = {rank: threads.submit(_has_joined, place, rank) for rank in others}
+    done = wait(answers.values(), PROBE_TIMEOUT_S).done
     threads.shutdown(wait=False)
     absent = (rank for rank, answer in answers.items() if answer not in done or not answer.result())
     return ", ".join(f"replica rank {rank} ({place.handles[rank]})" for rank in absent)
 
 
-def _answers(place: Place, rank: int) -> bool:
+def _has_joined(place: Place, rank: int) -> bool:
     """Probe a rank with a deliberately invalid handshake.
 
     A rank that has joined this quorum replies with a rejection. A rank that is still in an earlier quorum
     does not reply.
     """
     try:
-        with socket.create_connection(split_handle(place.handles[rank]), ANSWER_TIMEOUT_S) as sock:
+        with socket.create_connection(split_handle(place.handles[rank]), PROBE_TIMEOUT_S) as sock:
             greet(sock, Kind.HELLO, replace(place, rank=-1))
             return bool(sock.recv(1))
     except OSError:

@@ -85,7 +85,7 @@ class StreamSource:
         self,
         manager: Any,
         loader: DataLoader[Any],
-        seeds: bool,
+        seed_collate_fn: bool,
         *,
         shuffle_buffer: int,
         open_shards: int | None,
@@ -100,7 +100,12 @@ class StreamSource:
                 raise UsageError(f"{name} is {value!r}; use an integer of at least {least}")
         if loader.batch_size is None and global_batch_size is not None:
             raise UsageError("global_batch_size counts samples, so it requires the DataLoader's batch_size")
-        self._manager, self._loader, self._seeds, self._open_shards = manager, loader, seeds, open_shards
+        self._manager, self._loader, self._seed_collate_fn, self._open_shards = (
+            manager,
+            loader,
+            seed_collate_fn,
+            open_shards,
+        )
         self._shards = Shards(loader.dataset, seed, shuffle_buffer)
         self._layout = f"{self._shards.count} shards, shuffle_buffer={shuffle_buffer}, seed={seed}"
         order = batch_order(
@@ -113,19 +118,19 @@ class StreamSource:
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples for the step: maps an index in the global batch to ``(sample ID, sample)``."""
-        self._filled_in = self._epoch = 0
+        self._last_read_attempt = self._epoch = 0
         loop = loop_of(manager)
-        loop.streams += 1
-        manager.register_state_dict_fn(f"stream {loop.streams}", self.load_state_dict, self.state_dict)
+        loop.num_streams += 1
+        manager.register_state_dict_fn(f"stream {loop.num_streams}", self.load_state_dict, self.state_dict)
 
     def read(self, place: Place) -> Any:
         """Return a batch of the current step. The first call in a step is a collective."""
         step = self._manager.steps_begun()
-        if self._filled_in != step:
-            self._filled_in, self._samples = step, {}
+        if self._last_read_attempt != step:
+            self._last_read_attempt, self._samples = step, {}
             self.begin_pass()
-            if not self._is_rehearsal():
-                self._fill()
+            if not self._is_warmup_step():
+                self._read_step_samples()
         samples = [sample for _, sample in self._assigned(place)]
         order = self.sampler.order
         if len(samples) < order.batch_size:  # the step has failed, or this replica is not participating
@@ -133,7 +138,11 @@ class StreamSource:
             samples = [spare[(step + i) % len(spare)] for i in range(order.batch_size)]
         # Copy dict samples, because ``collate_fn`` may remove keys that a retry needs.
         samples = [sample.copy() if isinstance(sample, dict) else sample for sample in samples]
-        with seeded(derived_seed(order.seed, 0, order.number(place))) if self._seeds else nullcontext():
+        with (
+            seeded(derived_seed(order.seed, 0, order.batch_index(place)))
+            if self._seed_collate_fn
+            else nullcontext()
+        ):
             batch = self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
         return pin_memory(batch) if self._loader.pin_memory and torch.cuda.is_available() else batch
 
@@ -147,10 +156,10 @@ class StreamSource:
             self._readers.reset()
         self._epoch = self.sampler.epoch
 
-    def _is_rehearsal(self) -> bool:
+    def _is_warmup_step(self) -> bool:
         return not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
 
-    def identify(self, place: Place) -> list[int]:
+    def sample_ids(self, place: Place) -> list[int]:
         return [identifier for identifier, _ in self._assigned(place)]
 
     def state_dict(self) -> dict[str, str]:
@@ -183,10 +192,10 @@ class StreamSource:
         self.sampler.restore(step, position)
 
     def _assigned(self, place: Place) -> list[tuple[int, Any]]:
-        numbers = self._numbers(place) if self.sampler.contributes else ()
+        numbers = self._global_batch_indices(place) if self.sampler.contributes else ()
         return [self._samples[number] for number in numbers if number in self._samples]
 
-    def _numbers(self, place: Place) -> range:
+    def _global_batch_indices(self, place: Place) -> range:
         """Return the indices of a micro-batch's samples in the global batch.
 
         Each rank's indices are contiguous, so that the rank reads from few shards.
@@ -195,7 +204,7 @@ class StreamSource:
         batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
         return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
 
-    def _fill(self) -> None:
+    def _read_step_samples(self) -> None:
         manager, order = self._manager, self.sampler.order
         size = len(self.sampler.step_shares) * order.share_size
         lanes = min(size, self._open_shards or size // order.batch_size)
@@ -203,12 +212,12 @@ class StreamSource:
         places = [
             Place(share, part) for share in self.sampler.own_shares for part in range(order.batches_per_step)
         ]
-        own = {number for place in places for number in self._numbers(place)}
-        used: set[Key] = set()
+        local_indices = {number for place in places for number in self._global_batch_indices(place)}
+        used_shards: set[Key] = set()
         empty_rounds = 0
         while True:
             try:
-                updates = {} if plan is None else self._read_round(plan, own, used)
+                updates = {} if plan is None else self._read_round(plan, local_indices, used_shards)
             except Exception as error:
                 self._readers.reset()
                 manager.report_error(ProcGuardError(f"reading the stream failed: {error!r}"))
@@ -231,7 +240,7 @@ class StreamSource:
                 raise UsageError(f"{self._shards.name} had no samples in a whole epoch; make it restartable")
         if plan is not None:
             self.sampler.propose(plan.position)
-        self._readers.keep_only(used)
+        self._readers.keep_only(used_shards)
 
     def _plan(self, lanes: int, size: int) -> StepPlan | None:
         """Plan the step's reads. Returns None if this replica must first heal to learn the position."""
@@ -249,26 +258,30 @@ class StreamSource:
             raise error
         return StepPlan(position, self._shards.count, lanes, size)
 
-    def _read_round(self, plan: StepPlan, own: set[int], used: set[Key]) -> dict[int, Update]:
+    def _read_round(
+        self, plan: StepPlan, local_indices: set[int], used_shards: set[Key]
+    ) -> dict[int, Update]:
         """Read the lanes that supply this rank's samples, and return the updates that it must publish.
 
         Several ranks may read the same lane. The rank that consumes the lane's first sample publishes the
         update.
         """
         epoch, _, cursors = plan.position
-        reads = {lane: numbers for lane, numbers in plan.reads.items() if not own.isdisjoint(numbers)}
+        reads = {
+            lane: numbers for lane, numbers in plan.reads.items() if not local_indices.isdisjoint(numbers)
+        }
         for lane in reads:
             self._readers.seek(epoch, cursors[lane])
-            used.add((epoch, cursors[lane].shard))
+            used_shards.add((epoch, cursors[lane].shard))
         updates = {}
         for lane, numbers in reads.items():
             before = cursors[lane]
             found, after = self._readers.read(epoch, before, len(numbers))
             first = self._shards.index(epoch, before.shard) * SHARD_STRIDE
             for number, (index, sample) in zip(numbers, found, strict=False):
-                if number in own:
+                if number in local_indices:
                     self._samples[number] = first + index, sample
-            if numbers[0] in own:
+            if numbers[0] in local_indices:
                 end = after or before
                 state = end.state if end.block != before.block else b""
                 is_short = len(found) < len(numbers)
@@ -296,22 +309,27 @@ class Update(NamedTuple):
     """The dataset's encoded state at the start of ``block``. Empty if the lane is still in the same block."""
 
 
-def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> dict[int, Update] | None:
+def exchange(
+    manager: Any, ranks_per_replica: int, lanes: int, local_updates: dict[int, Update]
+) -> dict[int, Update] | None:
     """All-gather the updates, keyed by lane, across all replicas. Returns None if the step has failed.
 
     The collectives do not depend on the stream position, so a replica that has not yet healed can take part.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
-    for lane, update in own.items():
+    for lane, update in local_updates.items():
         rows[lane] = [1, *map(int, update[:-1]), len(update.state)]
-    table = _maximum(manager, ranks, torch.tensor(rows, dtype=torch.int64).flatten())
+    table = _maximum(manager, ranks_per_replica, torch.tensor(rows, dtype=torch.int64).flatten())
     if table is None:
         return None
     rows = table.view(lanes, -1).tolist()
     states = b""
     if any(row[-1] for row in rows):
-        padded = b"".join(own[lane].state if lane in own else bytes(row[-1]) for lane, row in enumerate(rows))
-        merged = _maximum(manager, ranks, torch.frombuffer(bytearray(padded), dtype=torch.uint8))
+        padded = b"".join(
+            local_updates[lane].state if lane in local_updates else bytes(row[-1])
+            for lane, row in enumerate(rows)
+        )
+        merged = _maximum(manager, ranks_per_replica, torch.frombuffer(bytearray(padded), dtype=torch.uint8))
         if merged is None:
             return None
         states = merged.numpy().tobytes()
@@ -324,12 +342,14 @@ def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> di
     return updates
 
 
-def _maximum(manager: Any, ranks: int, values: torch.Tensor) -> torch.Tensor | None:
+def _maximum(manager: Any, ranks_per_replica: int, values: torch.Tensor) -> torch.Tensor | None:
     """All-reduce across the job with ``MAX``, because ``SUM`` would double-count tensor-parallel ranks."""
     values = values.to(loop_of(manager).device)
     manager.allreduce(values, "max").wait()
     values = torch.cat([values, values.new_tensor([manager.errored() is not None])])
-    if ranks > 1:  # reduce within the replica last, so that its ranks agree on whether the step failed
+    if (
+        ranks_per_replica > 1
+    ):  # reduce within the replica last, so that its ranks agree on whether the step failed
         dist.all_reduce(values, dist.ReduceOp.MAX, group=replica_group())
     values = values.cpu()
     return None if values[-1] else values[:-1]

@@ -112,27 +112,29 @@ class WriterElection:
         self._manager = manager
         self._is_written = is_written
         me = manager.replica_id()
-        self._before = [*takewhile(lambda each: each.replica_id != me, manager.members())]
+        self._earlier_members = [*takewhile(lambda each: each.replica_id != me, manager.members())]
         self.has_written = False
         """Set by the caller after this replica has written the output."""
 
     @property
     def rank(self) -> int:
         """This replica's index in the quorum."""
-        return len(self._before)
+        return len(self._earlier_members)
 
     def must_write(self) -> bool:
         """Return whether this replica is first in the quorum, or all before it exited without writing."""
-        if not self._before:
+        if not self._earlier_members:
             return True
-        return all(self._has_exited(each) for each in self._before) and not self._is_written()
+        return all(self._has_exited(each) for each in self._earlier_members) and not self._is_written()
 
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logging and for saving the final model.
 
         An earlier quorum member that exited gracefully counts as alive, because it saves the model itself.
         """
-        return self.has_written or all(self._has_exited(each, failures_only=True) for each in self._before)
+        return self.has_written or all(
+            self._has_exited(each, failures_only=True) for each in self._earlier_members
+        )
 
     def await_writer(self, timeout: timedelta) -> None:
         """After the last step, wait until the output is written or this replica must write it.
@@ -172,11 +174,11 @@ class CheckpointWriter:
         self,
         manager: Manager,
         is_written: Callable[[Any], bool],
-        on_rank: Callable[[int], None],
+        set_replica_rank: Callable[[int], None],
         *,
         all_ranks: bool = False,
     ) -> None:
-        self._manager, self._is_written, self._on_rank = manager, is_written, on_rank
+        self._manager, self._is_written, self._set_replica_rank = manager, is_written, set_replica_rank
         self.all_ranks = all_ranks
         self.clear()
 
@@ -186,19 +188,19 @@ class CheckpointWriter:
         self.pending: dict[Any, Callable[[], None]] = {}
         self._election: WriterElection | None = None
 
-    def healed(self) -> None:
+    def on_healed(self) -> None:
         """Make this replica ineligible to write the checkpoints that were requested before it healed.
 
         ``pending`` is kept, so that ``flush`` runs the same collectives on every rank, healed or not.
         """
         self.requested, self._election = set(), None
 
-    def agree(self, value: bool) -> bool:
+    def is_true_on_all_ranks(self, value: bool) -> bool:
         return all(all_gather_values(bool(value))) if self.all_ranks else bool(value)
 
     def elect(self) -> None:
         """Call ``set_replica_rank`` with this replica's index in the current quorum."""
-        self._on_rank(WriterElection(self._manager).rank)
+        self._set_replica_rank(WriterElection(self._manager).rank)
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
         """Call ``write`` if this replica is the elected writer, or else keep the call pending."""
@@ -215,9 +217,11 @@ class CheckpointWriter:
         Call it both before waiting for a quorum and before committing, because the writer's failure may be
         reported only after the new quorum has formed.
         """
-        if self.pending and self.agree(self._election is not None and self._election.must_write()):
+        if self.pending and self.is_true_on_all_ranks(
+            self._election is not None and self._election.must_write()
+        ):
             assert self._election is not None
-            self._on_rank(0)
+            self._set_replica_rank(0)
             self._election.has_written = True
             pending, self.pending = self.pending, {}
             with self._manager.pause_progress("checkpoint"):
@@ -230,7 +234,7 @@ class CheckpointWriter:
         if self.pending and self._election is not None:
             election.await_writer(timeout)
         self.flush()
-        self._on_rank(0 if self.agree(election.is_first_alive()) else election.rank)
+        self._set_replica_rank(0 if self.is_true_on_all_ranks(election.is_first_alive()) else election.rank)
 
 
 def exists_uncached(path: Path) -> bool:
@@ -241,7 +245,7 @@ def exists_uncached(path: Path) -> bool:
         return False
 
 
-def warn_of_nothing_saved(where: Any) -> None:
+def warn_save_skipped(where: Any) -> None:
     _log.warning(
         "This replica does not write %s: the first replica that finished training does. If "
         "that replica has failed since, use the last checkpoint",

@@ -29,11 +29,11 @@ class TrainerReplica:
     """
 
     def __init__(self, manager: dict[str, Any], loader: dict[str, Any]) -> None:
-        self.arguments, self._loader = manager, loader
+        self.arguments, self._loader_options = manager, loader
         self.global_batch_size: int | None = loader["global_batch_size"]
         self.rank, self.ranks = 0, 1
         self.parallelism = Parallelism(0, 1)
-        self._saved: ManagerState | None = None
+        self._checkpoint_state: ManagerState | None = None
 
     def connect_ranks(self, device: torch.device) -> None:
         """Initialize ``torch.distributed`` if the replica has several ranks."""
@@ -51,11 +51,11 @@ class TrainerReplica:
         """Join the job. ``save`` returns the training state, and ``load`` restores it."""
         arguments: dict[str, Any] = self.arguments | {"rank": self.rank, "world_size": self.ranks}
         group = arguments["pg"] = arguments["pg"] or process_group_for(device)
-        if self._is_prepared:
+        if self._needs_prepared_model:
             group.confirms_steps = True
         return join_for_trainer(load, save, device, replica_local_keys=replica_local_keys, **arguments)
 
-    def inspect(self, model: nn.Module) -> None:
+    def detect_parallelism(self, model: nn.Module) -> None:
         """Detect how the model is sharded across ranks. All ranks must call this."""
         if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
             raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use FSDP version 2")
@@ -65,13 +65,13 @@ class TrainerReplica:
 
     def synchronize(self, model: nn.Module) -> None:
         """Call ``detect_parallelism``, and broadcast the unsharded weights to the replica's other ranks."""
-        self.inspect(model)
+        self.detect_parallelism(model)
         if self.ranks > 1:
             broadcast_unsharded(model)
 
     def wrap(self, manager: TrainingManager, model: nn.Module) -> DistributedDataParallel:
         """Wrap a model so that its gradients are averaged. Call ``synchronize`` first."""
-        if self._is_prepared:
+        if self._needs_prepared_model:
             return PreparedModel(manager, model, self.parallelism.local_group, None)
         return DistributedDataParallel(manager, model)
 
@@ -79,35 +79,40 @@ class TrainerReplica:
         self, manager: TrainingManager, loader: Any, seed: int | None, batches_per_step: int
     ) -> ElasticLoader:
         """Shard the data across replicas and data-parallel ranks. Call ``detect_parallelism`` first."""
-        options = {"seed": seed, "batches_per_step": batches_per_step} | self._loader
+        options = {"seed": seed, "batches_per_step": batches_per_step} | self._loader_options
         return loader_for(manager, loader, self.parallelism, **options)
 
     def start_checkpoints(
-        self, manager: TrainingManager, model: ModelState, loader: ElasticLoader, name: str, rest: StateFns
+        self,
+        manager: TrainingManager,
+        model: ModelState,
+        loader: ElasticLoader,
+        name: str,
+        framework_state: StateFns,
     ) -> None:
         """Resume from ``checkpoint_dir``, and start saving checkpoints.
 
         ``framework_state`` excludes the model. It is saved under the key ``name``, such as "lightning".
         """
-        self._saved = ManagerState(model, loader.sampler, {DEFAULT_PART: (name, rest)})
-        manager.start_checkpoints(self._saved)
+        self._checkpoint_state = ManagerState(model, loader.sampler, {DEFAULT_PART: (name, framework_state)})
+        manager.start_checkpoints(self._checkpoint_state)
 
-    def undo_epoch_hooks(self, manager: TrainingManager, rest: StateFns) -> None:
+    def undo_epoch_hooks(self, manager: TrainingManager, framework_state: StateFns) -> None:
         """Keep the epoch-start hooks from taking effect twice after a mid-epoch resume.
 
         The framework reruns these hooks, although the checkpoint already includes their effects. Call this
         before they run. Their changes are then reverted before the first step.
         """
-        saved, self._saved = self._saved, None
+        saved, self._checkpoint_state = self._checkpoint_state, None
         if saved is not None and saved.resumed_progress is not None:
-            model, parts = saved.model, {DEFAULT_PART: rest}
+            model, parts = saved.model, {DEFAULT_PART: framework_state}
             manager.resumed = ResumedState(
-                model.model, [model.optimizer], lambda: parts, saved.reload_model, is_in_epoch=True
+                model.model, [model.optimizer], lambda: parts, saved.reload_model, is_mid_epoch=True
             )
             manager.resumed.epoch_begins()
 
     @property
-    def _is_prepared(self) -> bool:
+    def _needs_prepared_model(self) -> bool:
         """Whether to wrap the model in ``PreparedModel`` instead of ProcGuard's ``DistributedDataParallel``.
 
         The latter is preferred, because it interoperates with replicas that run the previous release.
@@ -120,9 +125,11 @@ def buffer_keys(model: nn.Module, prefix: str) -> list[str]:
 
 
 def loader_options(
-    global_batch_size: int | None, seed_micro_batches: bool, others: dict[str, Any] | None
+    global_batch_size: int | None, seed_micro_batches: bool, extra_options: dict[str, Any] | None
 ) -> dict[str, Any]:
-    return {"global_batch_size": global_batch_size, "seed_micro_batches": seed_micro_batches} | (others or {})
+    return {"global_batch_size": global_batch_size, "seed_micro_batches": seed_micro_batches} | (
+        extra_options or {}
+    )
 
 
 def reject_accumulation(global_batch_size: int | None, option: str, value: int) -> None:

@@ -46,13 +46,13 @@ from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
-WATCH_S = 1.0
-LONE_RETRIES = 100
+LIGHTHOUSE_POLL_INTERVAL_S = 1.0
+MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100
 """The default ``max_retries`` without a lighthouse. Keeps a failing step from being retried forever."""
-IDLE_ITERATIONS_MAX = 1000
+MAX_STEP_REPEATS = 1000
 """``steps()`` raises ``UsageError`` after this many consecutive iterations without ``optimizer.step()``."""
 BREAK_HINT = "To stop early, decide by a value that all replicas share, such as manager.average(loss)"
-FINAL_WAIT = timedelta(seconds=30)
+FINAL_WEIGHTS_CHECK_TIMEOUT = timedelta(seconds=30)
 
 _log = logging.getLogger(__name__)
 
@@ -80,17 +80,17 @@ class TrainingManager(VerifyingManager):
 
     def __init__(self, **arguments: Any) -> None:
         install_exit_hook()
-        self._checkpoint_options = CheckpointOptions.take(arguments)
+        self._checkpoint_options = CheckpointOptions.pop_from(arguments)
         self._snapshots: Snapshotter | None = None
-        self._saved: ManagerState | None = None
+        self._checkpoint_state: ManagerState | None = None
         """None before ``start_checkpoints`` and after the final checkpoint."""
-        self._is_current = True
+        self._can_save_live_state = True
         """False from a heal until the next commit, because this replica's ranks may be at different steps."""
-        self._leads = True
+        self._is_checkpoint_writer = True
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
         self.resumed: ResumedState | None = None
-        self.own_parts: set[str] = set()
+        self.builtin_state_keys: set[str] = set()
         self._was_main = self._has_reported_end = False
         self._last_committed: Round | None = None
         self._peer_finished_at: int | None = None
@@ -98,23 +98,25 @@ class TrainingManager(VerifyingManager):
         if self._checkpoint_options is not None:
             arguments.setdefault("stop_signals", STOP_SIGNALS)
         settings = TrainerSettings.read()
-        self._is_lone = is_alone(settings, arguments.get("lighthouse_addr"), arguments["min_replica_size"])
-        if self._is_lone:
+        self._runs_without_lighthouse = is_alone(
+            settings, arguments.get("lighthouse_addr"), arguments["min_replica_size"]
+        )
+        if self._runs_without_lighthouse:
             arguments["lighthouse_addr"] = "127.0.0.1"  # selects the loopback interface; never contacted
             arguments["replica_id"] = arguments.get("replica_id") or settings.replica_id or "0"
-            arguments.setdefault("max_retries", LONE_RETRIES)
+            arguments.setdefault("max_retries", MAX_RETRIES_WITHOUT_LIGHTHOUSE)
         elif self._checkpoint_options is not None:
             arguments.setdefault("progress_timeout", "auto")
         super().__init__(**arguments)
         if self._checkpoint_options is not None:
             self._progress.restart_after_s = self._options.timeout.total_seconds()
-        self.has_peers = not self._is_lone
+        self.has_peers = not self._runs_without_lighthouse
         self._is_first_replica = not settings.replica_group_id
-        self.on_failure(self._note_departure)
+        self.on_failure(self._on_peer_exit)
 
     def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
         self._joined_with = options
-        if not self._is_lone:
+        if not self._runs_without_lighthouse:
             return super()._join(options, host, observer)
         if options.progress_timeout is not None:
             _log.warning("progress_timeout needs a lighthouse; use procguard-run --progress-timeout instead")
@@ -125,7 +127,7 @@ class TrainingManager(VerifyingManager):
 
     def current_step(self) -> int:
         """See ``Manager.current_step``."""
-        self._loop.has_asked_position = True
+        self._loop.script_tracks_progress = True
         return super().current_step()
 
     def steps(self, count: int) -> Iterator[int]:
@@ -134,12 +136,12 @@ class TrainingManager(VerifyingManager):
         Healing and checkpointing happen at the top of each iteration. A graceful stop ends the loop early.
         After the loop, the replicas verify that their weights match.
         """
-        repeats, self._loop.is_counted = 0, True
+        repeats, self._loop.uses_managed_counter = 0, True
         while not self._has_reached(count):
             repeats = repeats + 1 if self.is_in_step() else 0
-            if repeats > IDLE_ITERATIONS_MAX:
+            if repeats > MAX_STEP_REPEATS:
                 raise UsageError(
-                    f"step {self.current_step()} has not ended after {IDLE_ITERATIONS_MAX} iterations, so "
+                    f"step {self.current_step()} has not ended after {MAX_STEP_REPEATS} iterations, so "
                     "manager.steps() would repeat it indefinitely; call optimizer.step() in each iteration, "
                     "and do any warm-up before the loop"
                 )
@@ -159,21 +161,21 @@ class TrainingManager(VerifyingManager):
         return self.current_step() >= step or self.loop_must_end()
 
     @property
-    def ends_with_peer(self) -> bool:
+    def must_end_with_peer(self) -> bool:
         """Whether a peer has finished training, so that ``loader.epochs()`` or ``steps()`` must end too."""
-        return self._loop.is_counted and self._peer_finished_at == self._committed_step()
+        return self._loop.uses_managed_counter and self._peer_finished_at == self._committed_step()
 
     def loop_must_end(self) -> bool:
         """Return whether to end the training loop early. May exit the process (see ``exit_if_stopped``)."""
         self.exit_if_stopped()
-        if self.ends_with_peer and not self._has_reported_end:
+        if self.must_end_with_peer and not self._has_reported_end:
             self._has_reported_end = True
             _log.warning(
                 "Another replica has finished at step %d, so this one ends too. %s",
                 self._committed_step(),
                 BREAK_HINT,
             )
-        return self.ends_with_peer or self.should_stop()
+        return self.must_end_with_peer or self.should_stop()
 
     def average(self, value: float) -> float:
         """Return the mean of a metric over all ranks of all replicas, for decisions such as early stopping.
@@ -194,15 +196,15 @@ class TrainingManager(VerifyingManager):
         if self._closed or self._joined_with.group_rank:
             return self._was_main
         if self._round is None:
-            return self._is_lone or (
-                self._is_first_replica and not (self._observed and peers_of(self._observed))
+            return self._runs_without_lighthouse or (
+                self._is_first_replica and not (self._catch_up_quorum and peers_of(self._catch_up_quorum))
             )
         failed = {
             (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
         }
         # A peer that has already finished chose the main process from the quorum of the last committed step.
         # Choose from the same quorum, so that both replicas agree.
-        last = self._last_committed if self.ends_with_peer else None
+        last = self._last_committed if self.must_end_with_peer else None
         members = self.members() if last is None else self._members_of(last)
         ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)
         return not self._round.is_trial and all(
@@ -223,9 +225,11 @@ class TrainingManager(VerifyingManager):
 
     def script_parts(self) -> dict[str, StateFns]:
         """Return the save and load functions that the user's script has registered, by key."""
-        return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
+        return {
+            key: each for key, each in self._state.registered.items() if key not in self.builtin_state_keys
+        }
 
-    def may_have_counter(self, epoch: int) -> bool:
+    def may_have_epoch_counter(self, epoch: int) -> bool:
         """Guess whether the script saves its own epoch counter, by looking for an int near ``epoch``."""
         values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
@@ -237,14 +241,14 @@ class TrainingManager(VerifyingManager):
                 lambda: self._peer_finished_at == self._committed_step(), wait_s
             )
 
-    def _note_departure(self, notice: Notice) -> None:
+    def _on_peer_exit(self, notice: Notice) -> None:
         quorum = self._round.quorum if self._round else None
         stopping = [each.replica_id for each in quorum.participants if each.stops] if quorum else []
         if notice.left_in_good_order and not notice.cause.text and notice.replica_id not in stopping:
             with self._peer_finished:
                 self._peer_finished_at = notice.step
                 self._peer_finished.notify_all()
-            if self.ends_with_peer:  # stop waiting for a quorum that can no longer form
+            if self.must_end_with_peer:  # stop waiting for a quorum that can no longer form
                 self.request_stop(reason="another replica has finished")
 
     # --- checkpoints and steps ----------------------------------------------------------------------
@@ -256,7 +260,7 @@ class TrainingManager(VerifyingManager):
     @property
     def stops_on_sigterm(self) -> bool:
         """Whether SIGTERM requests a graceful stop with a checkpoint."""
-        return self.has_checkpoints and self._stop_signals.wants(signal.SIGTERM)
+        return self.has_checkpoints and self._stop_signals.handles(signal.SIGTERM)
 
     def start_checkpoints(self, state: ManagerState) -> None:
         """Resume from ``checkpoint_dir``, and save ``state`` from now on. ``prepare`` calls this."""
@@ -270,7 +274,7 @@ class TrainingManager(VerifyingManager):
                 state.model,
                 state.read,
                 replica=options.replica_id,
-                job=None if self._is_lone else _job_of(options),
+                job=None if self._runs_without_lighthouse else _job_of(options),
                 exits_on_restart=self.stops_on_sigterm,
             )
             try:
@@ -278,19 +282,21 @@ class TrainingManager(VerifyingManager):
             except BaseException:
                 snapshots.close()
                 raise
-        self._snapshots, self._saved = snapshots, state
+        self._snapshots, self._checkpoint_state = snapshots, state
         self._state_replaced()
         atexit.register(self._at_exit)
-        if not self._is_lone:
+        if not self._runs_without_lighthouse:
             self._watch_lighthouse(was_unreachable=False)
 
     def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
         """Poll the lighthouse, and request a checkpoint as soon as it becomes unreachable."""
-        if self._snapshots is not None and self._saved is not None:
+        if self._snapshots is not None and self._checkpoint_state is not None:
             is_unreachable = self._membership.is_lighthouse_unreachable
-            if is_unreachable and not was_unreachable and self._leads:
+            if is_unreachable and not was_unreachable and self._is_checkpoint_writer:
                 self._snapshots.save_soon()
-            self._call_later(WATCH_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable))
+            self._call_later(
+                LIGHTHOUSE_POLL_INTERVAL_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable)
+            )
 
     def checkpoint_status(self) -> CheckpointStatus | None:
         """Return the status of snapshots and checkpoints, or None if there is no ``checkpoint_dir``."""
@@ -298,7 +304,7 @@ class TrainingManager(VerifyingManager):
 
     def exit_if_stopped(self) -> None:
         """With ``checkpoint_dir``, write a checkpoint and exit with code 143 if a stop was requested."""
-        if self._snapshots is not None and self.should_stop() and not self.ends_with_peer:
+        if self._snapshots is not None and self.should_stop() and not self.must_end_with_peer:
             self.shutdown(finished=False)
 
     def register_state_dict_fn(
@@ -309,15 +315,15 @@ class TrainingManager(VerifyingManager):
         If the job has resumed from a checkpoint, the state saved under ``key`` is loaded immediately.
         """
         self._state.register(key, load_state_dict, state_dict)
-        if self._saved is not None:
-            self._saved.load_registered(key)
-        self._state.load_registered()  # last, because a peer's state is newer than the checkpoint
+        if self._checkpoint_state is not None:
+            self._checkpoint_state.load_registered(key)
+        self._state.load_pending_parts()  # last, because a peer's state is newer than the checkpoint
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""
         super().load_state_dict(state_dict)
         self.resumed = None
-        self._loop.has_asked_position = True
+        self._loop.script_tracks_progress = True
         if self.loop_state is not None:
             self.loop_state.state_replaced()
 
@@ -336,26 +342,26 @@ class TrainingManager(VerifyingManager):
             self.resumed.restore()
         if self.loop_state is not None:
             self.loop_state.before_step()
-        if self._snapshots is not None and self._saved is not None:
+        if self._snapshots is not None and self._checkpoint_state is not None:
             self.exit_if_stopped()
             if not self.steps_begun():
-                self._saved.training_begins()
+                self._checkpoint_state.training_begins()
             self._snapshots.step_ended(self._committed_step())
         super().start_quorum(allow_heal, shrink_only, timeout)
         if self.loop_state is not None:
             self.loop_state.step_began()
 
     def _roll_back(self) -> None:
-        if (step := self._loop.updates()) is not None:
+        if (step := self._loop.prepared_step()) is not None:
             step.roll_back()
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
         self.resumed = None
-        if not self.has_voted() and self._snapshots is not None and self._saved is not None:
-            self._saved.first_step_ended()
+        if not self.has_voted() and self._snapshots is not None and self._checkpoint_state is not None:
+            self._checkpoint_state.first_step_ended()
             self._snapshots.files.close()
-        if self.ends_with_peer:
+        if self.must_end_with_peer:
             self.abandon_step()
         commits = super().should_commit(timeout)
         if commits:
@@ -369,14 +375,16 @@ class TrainingManager(VerifyingManager):
                 self._peer_finished_at,
                 BREAK_HINT,
             )
-        if self._snapshots is None or self._saved is None:
+        if self._snapshots is None or self._checkpoint_state is None:
             return commits
         if commits:
-            self._is_current, self._leads = True, self.participating_rank() == 0
-        self._snapshots.vote(self._committed_step() if commits else None, leads=self._leads)
-        if not self._is_lone:
+            self._can_save_live_state, self._is_checkpoint_writer = True, self.participating_rank() == 0
+        self._snapshots.vote(
+            self._committed_step() if commits else None, is_writer=self._is_checkpoint_writer
+        )
+        if not self._runs_without_lighthouse:
             now = self._snapshots.status()
-            self._membership.status.write_saved(
+            self._membership.status.write_checkpoint_info(
                 now.snapshot_age_s, now.checkpoint_age_s, now.checkpoint_step, now.error is not None
             )
         return commits
@@ -393,10 +401,10 @@ class TrainingManager(VerifyingManager):
             CheckpointError: the final checkpoint could not be written. The replica then counts as failed.
             ReplicasDiverged: the replicas end with different weights.
         """
-        if self._closed or self._is_inherited():
+        if self._closed or self._in_forked_child():
             super().shutdown(wait, finished=finished)
             return
-        if self.ends_with_peer and leave_reason(finished, StopScope.NONE) is LeaveReason.FINISHED:
+        if self.must_end_with_peer and leave_reason(finished, StopScope.NONE) is LeaveReason.FINISHED:
             finished = True
         reason = leave_reason(finished, self._machine.stop.scope)
         try:
@@ -410,7 +418,7 @@ class TrainingManager(VerifyingManager):
         stops = self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED)
         if stops:
             self._snapshots.announce_stop()
-        self._finish(has_failed=reason is LeaveReason.FAILED, waits=True)
+        self._write_final_checkpoint(has_failed=reason is LeaveReason.FAILED, waits=True)
         super().shutdown(wait, finished=finished)
         if stops:
             raise SystemExit(STOPPED)
@@ -418,7 +426,7 @@ class TrainingManager(VerifyingManager):
     def _end_training(self, *, is_complete: bool) -> None:
         if is_complete:
             self._loop.end_updates()
-            self.verify_final_weights(min(FINAL_WAIT, self._options.timeout))
+            self.verify_final_weights(min(FINAL_WEIGHTS_CHECK_TIMEOUT, self._options.timeout))
         self._roll_back()
         if self.loop_state is not None:
             self.loop_state.undo()
@@ -429,33 +437,35 @@ class TrainingManager(VerifyingManager):
     def finish_checkpoints(self) -> None:
         """Write the final checkpoint now, so that the caller can load other weights before ``shutdown``."""
         self.exit_if_stopped()
-        self._finish(has_failed=False, waits=True)
+        self._write_final_checkpoint(has_failed=False, waits=True)
 
     def _at_exit(self) -> None:
-        if not self._is_inherited():
-            self._finish(has_failed=hasattr(sys, "last_value"), waits=False)
+        if not self._in_forked_child():
+            self._write_final_checkpoint(has_failed=hasattr(sys, "last_value"), waits=False)
 
-    def _finish(self, *, has_failed: bool, waits: bool) -> None:
+    def _write_final_checkpoint(self, *, has_failed: bool, waits: bool) -> None:
         snapshots = self._snapshots
-        if snapshots is None or self._saved is None:
+        if snapshots is None or self._checkpoint_state is None:
             return
-        self._saved = None
+        self._checkpoint_state = None
         atexit.unregister(self._at_exit)
         try:
             with self.pause_progress("checkpoint"):
-                step = self._committed_step() if self._is_current else None
-                snapshots.finish(step, has_failed=has_failed, waits=waits, leads=self._leads)
+                step = self._committed_step() if self._can_save_live_state else None
+                snapshots.finish(
+                    step, has_failed=has_failed, wait_for_ranks=waits, is_writer=self._is_checkpoint_writer
+                )
         finally:
             snapshots.close()
 
     def _load(self, current: Round) -> None:
         if self._snapshots is not None and current.state is not None:
             self._snapshots.wait()
-            self._is_current = False
+            self._can_save_live_state = False
         super()._load(current)
 
     def _load_early(self, state: dict[str, Any]) -> None:
-        self._is_current, self.resumed = False, None
+        self._can_save_live_state, self.resumed = False, None
         super()._load_early(state)
 
 
@@ -474,7 +484,7 @@ def _addresses(host: str) -> set[str]:
     return {host}
 
 
-def _is_loopback(place: str) -> bool:
+def _is_loopback(address: str) -> bool:
     with suppress(ValueError):
-        return ip_address(place).is_loopback
+        return ip_address(address).is_loopback
     return False

@@ -52,7 +52,7 @@ class Updates:
         self.counts: Counter[int] = Counter()
         self._applied: list[int] = []
 
-    def add(self, index: int) -> bool:
+    def record_step(self, index: int) -> bool:
         """Record an ``optimizer.step()`` call, and return whether every optimizer has now stepped."""
         self.counts[index] += 1
         return len(self.counts) == len(self._backups)

@@ -13,13 +13,13 @@ from torch import nn
 
 from procguard.adapters.torch.final_weights import FinalWeights
 from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.state_difference import compare, listed
+from procguard.adapters.torch.state_difference import compare, format_keys
 from procguard.client.manager import Manager
 from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.machine import Round
 from procguard.errors import ReplicasDiverged
 
-RECURRENCE_PREFIX = "Healing again did not help. "
+DIVERGENCE_PREFIX = "Healing again did not help. "
 
 _log = logging.getLogger(__name__)
 
@@ -29,18 +29,18 @@ class VerifyingManager(Manager):
 
     has_peers = True
     """False if the job has one replica and no lighthouse."""
-    _final: FinalWeights | None = None
-    _essential: Sequence[str] = ()
+    _final_weights: FinalWeights | None = None
+    _must_match: Sequence[str] = ()
     _verified_at = 0
     """The committed step at which the final weights were last checked."""
-    _recurrence = ""
+    _divergence_error = ""
     """Set if this replica still differs from its peer after healing a second time."""
 
     def verify_heals(
         self,
         model: nn.Module,
         optimizers: Sequence[Any],
-        essential: Sequence[str],
+        must_match: Sequence[str],
         epoch: Callable[[], int] | None,
     ) -> None:
         """Enable the divergence checks after each heal or resume, and at the end of training.
@@ -55,7 +55,7 @@ class VerifyingManager(Manager):
         if not self.has_peers:
             return
         self._stop_verifying()
-        self._final, self._essential = FinalWeights(model, optimizers), essential
+        self._final_weights, self._must_match = FinalWeights(model, optimizers), must_match
         self._heal_check = HealCheck(epoch)
         if self._committed_step():
             self._heal_check.state_loaded()
@@ -71,7 +71,7 @@ class VerifyingManager(Manager):
             return None
         rows = torch.zeros(current.plan.replica_world_size, len(values), dtype=torch.float64, device="cpu")
         rows[current.plan.replica_rank] = rows.new_tensor(values)
-        reduced = self._reduced("sum", None, rows)
+        reduced = self._all_reduce("sum", None, rows)
         return None if reduced is None else reduced.tolist()
 
     def verify_final_weights(self, timeout: timedelta | None = None) -> None:
@@ -83,17 +83,17 @@ class VerifyingManager(Manager):
         Raises:
             ReplicasDiverged: the parameters differ by more than rounding errors. Raised on all replicas.
         """
-        final, step = self._final, self._committed_step()
-        if self._recurrence:
-            raise ReplicasDiverged(self._recurrence)
+        final, step = self._final_weights, self._committed_step()
+        if self._divergence_error:
+            raise ReplicasDiverged(self._divergence_error)
         if final is None or step == self._verified_at or self.should_stop() or not loop_of(self).commits:
             return
         self._verified_at, current = step, self._round
         if current is None or (current.plan is not None and current.plan.replica_world_size == 1):
             return
-        maximize = partial(self._reduced, "max", timeout)
+        maximize = partial(self._all_reduce, "max", timeout)
         found = final.compare(
-            maximize, lambda name: self._state_check.compares(f".model.parameters.{name}."), step
+            maximize, lambda name: self._state_check.covers(f".model.parameters.{name}."), step
         )
         if found is None:
             _log.info(
@@ -101,27 +101,27 @@ class VerifyingManager(Manager):
             )
         elif found[0]:
             raise ReplicasDiverged(
-                f"the replicas end with different weights after step {step}: {listed(found[0])}. The loop's "
-                "updates depend on a counter or metric of each replica's own. Count with loader.epochs(n) or "
-                "manager.steps(n), and register other state with manager.register_state_dict_fn(). List "
-                "parameters that are meant to differ in may_differ"
+                f"the replicas end with different weights after step {step}: {format_keys(found[0])}. "
+                "The loop's updates depend on a counter or metric of each replica's own. Count with "
+                "loader.epochs(n) or manager.steps(n), and register other state with "
+                "manager.register_state_dict_fn(). List parameters that are meant to differ in may_differ"
             )
         elif found[1]:
-            _log.warning("The replicas' final weights differ by rounding errors: %s", listed(found[1]))
+            _log.warning("The replicas' final weights differ by rounding errors: %s", format_keys(found[1]))
 
     def _stop_verifying(self) -> None:
-        if self._final is not None:
-            self._final.close()
-            self._final = None
+        if self._final_weights is not None:
+            self._final_weights.close()
+            self._final_weights = None
 
-    def _reduced(self, op: str, timeout: timedelta | None, values: torch.Tensor) -> torch.Tensor | None:
+    def _all_reduce(self, op: str, timeout: timedelta | None, values: torch.Tensor) -> torch.Tensor | None:
         if self._pg.device_type != "cpu":
             values = values.to(loop_of(self).device)
         return values.cpu() if self.reduce_between_steps(values, op, timeout) else None
 
     def _load(self, current: Round) -> None:
         for each in current.quorum.participants if current.quorum else ():
-            if each.stop_reason.startswith(RECURRENCE_PREFIX):
+            if each.stop_reason.startswith(DIVERGENCE_PREFIX):
                 raise ReplicasDiverged(each.stop_reason)
         divergence = current.plan.divergence if current.plan else None
         is_suspect = divergence is not None and self.replica_id() in divergence.healing
@@ -131,10 +131,10 @@ class VerifyingManager(Manager):
             and current.state_sum
             and current.state_sum.healed_at is not None
         ):
-            self._examine(current, current.state_sum.healed_at)
+            self._compare_with_peer(current, current.state_sum.healed_at)
         super()._load(current)
 
-    def _examine(self, current: Round, healed_at: int) -> None:
+    def _compare_with_peer(self, current: Round, healed_at: int) -> None:
         """Diagnose a checksum mismatch by comparing the local state with the state fetched from a peer.
 
         This replica loads the peer's state only if the ``must_match`` values differ by more than rounding
@@ -143,26 +143,28 @@ class VerifyingManager(Manager):
         check, step = self._heal_check, self._committed_step()
         assert check is not None
         own, peers = self._state.parts(), current.state["user"]
-        found = compare(own, peers, self._essential, self._state_check.compares, max(1, step - healed_at))
+        found = compare(own, peers, self._must_match, self._state_check.covers, max(1, step - healed_at))
         text = f"Replica {self.replica_id()} differs from its peer after step {step}"
         if found.peer_nonfinite:
-            _log.warning("%s, which has NaN or infinite values in %s", text, listed(found.peer_nonfinite))
+            _log.warning(
+                "%s, which has NaN or infinite values in %s", text, format_keys(found.peer_nonfinite)
+            )
         elif found.errors:
-            text += f" in {listed(found.errors)}"
-            if check.found_error():
-                self._recurrence = f"{RECURRENCE_PREFIX}{text}. Likely cause: {found.likely_cause()}"
-                self.request_stop("job", self._recurrence)  # propagates to all replicas
+            text += f" in {format_keys(found.errors)}"
+            if check.record_harmful_mismatch():
+                self._divergence_error = f"{DIVERGENCE_PREFIX}{text}. Likely cause: {found.likely_cause()}"
+                self.request_stop("job", self._divergence_error)  # propagates to all replicas
             else:
                 _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
             return
         if found.rounding:
-            _log.warning("%s by rounding errors in %s", text, listed(found.rounding))
-        if found.additional:
+            _log.warning("%s by rounding errors in %s", text, format_keys(found.rounding))
+        if found.nonessential:
             hint = (
                 "Update it by loader.enumerate() or manager.current_step(), not by "
                 "the loop's own index, or list keys that are meant to differ in may_differ"
             )
-            _log.warning("%s in the additional state %s. %s", text, listed(found.additional), hint)
+            _log.warning("%s in the additional state %s. %s", text, format_keys(found.nonessential), hint)
         if any(found):
-            check.found_harmless()
+            check.record_harmless_mismatch()
         current.state = current.state | {"user": {}}

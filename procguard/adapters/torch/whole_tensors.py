@@ -80,10 +80,10 @@ def _shard_optimizer(optimizer: Any, state: dict[str, Any]) -> dict[str, Any]:
     return state | {"state": sharded}
 
 
-def _shard_like(own: Any, value: Any) -> Any:
+def _shard_like(reference: Any, value: Any) -> Any:
     is_whole = isinstance(value, torch.Tensor) and not is_dtensor(value)
-    if not (is_dtensor(own) and is_whole and value.shape == own.shape):
+    if not (is_dtensor(reference) and is_whole and value.shape == reference.shape):
         return value
     from torch.distributed.tensor import distribute_tensor  # imported lazily, because it is slow
 
-    return distribute_tensor(value, own.device_mesh, own.placements)
+    return distribute_tensor(value, reference.device_mesh, reference.placements)

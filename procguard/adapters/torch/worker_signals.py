@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 POLL_S = 0.25
 
 
-def surviving_sigterm(loader: DataLoader[Any]) -> DataLoader[Any]:
+def with_sigterm_safe_workers(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a copy of ``loader`` whose workers ignore SIGTERM unless it comes from the training process."""
     if not isinstance(loader, DataLoader) or not loader.num_workers:
         return loader

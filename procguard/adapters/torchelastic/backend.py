@@ -40,9 +40,9 @@ from procguard.errors import LighthouseError, RendezvousClosed, RendezvousTimeou
 _log = logging.getLogger(__name__)
 
 BACKEND = "procguard"
-FRAMES_MAX = 10
+AGENT_SEARCH_DEPTH = 10
 """The agent's frame is not the direct caller, because PyTorch's decorators add frames."""
-REMAINING = "_remaining_restarts"
+REMAINING_RESTARTS_ATTR = "_remaining_restarts"
 
 
 def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
@@ -54,7 +54,7 @@ def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
             found.lighthouse,
             params.run_id,
             found.limits,
-            where_set=found.where_set,
+            lighthouse_source=found.lighthouse_source,
             address=params.local_addr,
             node_rank=found.node_rank,
             join_timeout_s=found.join_timeout_s,
@@ -87,7 +87,7 @@ class LighthouseBackend(RendezvousHandler):
     def next_rendezvous(self) -> RendezvousInfo:
         """Wait for the next round. If the current round is still active, report that local workers failed."""
         self._workers_store = None
-        if self._round is not None and not self._rendezvous.called_off():
+        if self._round is not None and not self._rendezvous.cancel_reason():
             self._rendezvous.workers_failed("see the log of that node")
         self._round = None
         try:
@@ -116,13 +116,13 @@ class LighthouseBackend(RendezvousHandler):
 
     def num_nodes_waiting(self) -> int:
         """Return 1 if the round was canceled, which makes the agent restart its workers, or else 0."""
-        reason = self._rendezvous.called_off()
+        reason = self._rendezvous.cancel_reason()
         if reason:
             _log.warning("Round %d was canceled: %s", self._round.number if self._round else 0, reason)
         return int(bool(reason))
 
     def is_closed(self) -> bool:
-        return self._rendezvous.is_over
+        return self._rendezvous.has_run_ended
 
     def set_closed(self) -> None:
         self._rendezvous.close("closed by an agent")
@@ -151,10 +151,10 @@ def share_restart_count(count: int) -> None:
     nothing if no compatible agent is found.
     """
     frame = inspect.currentframe()
-    for _ in range(FRAMES_MAX):
+    for _ in range(AGENT_SEARCH_DEPTH):
         frame = frame.f_back if frame else None
         agent = frame.f_locals.get("self") if frame else None
-        if isinstance(agent, SimpleElasticAgent) and hasattr(agent, REMAINING):
+        if isinstance(agent, SimpleElasticAgent) and hasattr(agent, REMAINING_RESTARTS_ATTR):
             max_restarts = agent.get_worker_group().spec.max_restarts
-            setattr(agent, REMAINING, max(0, max_restarts - count))
+            setattr(agent, REMAINING_RESTARTS_ATTR, max(0, max_restarts - count))
             return

@@ -18,7 +18,7 @@ LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
 
 class Parameters(NamedTuple):
     lighthouse: str
-    where_set: str
+    lighthouse_source: str
     """The name of the option or environment variable that supplied ``lighthouse``."""
     limits: RunLimits
     node_rank: int | None
@@ -76,9 +76,9 @@ def parse_parameters(
             values[name] = parse(value)
         except ValueError:
             raise UsageError(f"--rdzv-conf: invalid {name} {value!r}. Expected {what}.") from None
-    lighthouse, where_set = endpoint.strip(), ENDPOINT
+    lighthouse, lighthouse_source = endpoint.strip(), ENDPOINT
     if not lighthouse:
-        lighthouse, where_set = default_endpoint.strip(), LIGHTHOUSE
+        lighthouse, lighthouse_source = default_endpoint.strip(), LIGHTHOUSE
     if not lighthouse:
         raise UsageError(
             "no lighthouse address: start one with `procguard-lighthouse --port 29510` and set "
@@ -87,7 +87,7 @@ def parse_parameters(
     node_rank = values["node_rank"]
     return Parameters(
         lighthouse,
-        where_set,
+        lighthouse_source,
         RunLimits(min_nodes, max_nodes, values["last_call_timeout"] or 0.0, None),
         None if node_rank is None else int(node_rank),
         values["join_timeout"] or 0.0,

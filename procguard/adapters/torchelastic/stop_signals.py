@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
 
 
-def on_stop_signal(call: Callable[[], None]) -> None:
+def on_stop_signal(callback: Callable[[], None]) -> None:
     """Run ``callback`` on a background thread on each stop signal. Must be called from the main thread."""
     if threading.current_thread() is not threading.main_thread():
         _log.warning(
@@ -32,7 +32,9 @@ def on_stop_signal(call: Callable[[], None]) -> None:
     writer.setblocking(False)
     _disable_wakeup_fd_after_fork()
     signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
-    threading.Thread(target=_wait, args=(reader, writer, call), name="procguard-signals", daemon=True).start()
+    threading.Thread(
+        target=_wait, args=(reader, writer, callback), name="procguard-signals", daemon=True
+    ).start()
 
 
 @cache
@@ -44,9 +46,9 @@ def _disable_wakeup_fd_after_fork() -> None:
     os.register_at_fork(after_in_child=partial(signal.set_wakeup_fd, -1))
 
 
-def _wait(reader: socket.socket, writer: socket.socket, call: Callable[[], None]) -> None:
+def _wait(reader: socket.socket, writer: socket.socket, callback: Callable[[], None]) -> None:
     """``writer`` is passed only to keep it from being garbage collected and closed."""
     while number := reader.recv(1):
         if number[0] in STOP_SIGNALS:
-            call()
+            callback()
     writer.close()

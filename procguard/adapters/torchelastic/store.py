@@ -18,16 +18,16 @@ from typing import Any
 
 from torch.distributed import DistStoreError, Store
 
-from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, RoundOver
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, RoundCanceledError
 from procguard.errors import LighthouseUnreachable
 from procguard.wire.rendezvous_messages import StoreOperation
 
 _log = logging.getLogger(__name__)
 
 EXIT_BARRIER = "torchelastic/agent/terminal_state"
-ROLE = "torchelastic/role_info/"
+ROLE_INFO_PREFIX = "torchelastic/role_info/"
 """Key prefix for a node's role and worker count. The full key ends with the node's group rank."""
-RANKS = "torchelastic/assigned_ranks/"
+ASSIGNED_RANKS_PREFIX = "torchelastic/assigned_ranks/"
 """Key prefix for a node's assigned ranks. The full key ends with the node's group rank.
 
 A value lists the node's first global rank, the global world size, the node's first rank in its role, and the
@@ -56,11 +56,11 @@ class RoundStore(Store):
 
     def multi_set(self, keys: list[str], values: list[str | bytes]) -> None:
         contents = [value.encode() if isinstance(value, str) else bytes(value) for value in values]
-        if keys[0].startswith(ROLE):
+        if keys[0].startswith(ROLE_INFO_PREFIX):
             self._role = json.loads(contents[0])
         try:
             self._request(StoreOperation.SET, keys, contents)
-        except RoundOver as over:
+        except RoundCanceledError as over:
             _log.info("Skipped writing %s: %s", keys[0], over)
 
     def get(self, key: str) -> bytes:
@@ -69,19 +69,19 @@ class RoundStore(Store):
     def multi_get(self, keys: list[str]) -> list[bytes]:
         try:
             return list(self._request(StoreOperation.GET, keys)[0])
-        except RoundOver as over:
+        except RoundCanceledError as over:
             _log.info("The round was canceled before its workers started: %s", over)
             return [self._placeholder(key, over) for key in keys]
 
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
-            self._rendezvous.finished(for_good=True)
+            self._rendezvous.finished(is_final=True)
             # Always return 0 for the exit barrier's counter. An agent that saw it reach the number of nodes
             # would release the barrier, which only the lighthouse may do.
             return 0
         try:
             return self._request(StoreOperation.ADD, [key], amount=amount)[1]
-        except RoundOver as over:
+        except RoundCanceledError as over:
             raise DistStoreError(str(over)) from None
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
@@ -91,7 +91,7 @@ class RoundStore(Store):
             return
         try:
             self._request(StoreOperation.GET, keys, timeout_s=timeout_s)
-        except RoundOver as over:
+        except RoundCanceledError as over:
             raise DistStoreError(str(over)) from None
 
     def _await_success(self) -> None:
@@ -102,7 +102,7 @@ class RoundStore(Store):
         """
         try:
             if not self._rendezvous.all_finished(inf):
-                raise SystemExit(f"The job did not succeed on all nodes: {self._rendezvous.called_off()}")
+                raise SystemExit(f"The job did not succeed on all nodes: {self._rendezvous.cancel_reason()}")
         except LighthouseUnreachable as error:
             raise SystemExit(str(error)) from None
 
@@ -116,21 +116,21 @@ class RoundStore(Store):
     ) -> tuple[tuple[bytes, ...], int]:
         timeout_s = self._timeout.total_seconds() if timeout_s is None else timeout_s
         try:
-            return self._rendezvous.ask_store(
+            return self._rendezvous.request_store(
                 operation, tuple(keys), tuple(values or ()), amount, timeout_s=timeout_s
             )
         except TimeoutError as error:
             raise DistStoreError(str(error)) from None
 
-    def _placeholder(self, key: str, over: RoundOver) -> bytes:
+    def _placeholder(self, key: str, over: RoundCanceledError) -> bytes:
         """Return a placeholder value that keeps torch's agent running after the round was canceled.
 
         The value assumes that all nodes have this node's role and worker count.
         """
         _, _, rank = key.rpartition("/")
         workers = self._role["local_world_size"]
-        if key.startswith(ROLE):
+        if key.startswith(ROLE_INFO_PREFIX):
             return json.dumps({**self._role, "rank": int(rank)}).encode()
-        if key.startswith(RANKS):
+        if key.startswith(ASSIGNED_RANKS_PREFIX):
             return json.dumps([int(rank) * workers, self._nodes * workers] * 2).encode()
         raise DistStoreError(str(over))

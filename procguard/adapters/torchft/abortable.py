@@ -47,7 +47,7 @@ INTO_OUTPUTS = (
 )
 """Collectives that take separate output tensors as their first argument."""
 WITHOUT_TENSORS = ("barrier",)
-WRAPPERS_MAX = 10
+WRAPPER_DEPTH_MAX = 10
 
 _configuring = threading.local()
 """Thread-local state. ``group`` is the ``AbortableGroup`` that this thread is reconfiguring, if any."""
@@ -67,20 +67,20 @@ class AbortableGroup:
         begun: the number of all-reduces started so far.
     """
 
-    def __init__(self, pg: Any, gloo: Any) -> None:
+    def __init__(self, pg: Any, gloo_class: Any) -> None:
         self._pg = pg
         self._innermost: Any = _innermost(pg)
         self._lock = threading.RLock()
         self._quorum = TorchQuorum(Place(-1, 0, ()), 0.0)
-        self._ended = -1
+        self._last_aborted_quorum_id = -1
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
         self.begun = 0
         pg.reconfigure = partial(self._reconfigure, pg.reconfigure)
-        if isinstance(self._innermost, gloo):
+        if isinstance(self._innermost, gloo_class):
             self._innermost._create_pg = partial(self.run_abortably, self._innermost._create_pg)
             for name in (*IN_PLACE, *INTO_OUTPUTS, *WITHOUT_TENSORS):
-                setattr(pg, name, partial(self._run, name, getattr(pg, name)))
+                setattr(pg, name, partial(self._run_collective, name, getattr(pg, name)))
         else:
             pg.errored = partial(self._errored, pg.errored)
         pg.allreduce = partial(self._allreduce, pg.allreduce)
@@ -88,7 +88,7 @@ class AbortableGroup:
     def abort(self, quorum_id: int) -> None:
         """Abort the current and future collectives of a quorum. Thread-safe."""
         with self._lock:
-            self._ended = max(self._ended, quorum_id)
+            self._last_aborted_quorum_id = max(self._last_aborted_quorum_id, quorum_id)
             quorum, running = self._quorum, self._running
             if quorum.place.quorum_id != quorum_id:
                 return
@@ -98,14 +98,14 @@ class AbortableGroup:
         with self._lock:
             if self._quorum is quorum:
                 _abort(self._innermost, error)  # torchft's wrapper groups cannot be reused after an abort
-        _start("abandoned", release_when, lambda: not running, held)
+        _start_thread("abandoned", release_when, lambda: not running, held)
 
     def run_abortably(self, call: Callable[..., T], *arguments: Any) -> T:
         """Run a call on another thread. If the quorum breaks, abandon it and raise ``QuorumBroken``."""
         quorum, task = self._quorum, Task()
         quorum.register(task)
         if not task.future.done():
-            _start("connect", _complete_task, quorum, task, partial(call, *arguments))
+            _start_thread("connect", _complete_task, quorum, task, partial(call, *arguments))
         result: T = task.future.result()
         return result
 
@@ -113,17 +113,17 @@ class AbortableGroup:
         with self._lock:
             self._quorum, self._running = TorchQuorum(Place(opts.uuid, 0, ()), 0.0), set()
         self._raise_if_aborted(opts.uuid)
-        _configuring.aborting = self
+        _configuring.group = self
         try:
             work = original(opts)
         finally:
-            _configuring.aborting = None
+            _configuring.group = None
         # Check again, because an abort during reconfiguration may have run before the new backend existed.
         self._raise_if_aborted(opts.uuid)
         return work
 
     def _raise_if_aborted(self, quorum_id: int) -> None:
-        if quorum_id <= self._ended:
+        if quorum_id <= self._last_aborted_quorum_id:
             self.abort(quorum_id)
         if self._quorum.error is not None:
             raise without_traceback(self._quorum.error)
@@ -140,7 +140,7 @@ class AbortableGroup:
         """
         return original() or self._quorum.error
 
-    def _run(self, name: str, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
+    def _run_collective(self, name: str, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
         """Start a collective, and return an abortable ``Work``.
 
         The backend writes to temporary tensors, which are copied to the caller's only on success. An aborted
@@ -195,9 +195,9 @@ class NativeGroup:
         self._pg.abort()
 
 
-def make_abortable(pg: Any, gloo: Any) -> AbortableGroup | NativeGroup:
+def make_abortable(pg: Any, gloo_class: Any) -> AbortableGroup | NativeGroup:
     if hasattr(pg, "__dict__"):
-        return AbortableGroup(pg, gloo)
+        return AbortableGroup(pg, gloo_class)
     _log.info(
         (
             "%s is not a torchft process group; a failure aborts the entire group, and every step requests "
@@ -215,21 +215,21 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
         super().__init__()
         self._outcome, self._outputs, self._inner = future, outputs, inner
         self._future = ManagedFuture(future, [])
-        ended = self._ended = threading.Event()
+        ended = self._completed = threading.Event()
         future.add_done_callback(lambda _: ended.set())  # runs after the torch future's callbacks
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         limit_s = timeout.total_seconds() if timeout is not None else None
-        if not self._ended.wait(limit_s or None):  # in torch, a zero timeout means no limit
+        if not self._completed.wait(limit_s or None):  # in torch, a zero timeout means no limit
             raise TimeoutError(f"the collective did not complete within {timeout}")
         self._outcome.result()
         return True
 
     def is_completed(self) -> bool:
-        return self._ended.is_set()
+        return self._completed.is_set()
 
     def is_success(self) -> bool:
-        return self._ended.is_set() and self.exception() is None
+        return self._completed.is_set() and self.exception() is None
 
     def exception(self) -> BaseException | None:
         return self._outcome.exception() if self._outcome.done() else None
@@ -246,13 +246,13 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
 
 def create_store_client(original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
     """Wrap torchft's ``create_store_client`` so that it is abortable during reconfiguration."""
-    aborting = getattr(_configuring, "aborting", None)
+    group = getattr(_configuring, "group", None)
     call = partial(original, **kwargs)
-    return call(*arguments) if aborting is None else aborting.run_abortably(call, *arguments)
+    return call(*arguments) if group is None else group.run_abortably(call, *arguments)
 
 
 def _innermost(pg: Any) -> Any:
-    for _ in range(WRAPPERS_MAX):
+    for _ in range(WRAPPER_DEPTH_MAX):
         inner = getattr(pg, "_pg", None)
         if not hasattr(inner, "set_rank_info"):
             return pg
@@ -317,5 +317,5 @@ def _complete_task(
             task.future.set_exception(error)
 
 
-def _start(name: str, call: Callable[..., None], *arguments: Any) -> None:
+def _start_thread(name: str, call: Callable[..., None], *arguments: Any) -> None:
     threading.Thread(target=call, args=arguments, name=f"procguard-torchft-{name}", daemon=True).start()

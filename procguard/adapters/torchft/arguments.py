@@ -9,13 +9,13 @@ from datetime import timedelta
 
 from procguard.errors import ProcGuardError, UsageError
 
-TIMEOUT_WORDS = 'status: Cancelled, message: "Timeout expired"'
+TORCHFT_TIMEOUT_MESSAGE = 'status: Cancelled, message: "Timeout expired"'
 PORT_MAX = 65_535
 TEXT_CHARS_MAX = 4096
 
 
 @contextmanager
-def as_torchft_raises() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Re-raise a ProcGuard error as the ``TimeoutError`` or ``RuntimeError`` that torchft would raise.
 
     Timeout messages include torchft's wording, because some callers match on it.
@@ -24,25 +24,25 @@ def as_torchft_raises() -> Iterator[None]:
         yield
     except ProcGuardError as error:
         if isinstance(error, TimeoutError):
-            raise TimeoutError(f"{error} ({TIMEOUT_WORDS})") from error
+            raise TimeoutError(f"{error} ({TORCHFT_TIMEOUT_MESSAGE})") from error
         raise RuntimeError(str(error)) from error
 
 
-def seconds(name: str, span: object) -> float:
+def to_seconds(name: str, span: object) -> float:
     """Convert a ``timedelta`` to seconds. Raises ``TypeError`` for any other type, as torchft does."""
     if not isinstance(span, timedelta):
         raise TypeError(f"{name} is {span!r}; expected a datetime.timedelta, such as timedelta(seconds=5)")
     return span.total_seconds()
 
 
-def count(name: str, value: object) -> int:
+def check_int(name: str, value: object) -> int:
     """Return ``value`` if it is a non-negative int64, or raise ``UsageError``."""
     if type(value) is not int or not 0 <= value < 1 << 63:
         raise UsageError(f"{name} is {value!r}; expected a non-negative integer")
     return value
 
 
-def text(name: str, value: object) -> str:
+def check_str(name: str, value: object) -> str:
     """Return ``value`` if it is a string within the wire protocol's length limit, or raise ``UsageError``."""
     if not isinstance(value, str) or len(value) > TEXT_CHARS_MAX:
         raise UsageError(

@@ -20,7 +20,7 @@ from procguard.errors import UsageError
 from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
 
-UNLIMITED = timedelta(days=1)
+UNUSED_TIMEOUT = timedelta(days=1)
 
 
 @dataclass(frozen=True)
@@ -28,12 +28,12 @@ class Endpoint:
     """A lighthouse address, with the job ID and keys needed to connect."""
 
     address: Address
-    where: str
+    display_address: str
     job_id: str
     keys: MemberKeys | None
 
 
-def endpoint_of(address: str, replica_id: str = "") -> Endpoint:
+def make_endpoint(address: str, replica_id: str = "") -> Endpoint:
     """Parse ``address``, and read the job ID and keys from the environment.
 
     Raises:
@@ -58,19 +58,19 @@ def become_member(
         LighthouseUnreachable, LighthouseRejected: the rank could not join within ``connect_timeout_s``.
         UsageError: an environment variable is invalid.
     """
-    endpoint = endpoint_of(group.lighthouse, group.replica_id)
+    endpoint = make_endpoint(group.lighthouse, group.replica_id)
     found = TrainerSettings.read()
     options = ManagerOptions(
         lighthouse=endpoint.address,
-        where=endpoint.where,
+        lighthouse_description=endpoint.display_address,
         job_id=endpoint.job_id,
         replica_id=group.replica_id,
         group_rank=group_rank,
         group_world_size=group.world_size,
         group_run=group.run if group.world_size > 1 else "",
         min_replica_size=0,  # only the lighthouse's ``min_replicas`` applies here
-        timeout=UNLIMITED,
-        quorum_timeout=UNLIMITED,
+        timeout=UNUSED_TIMEOUT,
+        quorum_timeout=UNUSED_TIMEOUT,
         connect_timeout=timedelta(seconds=connect_timeout_s),
         quorum_retries=0,
         max_retries=None,

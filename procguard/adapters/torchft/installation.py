@@ -20,7 +20,7 @@ from typing import Any
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
-_MARK = "_procguard_original"
+_PATCHED_ATTRIBUTE = "_procguard_original"
 
 
 def install() -> None:
@@ -32,16 +32,16 @@ def install() -> None:
     Raises:
         UsageError: If torchft is missing or unsupported, or an environment variable is invalid.
     """
-    compiled, manager, groups = _torchft()
-    if hasattr(manager.Manager, _MARK):
+    compiled, manager, groups = _import_torchft()
+    if hasattr(manager.Manager, _PATCHED_ATTRIBUTE):
         return
-    _set_variables(os.environ)
+    _set_env_defaults(os.environ)
     _replace_classes(compiled)
     _wrap_manager(manager.Manager, groups)
-    setattr(manager.Manager, _MARK, True)
+    setattr(manager.Manager, _PATCHED_ATTRIBUTE, True)
 
 
-def _torchft() -> tuple[Any, Any, Any]:
+def _import_torchft() -> tuple[Any, Any, Any]:
     try:
         compiled = import_module("torchft._torchft")
         manager = import_module("torchft.manager")
@@ -100,7 +100,7 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
     manager.__init__, manager.shutdown = __init__, shutdown
 
 
-def _set_variables(environ: MutableMapping[str, str]) -> None:
+def _set_env_defaults(environ: MutableMapping[str, str]) -> None:
     """Fill in unset ``TORCHFT_*`` variables from ``PROCGUARD_*``, rounding timeouts up to seconds."""
     found = TrainerSettings.read(environ)
     timeouts = {

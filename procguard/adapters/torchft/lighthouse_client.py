@@ -21,9 +21,9 @@ from contextlib import closing
 from datetime import timedelta
 from functools import partial
 
-from procguard.adapters.torchft.arguments import as_torchft_raises, count, seconds, text
-from procguard.adapters.torchft.connect import Endpoint, endpoint_of
-from procguard.adapters.torchft.results import Quorum, packed, quorum_of
+from procguard.adapters.torchft.arguments import check_int, check_str, to_seconds, translate_errors
+from procguard.adapters.torchft.connect import Endpoint, make_endpoint
+from procguard.adapters.torchft.results import Quorum, encode_member_data, to_torchft_quorum
 from procguard.admin.query import Observer
 from procguard.client.membership.lighthouse_client import LighthouseClient as MemberClient
 from procguard.client.membership.lighthouse_client import explain_unreachable
@@ -37,7 +37,7 @@ from procguard.wire.messages import Quorum as FormedQuorum
 from procguard.wire.snapshot_messages import SnapshotRequest
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=5)
-HEARTBEATS_PER_LEASE = 4
+HEARTBEATS_PER_TIMEOUT = 4
 _NO_INCARNATION = Incarnation(0, 0)
 """A placeholder. The lighthouse assigns the real incarnation (a per-join ID) when the replica joins."""
 
@@ -58,9 +58,9 @@ class LighthouseClient:
         self.connect_timeout = connect_timeout
         self._members: dict[str, _Member] = {}
         self._lock = threading.Lock()
-        with as_torchft_raises():
-            self._endpoint = endpoint_of(addr)
-            _check_reachable(self._endpoint, seconds("connect_timeout", connect_timeout))
+        with translate_errors():
+            self._endpoint = make_endpoint(addr)
+            _check_reachable(self._endpoint, to_seconds("connect_timeout", connect_timeout))
         self._finalizer = weakref.finalize(self, _close_all, self._members)
         self._finalizer.atexit = False  # a thread that still waits in ``quorum`` must not block exit
 
@@ -94,22 +94,24 @@ class LighthouseClient:
             TimeoutError: If no quorum forms in time. The message gives the reason.
             RuntimeError: If the lighthouse rejects the request or an argument is invalid.
         """
-        with as_torchft_raises():
-            wait_s = seconds("timeout", timeout)
+        with translate_errors():
+            wait_s = to_seconds("timeout", timeout)
             participant = Participant(
                 replica_id=parse_name(replica_id),
                 incarnation=_NO_INCARNATION,
                 round=0,
-                step=count("step", 0 if step is None else step),
+                step=check_int("step", 0 if step is None else step),
                 committed_in=0,
-                world_size=count("world_size", 0 if world_size is None else world_size),
-                address=text("address", "" if address is None else address),
+                world_size=check_int("world_size", 0 if world_size is None else world_size),
+                address=check_str("address", "" if address is None else address),
                 shrink_only=bool(shrink_only),
                 commit_failures=0,
-                data=packed(text("store_address", "" if store_address is None else store_address), data),
+                data=encode_member_data(
+                    check_str("store_address", "" if store_address is None else store_address), data
+                ),
                 ranks=(Rank("", ""),),
             )
-            return quorum_of(self._member(replica_id).quorum(participant, wait_s))
+            return to_torchft_quorum(self._member(replica_id).quorum(participant, wait_s))
 
     def heartbeat(self, replica_id: str, timeout: timedelta = HEARTBEAT_TIMEOUT) -> None:
         """Send a heartbeat. A replica that was marked as failed rejoins.
@@ -124,8 +126,8 @@ class LighthouseClient:
             TimeoutError: If the lighthouse does not respond.
             RuntimeError: If the lighthouse rejects the heartbeat.
         """
-        with as_torchft_raises():
-            self._member(replica_id).beat(seconds("timeout", timeout))
+        with translate_errors():
+            self._member(replica_id).keep_alive(to_seconds("timeout", timeout))
 
     def _member(self, replica_id: str) -> _Member:
         with self._lock:
@@ -139,7 +141,7 @@ class _Member:
 
     def __init__(self, endpoint: Endpoint, replica_id: str) -> None:
         self._lock = threading.Lock()
-        self._where = endpoint.where
+        self._where = endpoint.display_address
         self._joined = False
         self._round = 0
         hello = Hello(
@@ -150,7 +152,7 @@ class _Member:
         )
         self._transport = _HeartbeatTransport(endpoint)
         self._client = MemberClient(
-            self._transport, hello, endpoint.where, on_new_incarnation=lambda welcome: None
+            self._transport, hello, endpoint.display_address, on_new_incarnation=lambda welcome: None
         )
         self._token = hello.token
 
@@ -163,7 +165,7 @@ class _Member:
             self._round = max(self._round + 1, time.time_ns() // 1000)
             welcome = self._client.welcome
             self._transport.start_heartbeats(
-                welcome.settings.thread_heartbeat_timeout_s / HEARTBEATS_PER_LEASE,
+                welcome.settings.thread_heartbeat_timeout_s / HEARTBEATS_PER_TIMEOUT,
                 partial(self._heartbeat, participant.step),
             )
             try:
@@ -172,7 +174,7 @@ class _Member:
             finally:
                 self._transport.stop_heartbeats()
 
-    def beat(self, timeout_s: float) -> None:
+    def keep_alive(self, timeout_s: float) -> None:
         """Resend the join request, because the lighthouse does not acknowledge plain heartbeats.
 
         This is a no-op during a concurrent call, because ``quorum`` sends its own heartbeats.
@@ -208,8 +210,8 @@ class _HeartbeatTransport(ZmqMemberTransport):
         self._make_heartbeat: Callable[[], bytes] | None = None
         self._heartbeat_at = 0.0
 
-    def start_heartbeats(self, interval_s: float, beat: Callable[[], bytes]) -> None:
-        self._interval_s, self._make_heartbeat, self._heartbeat_at = interval_s, beat, 0.0
+    def start_heartbeats(self, interval_s: float, make_heartbeat: Callable[[], bytes]) -> None:
+        self._interval_s, self._make_heartbeat, self._heartbeat_at = interval_s, make_heartbeat, 0.0
 
     def stop_heartbeats(self) -> None:
         self._make_heartbeat = None
@@ -230,7 +232,9 @@ def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:
     request = SnapshotRequest(secrets.token_hex(TOKEN_BYTES))
     with closing(Observer(transport)) as observer:
         if observer.request(request, lambda frame: frame, timeout_s) is None:
-            raise LighthouseUnreachable(explain_unreachable(endpoint.where, timeout_s, transport.explain()))
+            raise LighthouseUnreachable(
+                explain_unreachable(endpoint.display_address, timeout_s, transport.explain())
+            )
 
 
 def _close_all(members: Mapping[str, _Member]) -> None:

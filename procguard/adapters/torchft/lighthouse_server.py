@@ -17,7 +17,7 @@ import time
 import weakref
 from contextlib import suppress
 
-from procguard.adapters.torchft.arguments import as_torchft_raises, parse_bind
+from procguard.adapters.torchft.arguments import parse_bind, translate_errors
 from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.lighthouse.core import Core
@@ -38,8 +38,8 @@ CLIENT_TIMEOUT_MS = 5_000
 DISCONNECT_GRACE_MS = 300
 STANDING_LEASE_S = 0.0
 """Zero disables quorum caching, so that a new replica is admitted at the next step, as in torchft."""
-INTERVALS_PER_TIMEOUT = 3
-END_TIMEOUT_S = 5.0
+HEARTBEATS_PER_TIMEOUT_MIN = 3
+SHUTDOWN_TIMEOUT_S = 5.0
 
 
 class LighthouseServer:
@@ -68,7 +68,7 @@ class LighthouseServer:
         quorum_tick_ms: int | None = None,
         heartbeat_timeout_ms: int | None = None,
     ) -> None:
-        with as_torchft_raises():
+        with translate_errors():
             host, port = parse_bind(bind)
             options = _options(min_replicas, join_timeout_ms, heartbeat_timeout_ms)
             transport = ZmqLighthouseTransport(host, port)
@@ -82,7 +82,7 @@ class LighthouseServer:
                 transport.port,
             )
         running = _ServerThread(transport, options._replace(notice_port=transport.notice_port))
-        self._end = weakref.finalize(self, running.end)
+        self._finalizer = weakref.finalize(self, running.stop)
 
     def address(self) -> str:
         """Return the address of the lighthouse.
@@ -94,7 +94,7 @@ class LighthouseServer:
 
     def shutdown(self) -> None:
         """Stop the lighthouse and close its ports. Repeated calls have no effect."""
-        self._end()
+        self._finalizer()
 
 
 class _ServerThread:
@@ -105,7 +105,7 @@ class _ServerThread:
 
     def __init__(self, transport: ZmqLighthouseTransport, options: LighthouseOptions) -> None:
         self._transport = transport
-        self._ending = False
+        self._stopping = False
         core = Core(options, first_epoch(time.time_ns() // 1_000_000), time.monotonic())
         self._service = Service(core, transport, lambda epoch: None)
         self._thread = threading.Thread(target=self._run, name="procguard-lighthouse", daemon=True)
@@ -113,28 +113,32 @@ class _ServerThread:
 
     def _run(self) -> None:
         try:
-            self._service.run(stop=lambda: self._ending)
+            self._service.run(stop=lambda: self._stopping)
         finally:
             self._transport.close()
 
-    def end(self) -> None:
-        self._ending = True
+    def stop(self) -> None:
+        self._stopping = True
         with suppress(OSError):  # the loop has already exited
             self._transport.wake()
-        self._thread.join(END_TIMEOUT_S)
+        self._thread.join(SHUTDOWN_TIMEOUT_S)
 
 
 def _options(
     min_replicas: int, join_timeout_ms: int | None, heartbeat_timeout_ms: int | None
 ) -> LighthouseOptions:
-    _check("min_replicas", min_replicas)
-    join_ms = JOIN_TIMEOUT_MS if join_timeout_ms is None else _check("join_timeout_ms", join_timeout_ms)
+    _check_positive_int("min_replicas", min_replicas)
+    join_ms = (
+        JOIN_TIMEOUT_MS
+        if join_timeout_ms is None
+        else _check_positive_int("join_timeout_ms", join_timeout_ms)
+    )
     if heartbeat_timeout_ms is None:
         timeout_ms, client_ms = HEARTBEAT_TIMEOUT_MS, CLIENT_TIMEOUT_MS
     else:
-        timeout_ms = client_ms = _check("heartbeat_timeout_ms", heartbeat_timeout_ms)
+        timeout_ms = client_ms = _check_positive_int("heartbeat_timeout_ms", heartbeat_timeout_ms)
     settings = Settings(
-        heartbeat_interval_s=min(HEARTBEAT_INTERVAL_MS, timeout_ms / INTERVALS_PER_TIMEOUT) / 1000,
+        heartbeat_interval_s=min(HEARTBEAT_INTERVAL_MS, timeout_ms / HEARTBEATS_PER_TIMEOUT_MIN) / 1000,
         heartbeat_timeout_s=timeout_ms / 1000,
         thread_heartbeat_timeout_s=client_ms / 1000,
         disconnect_grace_s=min(DISCONNECT_GRACE_MS, timeout_ms / 2) / 1000,
@@ -144,7 +148,7 @@ def _options(
     return LighthouseOptions(settings, min_replicas, notice_port=0, restarted=False)
 
 
-def _check(name: str, value: object) -> int:
+def _check_positive_int(name: str, value: object) -> int:
     if type(value) is not int or value < 1:
         raise UsageError(f"{name} is {value!r}; expected a positive integer")
     return value

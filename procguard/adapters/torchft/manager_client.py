@@ -18,8 +18,8 @@ import time
 from datetime import timedelta
 from typing import TypeVar
 
-from procguard.adapters.torchft.arguments import as_torchft_raises, count, seconds, text
-from procguard.adapters.torchft.connect import Endpoint, become_member, endpoint_of
+from procguard.adapters.torchft.arguments import check_int, check_str, to_seconds, translate_errors
+from procguard.adapters.torchft.connect import Endpoint, become_member, make_endpoint
 from procguard.adapters.torchft.messages import (
     MANAGER,
     MANAGER_VERSION,
@@ -41,7 +41,7 @@ from procguard.adapters.torchft.results import QuorumResult
 from procguard.errors import ProtocolError, UsageError
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 
-MINUTE = timedelta(seconds=60)
+DEFAULT_QUORUM_TIMEOUT = timedelta(seconds=60)
 RETRY_S = 0.25
 RECEIVE_MAX = 100
 
@@ -60,12 +60,12 @@ class ManagerClient:
     """
 
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
-        self._connect_timeout_s = seconds("connect_timeout", connect_timeout)
+        self._connect_timeout_s = to_seconds("connect_timeout", connect_timeout)
         self._lock = threading.Lock()
         self._group: GroupDescription | None = None
         self._joined_ranks: set[int] = set()
-        with as_torchft_raises():
-            self._addr = text("addr", addr)
+        with translate_errors():
+            self._addr = check_str("addr", addr)
             if last_known_member(addr) is None:
                 self._get_group()
 
@@ -79,7 +79,7 @@ class ManagerClient:
         Raises:
             RuntimeError: If the rank cannot join.
         """
-        with as_torchft_raises():
+        with translate_errors():
             member = self._member(group_rank)
         if ends is not None:
             member.abort_on_failure(ends)
@@ -92,7 +92,7 @@ class ManagerClient:
         shrink_only: bool,
         init_sync: bool = True,
         commit_failures: int = 0,
-        timeout: timedelta = MINUTE,
+        timeout: timedelta = DEFAULT_QUORUM_TIMEOUT,
         reconfigure_handle: str = "",
     ) -> QuorumResult:
         """Join the next quorum, together with all ranks of the group.
@@ -108,14 +108,14 @@ class ManagerClient:
             TimeoutError: no quorum formed in time.
             RuntimeError: another rank of the group has exited, or the lighthouse rejected the request.
         """
-        wait_s = seconds("timeout", timeout)
-        with as_torchft_raises():
+        wait_s = to_seconds("timeout", timeout)
+        with translate_errors():
             request = QuorumRequest(
-                count("step", step),
-                text("checkpoint_metadata", checkpoint_metadata),
-                text("reconfigure_handle", reconfigure_handle),
+                check_int("step", step),
+                check_str("checkpoint_metadata", checkpoint_metadata),
+                check_str("reconfigure_handle", reconfigure_handle),
                 bool(shrink_only),
-                count("commit_failures", commit_failures),
+                check_int("commit_failures", commit_failures),
                 bool(init_sync),
             )
             return self._member(group_rank).quorum(request, wait_s)
@@ -127,9 +127,9 @@ class ManagerClient:
             TimeoutError: the server did not respond.
             RuntimeError: the rank has not joined a quorum yet.
         """
-        wait_s = seconds("timeout", timeout)
-        with as_torchft_raises():
-            rank = count("rank", rank)
+        wait_s = to_seconds("timeout", timeout)
+        with translate_errors():
+            rank = check_int("rank", rank)
             member = last_known_member(self._addr)
             if member is not None:
                 metadata = member.ranks[rank].checkpoint_metadata if rank < len(member.ranks) else None
@@ -160,9 +160,9 @@ class ManagerClient:
             TimeoutError: If not all ranks vote in time.
             RuntimeError: If another rank of the group has exited.
         """
-        wait_s = seconds("timeout", timeout)
-        with as_torchft_raises():
-            return self._member(group_rank).vote(count("step", step), bool(should_commit), wait_s)
+        wait_s = to_seconds("timeout", timeout)
+        with translate_errors():
+            return self._member(group_rank).vote(check_int("step", step), bool(should_commit), wait_s)
 
     def shutdown(self) -> None:
         """Deregister the ranks that joined through this client. Not part of torchft's API."""
@@ -172,7 +172,7 @@ class ManagerClient:
 
     def _member(self, group_rank: int) -> RankMember:
         group = self._get_group()
-        if count("group_rank", group_rank) >= group.world_size:
+        if check_int("group_rank", group_rank) >= group.world_size:
             raise UsageError(
                 f"group_rank {group_rank} is out of range; it must be less than the ManagerServer's "
                 f"world_size ({group.world_size})"
@@ -198,7 +198,7 @@ class ManagerClient:
     def _request(self, message: FromClient, kind: type[A], timeout_s: float) -> A:
         """Send a request on a temporary connection, since a client sends only one or two requests."""
         address, _, name = (self._addr.partition("://")[2] or self._addr).partition("/")
-        transport = _connected(endpoint_of(address, name))
+        transport = _connect(make_endpoint(address, name))
         try:
             deadline = time.monotonic() + timeout_s
             while True:
@@ -209,19 +209,19 @@ class ManagerClient:
                 transport.send(MANAGER.encode(message))
                 transport.wait(min(RETRY_S, left_s))
                 for frame in transport.receive(RECEIVE_MAX):
-                    answer = _decoded(frame)
+                    answer = _try_decode(frame)
                     if isinstance(answer, kind):
                         return answer
         finally:
             transport.close()
 
 
-def _connected(endpoint: Endpoint) -> ZmqMemberTransport:
+def _connect(endpoint: Endpoint) -> ZmqMemberTransport:
     keys = endpoint.keys.within_group() if endpoint.keys else None
     return ZmqMemberTransport(endpoint.address.host, endpoint.address.port, keys)
 
 
-def _decoded(frame: bytes) -> object:
+def _try_decode(frame: bytes) -> object:
     try:
         return MANAGER.decode(frame)
     except ProtocolError:  # the server runs another version, so let the request time out

@@ -16,8 +16,8 @@ import threading
 import weakref
 from datetime import timedelta
 
-from procguard.adapters.torchft.arguments import as_torchft_raises, parse_bind, seconds
-from procguard.adapters.torchft.connect import become_member, endpoint_of
+from procguard.adapters.torchft.arguments import parse_bind, to_seconds, translate_errors
+from procguard.adapters.torchft.connect import become_member, make_endpoint
 from procguard.adapters.torchft.messages import (
     MANAGER,
     CheckpointAddress,
@@ -35,10 +35,10 @@ from procguard.transport.zmq.rank_server import ZmqRankServer
 
 _log = logging.getLogger(__name__)
 
-DRAIN_MAX = 1_000
-RUN_BYTES = 8
+MESSAGES_PER_POLL_MAX = 1_000
+RUN_ID_BYTES = 8
 WORLD_SIZE_MAX = 1 << 16
-END_TIMEOUT_S = 5.0
+SHUTDOWN_TIMEOUT_S = 5.0
 
 
 class ManagerServer:
@@ -71,12 +71,12 @@ class ManagerServer:
         connect_timeout: timedelta,
         quorum_retries: int,
     ) -> None:
-        connect_s = seconds("connect_timeout", connect_timeout)
-        seconds("heartbeat_interval", heartbeat_interval)
-        with as_torchft_raises():
+        connect_s = to_seconds("connect_timeout", connect_timeout)
+        to_seconds("heartbeat_interval", heartbeat_interval)
+        with translate_errors():
             if type(world_size) is not int or not 1 <= world_size <= WORLD_SIZE_MAX:
                 raise UsageError(f"world_size is {world_size!r}; expected a positive integer")
-            endpoint = endpoint_of(lighthouse_addr, parse_name(replica_id))
+            endpoint = make_endpoint(lighthouse_addr, parse_name(replica_id))
             host, port = parse_bind(bind)
             server = ZmqRankServer(hostname, endpoint.keys, bind=host, port=port)
             self._address = f"http://{server.address}"
@@ -85,7 +85,7 @@ class ManagerServer:
             group = GroupDescription(
                 lighthouse=str(endpoint.address),
                 replica_id=replica_id,
-                run=secrets.token_hex(RUN_BYTES),
+                run=secrets.token_hex(RUN_ID_BYTES),
                 world_size=world_size,
                 address=self._address,
                 store_address=store_addr,
@@ -96,8 +96,8 @@ class ManagerServer:
                 server.close()
                 raise
         running = _ServerThread(server, group)
-        self._end = weakref.finalize(self, running.end)
-        self._end.atexit = False  # at exit, this rank's monitor process notifies the lighthouse
+        self._finalizer = weakref.finalize(self, running.stop)
+        self._finalizer.atexit = False  # at exit, this rank's monitor process notifies the lighthouse
 
     def address(self) -> str:
         """Return the address to pass to ``ManagerClient``.
@@ -109,7 +109,7 @@ class ManagerServer:
 
     def shutdown(self) -> None:
         """Leave the job and close the port. Repeated calls have no effect."""
-        self._end()
+        self._finalizer()
 
 
 class _ServerThread:
@@ -122,7 +122,7 @@ class _ServerThread:
         self._server = server
         self._group = group
         self._wakeup = Wakeup()
-        self._ending = False
+        self._stopping = False
         self._thread = threading.Thread(target=self._run, name="procguard-torchft-manager", daemon=True)
         self._thread.start()
 
@@ -130,8 +130,8 @@ class _ServerThread:
         poller = select.poll()
         poller.register(self._server.fileno(), select.POLLIN)
         poller.register(self._wakeup, select.POLLIN)
-        while not self._ending:
-            for peer, frame in self._server.drain(DRAIN_MAX):
+        while not self._stopping:
+            for peer, frame in self._server.drain(MESSAGES_PER_POLL_MAX):
                 try:
                     answer = self._answer(MANAGER.decode(frame))
                 except ProtocolError as error:
@@ -153,8 +153,8 @@ class _ServerThread:
             return CheckpointAddress(ranks[0].checkpoint_metadata if ranks else None)
         return None
 
-    def end(self) -> None:
+    def stop(self) -> None:
         leave_ranks(self._group.run, 0)
-        self._ending = True
+        self._stopping = True
         self._wakeup.wake()
-        self._thread.join(END_TIMEOUT_S)
+        self._thread.join(SHUTDOWN_TIMEOUT_S)

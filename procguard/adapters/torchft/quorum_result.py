@@ -11,12 +11,12 @@ up-to-date replicas.
 
 from __future__ import annotations
 
-from procguard.adapters.torchft.results import QuorumResult, store_of
+from procguard.adapters.torchft.results import QuorumResult, get_store_address
 from procguard.errors import ProtocolError
 from procguard.wire.messages import Participant, Quorum
 
 
-def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool) -> QuorumResult:
+def compute_quorum_result(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool) -> QuorumResult:
     """Return the result for rank ``group_rank`` of replica ``replica_id``.
 
     Args:
@@ -26,8 +26,8 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
         ProtocolError: another replica has too few ranks to provide a peer for ``group_rank``.
     """
     members = quorum.participants
-    newest = max(state_of(member) for member in members)
-    up_to_date = [rank for rank, member in enumerate(members) if state_of(member) == newest]
+    newest = max(weights_version(member) for member in members)
+    up_to_date = [rank for rank, member in enumerate(members) if weights_version(member) == newest]
     primary = up_to_date[group_rank % len(up_to_date)]
     sources = [primary] if init_sync and newest[0] == 0 else up_to_date
     behind = [rank for rank in range(len(members)) if rank not in sources]
@@ -43,23 +43,23 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
         recover_dst_replica_ranks=[
             rank for rank, source_rank in source_of.items() if source_rank == own_rank
         ],
-        store_address=store_of(members[primary]),
+        store_address=get_store_address(members[primary]),
         max_step=newest[0],
         max_replica_rank=up_to_date.index(own_rank) if own_rank in up_to_date else None,
         max_world_size=len(up_to_date),
         heal=source is not None,
         commit_failures=max(member.commit_failures for member in members),
         replica_ids=[member.replica_id for member in members],
-        reconfigure_handles=[_handle(member, group_rank) for member in members],
+        reconfigure_handles=[_reconfigure_handle(member, group_rank) for member in members],
     )
 
 
-def state_of(member: Participant) -> tuple[int, int]:
+def weights_version(member: Participant) -> tuple[int, int]:
     """Return ``(step, committed_in)``, which is greater for newer weights."""
     return member.step, member.committed_in
 
 
-def _handle(member: Participant, group_rank: int) -> str:
+def _reconfigure_handle(member: Participant, group_rank: int) -> str:
     if group_rank >= len(member.ranks):
         raise ProtocolError(
             f"replica {member.replica_id} has {len(member.ranks)} ranks, so it has no peer for rank "

@@ -21,21 +21,27 @@ from datetime import timedelta
 from typing import NamedTuple, Protocol
 
 from procguard.adapters.torchft.messages import GroupDescription
-from procguard.adapters.torchft.quorum_result import result_of, state_of
-from procguard.adapters.torchft.results import QuorumResult, packed
+from procguard.adapters.torchft.quorum_result import compute_quorum_result, weights_version
+from procguard.adapters.torchft.results import QuorumResult, encode_member_data
 from procguard.client.departure import leave_reason
 from procguard.client.group.client import VotesMissing
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
-from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms, is_same_formation
+from procguard.client.step.machine import (
+    QuorumTerms,
+    Round,
+    StepMachine,
+    StepOptions,
+    is_same_standing_quorum,
+)
 from procguard.client.step.restart import check_restart
 from procguard.errors import QuorumTimeout, ReplicaGroupLost
 from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
 
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
-STANDING_STEP_MAX_S = 5.0
+QUORUM_REUSE_INTERVAL_MAX_S = 5.0
 """The previous quorum is reused only if ``quorum`` calls are at most this far apart.
 
 With infrequent calls, as in LocalSGD, replicas can drift minutes apart. Reusing the quorum would make them
@@ -70,8 +76,8 @@ class _EnteredQuorum(NamedTuple):
 
     quorum: Quorum
     result: QuorumResult
-    begun: int
-    at: float
+    allreduce_count: int
+    joined_at: float
 
 
 class RankMember:
@@ -124,29 +130,33 @@ class RankMember:
         with self._lock:
             membership, machine, last = self._member(), self._machine, self._entered
             membership.check_group()
-            begun = self._collectives.begun if self._collectives is not None else 0
+            allreduce_count = self._collectives.begun if self._collectives is not None else 0
             if machine.round is not None and last is not None:
-                machine.round.has_reduced = begun > last.begun
+                machine.round.has_reduced = allreduce_count > last.allreduce_count
             if request.commit_failures or request.step != self._origin.step:
                 machine.state_replaced()
-            terms = Terms(settings=request._replace(step=0, checkpoint_metadata=""))
+            terms = QuorumTerms(settings=request._replace(step=0, checkpoint_metadata=""))
             is_valid = membership.is_lease_valid() and self._abort.can_reuse(request.step)
             current_round = machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
             if current_round.quorum is not None:
                 self._rounds.for_quorum()
-                self._rounds.formed()
-            quorum = current_round.quorum = current_round.quorum or self._form(current_round, request)
+                self._rounds.mark_quorum_formed()
+            quorum = current_round.quorum = current_round.quorum or self._request_with_retry(
+                current_round, request
+            )
             machine.begin(current_round, self._clock())
             membership.update_status(step=request.step, phase=Phase.COMPUTE)
-            if last is not None and is_same_formation(quorum, last.quorum):
+            if last is not None and is_same_standing_quorum(quorum, last.quorum):
                 result = replace(last.result, max_step=request.step)
             else:
-                result = result_of(quorum, self._group.replica_id, self._group_rank, request.init_sync)
-            self._entered = _EnteredQuorum(quorum, result, begun, self._clock())
+                result = compute_quorum_result(
+                    quorum, self._group.replica_id, self._group_rank, request.init_sync
+                )
+            self._entered = _EnteredQuorum(quorum, result, allreduce_count, self._clock())
             self._origin.enter(quorum, request.step, result)
             return result
 
-    def _form(self, current_round: Round, request: QuorumRequest) -> Quorum:
+    def _request_with_retry(self, current_round: Round, request: QuorumRequest) -> Quorum:
         """Request a quorum, and handle the race in which a peer fails just as the quorum forms.
 
         A single-rank group retries. A multi-rank group cannot, so it aborts the quorum's collectives.
@@ -158,14 +168,14 @@ class RankMember:
             quorum = self._request(current_round, request, left_s)
             if self._abort.install(quorum):
                 return quorum
-            if not self._machine.replaces(current_round, quorum):
+            if not self._machine.on_broken_quorum(current_round, quorum):
                 self.abort(quorum.quorum_id.packed)
                 return quorum
         raise QuorumTimeout("every quorum lost a member before it could be used")
 
     def _request(self, current_round: Round, request: QuorumRequest, timeout_s: float) -> Quorum:
         membership, group, last = self._member(), self._group, self._entered
-        is_quick = last is not None and self._clock() - last.at <= STANDING_STEP_MAX_S
+        is_quick = last is not None and self._clock() - last.joined_at <= QUORUM_REUSE_INTERVAL_MAX_S
         participant = Participant(
             replica_id=group.replica_id,
             incarnation=membership.incarnation,
@@ -175,15 +185,15 @@ class RankMember:
             world_size=group.world_size,
             address=group.address,
             shrink_only=request.shrink_only,
-            commit_failures=request.commit_failures + current_round.broken,
-            data=packed(group.store_address),
+            commit_failures=request.commit_failures + current_round.broken_quorums,
+            data=encode_member_data(group.store_address),
             ranks=(Rank(request.handle, request.checkpoint_metadata),),
-            can_stand=membership.can_stand and is_quick,
+            can_stand=membership.can_reuse_quorum and is_quick,
         )
         quorum = membership.quorum(
-            participant, timeout_s, can_reuse=current_round.reuses and not current_round.broken
+            participant, timeout_s, can_reuse=current_round.can_reuse and not current_round.broken_quorums
         )
-        self._rounds.formed()
+        self._rounds.mark_quorum_formed()
         if last is None or quorum is not last.quorum:
             check_restart(quorum)
         return quorum
@@ -205,7 +215,7 @@ class RankMember:
                     f"not all {group.world_size} ranks of replica {group.replica_id} voted on step {step} "
                     f"within {timeout_s:g} s"
                 ) from error
-            self._rounds.decided()
+            self._rounds.mark_vote_done()
             if self._machine.round is not None:
                 self._machine.finish(self._machine.round, committed, self._clock())
             self._origin.record_vote(step, commits, committed)
@@ -245,7 +255,7 @@ class RoundCounter:
             self._next()
         return self._number
 
-    def formed(self) -> None:
+    def mark_quorum_formed(self) -> None:
         self._formed = True
 
     def for_vote(self) -> int:
@@ -253,7 +263,7 @@ class RoundCounter:
             self._next()
         return self._number
 
-    def decided(self) -> None:
+    def mark_vote_done(self) -> None:
         self._decided = True
 
     def _next(self) -> None:
@@ -272,13 +282,13 @@ class StateOrigin:
     def __init__(self) -> None:
         self.step = 0
         self._committed_in = 0
-        self._fetched: tuple[int, int] | None = None
+        self._peer_version: tuple[int, int] | None = None
         self._quorum_id = 0
 
     def committed_in(self, step: int) -> int:
         """Return the ID of the quorum that committed ``step``, or 0 if unknown."""
-        if step != self.step and self._fetched is not None and self._fetched[0] == step:
-            self._adopt()
+        if step != self.step and self._peer_version is not None and self._peer_version[0] == step:
+            self._finish_heal()
         if step != self.step:
             self.step, self._committed_in = step, 0
         return self._committed_in
@@ -287,18 +297,18 @@ class StateOrigin:
         """Record a new quorum and, if this rank must heal, the step and quorum ID of the peer's weights."""
         self._quorum_id = quorum.quorum_id.packed
         source = result.recover_src_replica_rank
-        self._fetched = None if source is None else state_of(quorum.participants[source])
+        self._peer_version = None if source is None else weights_version(quorum.participants[source])
 
     def record_vote(self, step: int, commits: bool, committed: bool) -> None:
         """Record this rank's vote (``commits``) and the group's decision (``committed``)."""
-        if commits and self._fetched is not None:
-            self._adopt()
+        if commits and self._peer_version is not None:
+            self._finish_heal()
         if committed:
             self.step, self._committed_in = step + 1, self._quorum_id
 
-    def _adopt(self) -> None:
-        assert self._fetched is not None
-        (self.step, self._committed_in), self._fetched = self._fetched, None
+    def _finish_heal(self) -> None:
+        assert self._peer_version is not None
+        (self.step, self._committed_in), self._peer_version = self._peer_version, None
 
 
 _members: dict[tuple[str, int], RankMember] = {}
@@ -325,13 +335,13 @@ def last_known_member(address: str) -> Participant | None:
     return None
 
 
-def leave_ranks(run: str, *group_ranks: int) -> None:
+def leave_ranks(run_id: str, *group_ranks: int) -> None:
     """Disconnect these ranks from the lighthouse. Ranks that belong to other processes are ignored.
 
     ``run_id`` is the random ID that the group's ``ManagerServer`` generated at startup.
     """
     with _members_lock:
-        members = [_members.get((run, rank)) for rank in group_ranks]
+        members = [_members.get((run_id, rank)) for rank in group_ranks]
     for member in members:
         if member is not None:
             member.leave()  # keep the registry entry, so that later calls fail instead of rejoining

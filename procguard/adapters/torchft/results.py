@@ -107,7 +107,7 @@ class QuorumResult:
     reconfigure_handles: list[str] = field(default_factory=list)
 
 
-def packed(store_address: str, data: Mapping[Hashable, object] | None = None) -> bytes:
+def encode_member_data(store_address: str, data: Mapping[Hashable, object] | None = None) -> bytes:
     """Encode a store address and a data dict as JSON.
 
     Raises ``UsageError`` if they are not serializable or too large.
@@ -121,7 +121,7 @@ def packed(store_address: str, data: Mapping[Hashable, object] | None = None) ->
     return text
 
 
-def _unpacked(participant: Participant) -> tuple[str, dict[Hashable, object] | None]:
+def _decode_member_data(participant: Participant) -> tuple[str, dict[Hashable, object] | None]:
     try:
         content: Any = json.loads(participant.data)
     except (ValueError, RecursionError):
@@ -132,11 +132,11 @@ def _unpacked(participant: Participant) -> tuple[str, dict[Hashable, object] | N
     return store if isinstance(store, str) else "", data if isinstance(data, dict) else None
 
 
-def store_of(participant: Participant) -> str:
-    return _unpacked(participant)[0]
+def get_store_address(participant: Participant) -> str:
+    return _decode_member_data(participant)[0]
 
 
-def quorum_of(formed: FormedQuorum) -> Quorum:
+def to_torchft_quorum(formed: FormedQuorum) -> Quorum:
     """Convert a quorum to torchft's format.
 
     The wire message has no creation time. However, ``LighthouseClient`` puts a Unix timestamp in microseconds
@@ -151,7 +151,7 @@ def quorum_of(formed: FormedQuorum) -> Quorum:
 
 
 def _member(participant: Participant) -> QuorumMember:
-    store_address, data = _unpacked(participant)
+    store_address, data = _decode_member_data(participant)
     return QuorumMember(
         replica_id=participant.replica_id,
         address=participant.address,

@@ -25,7 +25,7 @@ class CallbackState:
 
     def __init__(self, trainer: Any) -> None:
         callbacks = trainer.callback_handler.callbacks
-        self._shared = {id(each) for each in trainer.model.parameters()}
+        self._parameter_ids = {id(each) for each in trainer.model.parameters()}
         """A callback may reference the model, but parameter updates do not count as callback state."""
         self._saved = [each for each in callbacks if _has_state_dict(each)]
         self._watched = [
@@ -37,21 +37,21 @@ class CallbackState:
         ]
         self._initial: dict[int, dict[str, Any]] = {}
         self._has_trained, self._began_at = False, time.time()
-        self._boards = [each for each in callbacks if _has_timestamped_log_dir(each)]
-        for each in self._boards:
+        self._tensorboard_callbacks = [each for each in callbacks if _has_timestamped_log_dir(each)]
+        for each in self._tensorboard_callbacks:
             each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
 
     def state_dict(self) -> dict[str, Any]:
         states = {
             f"{index} {type(each).__name__}": each.state_dict() for index, each in enumerate(self._saved)
         }
-        return {"states": states, "runs": [each.logging_dir for each in self._boards]}
+        return {"states": states, "runs": [each.logging_dir for each in self._tensorboard_callbacks]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for index, each in enumerate(self._saved):
             if (name := f"{index} {type(each).__name__}") in state["states"]:
                 each.load_state_dict(state["states"][name])
-        for board, directory in zip(self._boards, state["runs"], strict=False):
+        for board, directory in zip(self._tensorboard_callbacks, state["runs"], strict=False):
             if board.tb_writer is not None and (board.logging_dir != directory or not self._has_trained):
                 board.tb_writer.close()
                 board.tb_writer = None
@@ -63,7 +63,7 @@ class CallbackState:
         """Warn once about each callback that has no ``state_dict`` but has changed since the first step."""
         self._has_trained = True
         for callback in tuple(self._watched):
-            now = {name: summarize(value, self._shared) for name, value in vars(callback).items()}
+            now = {name: summarize(value, self._parameter_ids) for name, value in vars(callback).items()}
             initial = self._initial.setdefault(id(callback), now)
             if changed := [name for name in now if name not in initial or now[name] != initial[name]]:
                 self._watched.remove(callback)

@@ -19,9 +19,9 @@ class SkipEpochEnd(Exception):
 class Epochs(TrainerCallback):
     """Calls the epoch hooks of the trainer's callbacks every ``steps_per_epoch`` steps."""
 
-    def __init__(self, trainer: Any, steps: int) -> None:
+    def __init__(self, trainer: Any, steps_per_epoch: int) -> None:
         self._trainer = trainer
-        self._steps = steps
+        self._steps_per_epoch = steps_per_epoch
         self.has_begun = self._has_ended = False
         self.needs_step_hooks = False
         """Whether the callbacks' ``on_step_begin`` must run again, because the replica healed mid-step."""
@@ -30,14 +30,14 @@ class Epochs(TrainerCallback):
         self.has_begun = True
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if state.global_step % self._steps:
+        if state.global_step % self._steps_per_epoch:
             self._trainer.on_epoch_resumed()
 
     def state(self) -> dict[str, Any]:
         """Return the state that a healing replica needs: whether the current epoch has ended."""
         return {"has_ended": self._has_ended}
 
-    def healed(self, peer: dict[str, Any], step_before: int) -> bool:
+    def on_heal(self, peer_state: dict[str, Any], step_before: int) -> bool:
         """If the heal moved this replica into a new epoch, call ``on_epoch_begin`` and return True.
 
         Args:
@@ -48,8 +48,11 @@ class Epochs(TrainerCallback):
         if not self.has_begun:  # Trainer is about to call ``on_epoch_begin`` itself
             return False
         trainer, had_ended = self._trainer, self._has_ended
-        self._has_ended = peer["has_ended"]
-        is_same = step_before // self._steps == trainer.state.global_step // self._steps and not had_ended
+        self._has_ended = peer_state["has_ended"]
+        is_same = (
+            step_before // self._steps_per_epoch == trainer.state.global_step // self._steps_per_epoch
+            and not had_ended
+        )
         if self._has_ended or is_same:
             return False
         trainer.control = trainer.callback_handler.on_epoch_begin(
@@ -65,11 +68,11 @@ class Epochs(TrainerCallback):
         return control
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        state.epoch = state.global_step / self._steps
+        state.epoch = state.global_step / self._steps_per_epoch
         if self._trainer.manager.should_stop():
             control.should_training_stop = control.should_save = True
         if (
-            state.global_step % self._steps or state.global_step >= state.max_steps
+            state.global_step % self._steps_per_epoch or state.global_step >= state.max_steps
         ):  # Trainer itself calls ``on_epoch_end`` for the last epoch
             return control
         control = self._trainer.callback_handler.on_epoch_end(args, state, control)
@@ -84,7 +87,7 @@ class Epochs(TrainerCallback):
         """
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
-        is_interrupted = is_interrupted and state.global_step % self._steps != 0
+        is_interrupted = is_interrupted and state.global_step % self._steps_per_epoch != 0
         # After a mid-epoch stop, ``on_epoch_end`` is left to the run that resumes from the checkpoint.
         if self._has_ended or (is_interrupted and manager.has_checkpoints):
             raise SkipEpochEnd

@@ -26,13 +26,13 @@ from procguard.adapters.torch.trainer_replica import TrainerReplica
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 
-COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
+LOSS_START_STEP_ATTRIBUTES = ("_initial_global_step", "_globalstep_last_logged")
 """Trainer averages the loss since the steps in these attributes. Advancing them excludes missed steps."""
 LOCAL_FIELDS = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
 """``TrainerState`` fields that are local to each replica or are rebuilt for each checkpoint."""
 
 
-class Stopped(Exception):
+class StopRequested(Exception):
     """Exits Trainer's loop when a stop is requested and the current step has failed to commit."""
 
 
@@ -68,7 +68,7 @@ class BaseTrainer(Trainer):
         else:
             self._totals.operations += operations
 
-    def own_losses(self) -> tuple[float, int]:
+    def local_loss_totals(self) -> tuple[float, int]:
         """Return the total training loss and the step count for the steps that this process ran."""
         if not self._epochs.has_begun:
             return 0.0, 0
@@ -101,7 +101,7 @@ class BaseTrainer(Trainer):
             super()._run_epoch(*args, **kwargs)
         except SkipEpochEnd:
             pass
-        except Stopped:
+        except StopRequested:
             self.control.should_training_stop = True
             if not self._writer.requested:  # if a save was already requested at this step, do not repeat it
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
@@ -114,7 +114,7 @@ class BaseTrainer(Trainer):
         if self.state.best_global_step:
             best = output_dir / f"checkpoint-{self.state.best_global_step}"
             is_being_written = self.state.best_global_step == self.state.global_step
-            if is_being_written or self._writer.agree(best.exists()):
+            if is_being_written or self._writer.is_true_on_all_ranks(best.exists()):
                 self.state.best_model_checkpoint = str(best)
         checkpoint_path = output_dir / f"checkpoint-{self.state.global_step}"
         self._writer.save(checkpoint_path, partial(self._write, model, trial, checkpoint_path))
@@ -157,7 +157,7 @@ class BaseTrainer(Trainer):
         if self._manager is not None:
             # Finish pending checkpoints before Trainer loads the best model's weights.
             self._manager.finish_checkpoints()
-        loss, steps = self.own_losses()
+        loss, steps = self.local_loss_totals()
         # Trainer reports its total loss divided by the number of steps that this process ran. Rescale the
         # total, so that the reported mean also covers the steps that this process missed.
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
@@ -177,7 +177,7 @@ def dump_progress(trainer: Any) -> str:
     """Serialize the ``TrainerState`` and the callbacks' states as JSON, as Transformers does."""
     names = [each.name for each in fields(trainer.state) if each.name not in LOCAL_FIELDS]
     state = {name: getattr(trainer.state, name) for name in names}
-    callbacks = [callback.state()["attributes"] for callback in _stateful(trainer)]
+    callbacks = [callback.state()["attributes"] for callback in _stateful_callbacks(trainer)]
     return json.dumps([state, callbacks], default=_to_json_value)
 
 
@@ -185,7 +185,7 @@ def load_progress(trainer: Any, progress: str) -> None:
     """Load the output of ``dump_progress``. Both trainers must have the same callbacks."""
     state, callbacks = json.loads(progress)
     missed_steps = state["global_step"] - trainer.state.global_step
-    for name in COUNTED_FROM:
+    for name in LOSS_START_STEP_ATTRIBUTES:
         if name in vars(trainer):
             vars(trainer)[name] += missed_steps
     if "_initial_num_input_tokens_seen" in vars(trainer):  # exclude missed steps from the throughput
@@ -193,7 +193,7 @@ def load_progress(trainer: Any, progress: str) -> None:
             state["num_input_tokens_seen"] - trainer.state.num_input_tokens_seen
         )
     vars(trainer.state).update(state)
-    for callback, attributes in zip(_stateful(trainer), callbacks, strict=True):
+    for callback, attributes in zip(_stateful_callbacks(trainer), callbacks, strict=True):
         vars(callback).update(attributes)
 
 
@@ -201,5 +201,5 @@ def _to_json_value(logged: Any) -> Any:
     return logged.tolist()
 
 
-def _stateful(trainer: Any) -> list[Any]:
+def _stateful_callbacks(trainer: Any) -> list[Any]:
     return [each for each in trainer.callback_handler.callbacks if isinstance(each, ExportableState)]

@@ -26,7 +26,7 @@ from procguard.adapters.torch.trainer_manager import (
     WriterElection,
     evaluation,
     resume,
-    warn_of_nothing_saved,
+    warn_save_skipped,
 )
 from procguard.adapters.torch.trainer_replica import (
     TrainerReplica,
@@ -38,7 +38,7 @@ from procguard.adapters.transformers.callback_state import CallbackState
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import (
     BaseTrainer,
-    Stopped,
+    StopRequested,
     dump_progress,
     load_progress,
 )
@@ -54,9 +54,9 @@ CALLBACKS = "state of the callbacks"
 TOTALS = "totals of the job"
 EPOCHS = "state of the epoch"
 
-TRAINED = ("model", "optimizer")
-ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "schedule")]
-FROM_ARGUMENTS = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
+MODEL_AND_OPTIMIZER_KEYS = ("model", "optimizer")
+VERIFIED_STATE_KEYS = [f"{DEFAULT_PART}.{name}" for name in (*MODEL_AND_OPTIMIZER_KEYS, "schedule")]
+FIELDS_FROM_TRAINING_ARGS = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
 BAD_OVERRIDE_ERROR = (
     "training_step is overridden and does not call super() once for each batch, so gradients would not be "
     "averaged. Override it in a Trainer subclass and list ProcGuardTrainer first: class Mine(Trainer), "
@@ -114,10 +114,10 @@ class ProcGuardTrainer(BaseTrainer):
         self._replicas = replicas
         self._reducer: Any = None
         self._batches: MicroBatches
-        self._upcoming: list[Any] = []
+        self._remaining_batches: list[Any] = []
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
-        self._writes, self._has_caught_up = True, False
+        self._is_checkpoint_writer, self._healed_at_startup = True, False
         super().__init__(*args, **kwargs)
 
     @property
@@ -138,12 +138,12 @@ class ProcGuardTrainer(BaseTrainer):
                 f"the replica has {replica.ranks} ranks, but TrainingArguments found {self.args.world_size}; "
                 "launch it with torchrun, and set use_cpu=True to train on CPUs"
             )
-        self._upcoming, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
+        self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
         self._manager = manager = replica.join(
             self._heal, self._healing_state, self.args.device, [PROGRESS, CALLBACKS, TOTALS, EPOCHS]
         )
         self._writer = CheckpointWriter(
-            manager, partial(is_complete, manager), self._take_rank, all_ranks=replica.ranks > 1
+            manager, partial(is_complete, manager), self._set_replica_index, all_ranks=replica.ranks > 1
         )
         # ElasticLoader shards the training data, so Accelerate must not shard it again. Trainer prepares the
         # training loader first, and ``set_initial_training_values`` then removes this patch.
@@ -177,7 +177,7 @@ class ProcGuardTrainer(BaseTrainer):
         self.accelerator.__dict__.pop("prepare_data_loader", None)
         replica, max_steps = self._replica, args.max_steps
         seed = args.seed if args.data_seed is None else args.data_seed
-        replica.inspect(self.model)
+        replica.detect_parallelism(self.model)
         self._loader = replica.loader(self.manager, dataloader, seed, args.gradient_accumulation_steps)
         order = self._loader.sampler.order
         if max_steps <= 0 and self._replicas is None and TrainerSettings.read().num_replica_groups:
@@ -221,16 +221,18 @@ class ProcGuardTrainer(BaseTrainer):
             resume(self.manager, {"step": step, "batches_committed": step * (self._replicas or 1)})
         if self.manager.has_checkpoints:
             trained = ModelState(self.model, self.optimizer, tuple(range(replica.ranks)), Weights(self.model))
-            rest = StateFns(self._resume, partial(self._healing_state, TRAINED))
+            rest = StateFns(self._resume, partial(self._healing_state, MODEL_AND_OPTIMIZER_KEYS))
             replica.start_checkpoints(self.manager, trained, self._loader, "transformers", rest)
         self.manager.exclude_from_state_check(buffer_keys(self.model, "model"))
-        self.manager.verify_heals(self.model, [self.optimizer], ESSENTIAL, lambda: self._loader.epoch)
-        self._has_caught_up = self.manager.catch_up()
+        self.manager.verify_heals(
+            self.model, [self.optimizer], VERIFIED_STATE_KEYS, lambda: self._loader.epoch
+        )
+        self._healed_at_startup = self.manager.catch_up()
 
     def on_epoch_resumed(self) -> None:
         """Called when training resumes mid-epoch, before the callbacks' ``on_epoch_begin`` runs again."""
-        if not (self._has_caught_up or self.manager.steps_begun()):
-            rest = StateFns(self._resume, partial(self._healing_state, TRAINED))
+        if not (self._healed_at_startup or self.manager.steps_begun()):
+            rest = StateFns(self._resume, partial(self._healing_state, MODEL_AND_OPTIMIZER_KEYS))
             self._replica.undo_epoch_hooks(self.manager, rest)
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
@@ -238,15 +240,15 @@ class ProcGuardTrainer(BaseTrainer):
 
         With ``global_batch_size``, only the first is returned, and ``training_step`` runs the rest.
         """
-        if self._upcoming:
+        if self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
         self._writer.flush()
         self._batches = self._loader.micro_batches()
-        self._upcoming = self._batches.peek()
+        self._remaining_batches = self._batches.peek()
         self._writer.elect()
         self.state.is_world_process_zero = self.is_world_process_zero()
-        self._totals.begin_step(self._upcoming, contributes=self._loader.sampler.contributes)
-        count = self.count_items(self._upcoming, device)
+        self._totals.begin_step(self._remaining_batches, contributes=self._loader.sampler.contributes)
+        count = self.count_items(self._remaining_batches, device)
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
             if self._replica.global_batch_size is None:
@@ -256,18 +258,18 @@ class ProcGuardTrainer(BaseTrainer):
                 # Compensate for Trainer summing the token count and scaling the loss by the world size.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
-        return self._upcoming[: self.args.gradient_accumulation_steps], count
+        return self._remaining_batches[: self.args.gradient_accumulation_steps], count
 
     # --- the step -----------------------------------------------------------------------------------
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         loss = self._forward_and_backward(model, inputs, num_items_in_batch)
-        if self._is_nested or (self._upcoming and self._replica.global_batch_size is None):
+        if self._is_nested or (self._remaining_batches and self._replica.global_batch_size is None):
             return loss
         loss = self._finish_batches(model, num_items_in_batch, [loss])
-        while not self._commits():
+        while not self._try_commit():
             if self.manager.should_stop():  # stop retrying, because a new quorum may never form
-                raise Stopped
+                raise StopRequested
             model.zero_grad()
             _, count = self.get_batch_samples(None, 0, self.args.device)
             if self._epochs.needs_step_hooks:  # rerun on_step_begin, since healing undid its effects
@@ -279,14 +281,14 @@ class ProcGuardTrainer(BaseTrainer):
         self._writer.clear()
         return loss
 
-    def _finish_batches(self, model: Any, count: Any, losses: list[Any]) -> Any:
+    def _finish_batches(self, model: Any, num_items_in_batch: Any, losses: list[Any]) -> Any:
         """Run the step's remaining micro-batches, and return the loss for Trainer to log."""
         self._is_nested = True
         try:
-            while left := len(self._upcoming):
+            while left := len(self._remaining_batches):
                 # Call self.training_step, so that a subclass's override also runs for these batches.
-                losses.append(self.training_step(model, self._upcoming[0], count))
-                if len(self._upcoming) != left - 1:
+                losses.append(self.training_step(model, self._remaining_batches[0], num_items_in_batch))
+                if len(self._remaining_batches) != left - 1:
                     raise UsageError(BAD_OVERRIDE_ERROR)
         finally:
             self._is_nested = False
@@ -294,17 +296,17 @@ class ProcGuardTrainer(BaseTrainer):
             return losses[-1]
         return losses[-1].new_tensor(self._batches.average(sum(losses)))
 
-    def _commits(self) -> bool:
+    def _try_commit(self) -> bool:
         self._writer.flush()
         return self.manager.should_commit()
 
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
-        if not self._upcoming:
+        if not self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
-        del self._upcoming[0]
+        del self._remaining_batches[0]
         self._loader.take()
         self.current_gradient_accumulation_steps = len(self._batches)
-        with self._reducer.no_sync() if self._upcoming else nullcontext():
+        with self._reducer.no_sync() if self._remaining_batches else nullcontext():
             return super().training_step(model, inputs, num_items_in_batch)
 
     # --- evaluation and logs ------------------------------------------------------------------------
@@ -325,8 +327,10 @@ class ProcGuardTrainer(BaseTrainer):
 
     # --- state --------------------------------------------------------------------------------------
 
-    def _healing_state(self, without: Collection[str] = ()) -> dict[str, Any]:
-        parts = {name: part.state_dict() for name, part in self._parts().items() if name not in without}
+    def _healing_state(self, exclude: Collection[str] = ()) -> dict[str, Any]:
+        parts = {
+            name: part.state_dict() for name, part in self._stateful_objects().items() if name not in exclude
+        }
         return parts | {
             PROGRESS: dump_progress(self),
             TOTALS: self._totals.state_dict(),
@@ -335,10 +339,10 @@ class ProcGuardTrainer(BaseTrainer):
 
     def _resume(self, state: dict[str, Any]) -> None:
         """Load a ProcGuard checkpoint, but keep the current values of ``FIELDS_FROM_TRAINING_ARGS``."""
-        for name, part in self._parts().items():
+        for name, part in self._stateful_objects().items():
             if name in state:
                 part.load_state_dict(state[name])
-        own = {name: getattr(self.state, name) for name in FROM_ARGUMENTS}
+        own = {name: getattr(self.state, name) for name in FIELDS_FROM_TRAINING_ARGS}
         load_progress(self, state[PROGRESS])
         if TOTALS in state:
             self._totals.load_state_dict(state[TOTALS])
@@ -348,35 +352,35 @@ class ProcGuardTrainer(BaseTrainer):
     def _heal(self, state: dict[str, Any]) -> None:
         step = self.state.global_step
         self._load(state)
-        if self._epochs.healed(state[EPOCHS], step):
+        if self._epochs.on_heal(state[EPOCHS], step):
             # Healing into a new epoch runs ``on_epoch_begin``, but the peer's state already reflects that
             # hook. Reload the state so that the hook does not take effect twice.
             self._load(state)
-        self._writer.healed()
+        self._writer.on_healed()
 
     def _load(self, state: dict[str, Any]) -> None:
-        for name, part in self._parts().items():
+        for name, part in self._stateful_objects().items():
             part.load_state_dict(state[name])
         load_progress(self, state[PROGRESS])
         self._totals.load_state_dict(state[TOTALS])
 
-    def _parts(self) -> dict[str, Any]:
+    def _stateful_objects(self) -> dict[str, Any]:
         parts = {"model": Weights(self.model), "optimizer": self.optimizer, "schedule": self.lr_scheduler}
         parts[CALLBACKS], scaler = self._callbacks, self.accelerator.scaler
         return parts if scaler is None else parts | {"scaler": scaler}
 
-    def _take_rank(self, rank: int) -> None:
-        self._writes = rank == 0
+    def _set_replica_index(self, rank: int) -> None:
+        self._is_checkpoint_writer = rank == 0
 
     def is_world_process_zero(self) -> bool:
         """Whether this process writes checkpoints and logs. The role moves to another replica on failure."""
-        return self._writes and self.args.process_index == 0
+        return self._is_checkpoint_writer and self.args.process_index == 0
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
-        if self._writes:
+        if self._is_checkpoint_writer:
             super().save_model(output_dir, _internal_call)
         elif self._manager is None and self.args.process_index == 0:
-            warn_of_nothing_saved(output_dir or self.args.output_dir)
+            warn_save_skipped(output_dir or self.args.output_dir)
 
 
 def reject_unsupported_options(trainer: Any) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from procguard.errors import UsageError
 
-QUANTIZED = ("quant_state", "SCB")
+BITSANDBYTES_PARAM_ATTRIBUTES = ("quant_state", "SCB")
 
 
 class Weights:
@@ -22,7 +22,7 @@ class Weights:
 
     def state_dict(self) -> dict[str, Any]:
         state: dict[str, Any] = self._model.state_dict()
-        if not (quantized := self._quantized()):
+        if not (quantized := self._quantized_names()):
             return state
         parameters = self._model.named_parameters(remove_duplicate=False)
         buffers = self._model.named_buffers(remove_duplicate=False)
@@ -32,15 +32,16 @@ class Weights:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the weights. Raises ``UsageError`` if the keys do not match this model's."""
         missing, unexpected = self._model.load_state_dict(state, strict=False)
-        if differing := sorted({*missing, *unexpected} - self._quantized()):
+        if differing := sorted({*missing, *unexpected} - self._quantized_names()):
             raise UsageError(
                 f"the model differs from the other replicas' in {len(differing)} keys, including "
                 f"{', '.join(differing[:3])}; start all replicas with the same model"
             )
 
-    def _quantized(self) -> set[str]:
+    def _quantized_names(self) -> set[str]:
         return {
             name
             for name, parameter in self._model.named_parameters(remove_duplicate=False)
-            if not parameter.requires_grad and any(hasattr(parameter, each) for each in QUANTIZED)
+            if not parameter.requires_grad
+            and any(hasattr(parameter, each) for each in BITSANDBYTES_PARAM_ATTRIBUTES)
         }

@@ -11,7 +11,7 @@ from math import inf
 
 from procguard.agent.command_line import devices, slurm
 from procguard.agent.command_line.options import CommandLine, parse
-from procguard.agent.failures import root_cause, status_of
+from procguard.agent.failures import launcher_exit_code, root_cause
 from procguard.agent.files.error_files import propagate_error
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.launch import LaunchConfig, elastic_launch
@@ -26,7 +26,7 @@ from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
 from procguard.system import ctrl_c
 from procguard.system.logs import written_log
 
-LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
+LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -50,14 +50,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
                     status = run_replicas(line, os.environ)
                 else:
-                    elastic_launch(config_of(line, os.environ), program)(*words)
+                    elastic_launch(build_launch_config(line, os.environ), program)(*words)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
     except ChildFailedError as error:
         print(error, file=sys.stderr)
         first = root_cause(list(error.failures.values()))
         propagate_error(first.error_file_data, first.exitcode)
-        status = status_of(first)
+        status = launcher_exit_code(first)
     except ProcGuardError as error:
         print(f"procguard-run: {error}", file=sys.stderr)
         status = code_for(error)
@@ -67,12 +67,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _log_level(environment: Mapping[str, str]) -> str:
     level = environment.get("LOGLEVEL") or "WARNING"
     level = {"WARN": "WARNING", "FATAL": "CRITICAL", "NOTSET": "WARNING"}.get(level.upper(), level)
-    if level.upper() not in LEVELS:
-        raise UsageError(f"LOGLEVEL: {level!r} is not a valid log level. Use one of {', '.join(LEVELS)}")
+    if level.upper() not in LOG_LEVELS:
+        raise UsageError(f"LOGLEVEL: {level!r} is not a valid log level. Use one of {', '.join(LOG_LEVELS)}")
     return level
 
 
-def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig:
+def build_launch_config(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig:
     options = line.options
     count = options["nproc_per_node"]
     least, most = (1, 1) if options["standalone"] else options["nnodes"]

@@ -17,7 +17,7 @@ from pathlib import Path
 from procguard.errors import UsageError
 
 NVML = "libnvidia-ml.so.1"
-AMD = Path("/sys/class/kfd/kfd/topology/nodes")
+AMD_TOPOLOGY_DIR = Path("/sys/class/kfd/kfd/topology/nodes")
 GPUS_MAX = 1024
 TORCH_TIMEOUT_S = 120.0
 _DEVICE_COUNT_PROGRAM = "import torch; print({}.device_count() if {}.is_available() else 0)"
@@ -46,12 +46,12 @@ def visible_gpus(environment: Mapping[str, str]) -> list[str]:
     """The GPUs that workers can use, as entries for ``CUDA_VISIBLE_DEVICES``."""
     listed = environment.get("CUDA_VISIBLE_DEVICES")
     installed = _nvml_count()
-    if not installed and AMD.is_dir():
-        installed = sum(_has_cores(node) for node in AMD.iterdir())
+    if not installed and AMD_TOPOLOGY_DIR.is_dir():
+        installed = sum(_is_amd_gpu(node) for node in AMD_TOPOLOGY_DIR.iterdir())
         if (allowed := environment.get("ROCR_VISIBLE_DEVICES")) is not None:
-            installed = len(_select(installed, allowed))
+            installed = len(_filter_visible(installed, allowed))
         listed = environment.get("HIP_VISIBLE_DEVICES", listed)
-    return _select(installed, listed) if installed else []
+    return _filter_visible(installed, listed) if installed else []
 
 
 def unverified_gpus(environment: Mapping[str, str]) -> list[str]:
@@ -59,7 +59,7 @@ def unverified_gpus(environment: Mapping[str, str]) -> list[str]:
 
     This is a fallback for containers in which NVML is unavailable. The result is empty if NVML finds a GPU.
     """
-    return [] if _nvml_count() else _select(GPUS_MAX, environment.get("CUDA_VISIBLE_DEVICES", ""))
+    return [] if _nvml_count() else _filter_visible(GPUS_MAX, environment.get("CUDA_VISIBLE_DEVICES", ""))
 
 
 def _nvml_count() -> int:
@@ -75,14 +75,14 @@ def _nvml_count() -> int:
     return 0 if failed else found.value
 
 
-def _has_cores(node: Path) -> bool:
+def _is_amd_gpu(node: Path) -> bool:
     try:
         return "simd_count 0\n" not in (node / "properties").read_text(encoding="ascii")
     except OSError:
         return False
 
 
-def _select(installed: int, listed: str | None) -> list[str]:
+def _filter_visible(installed: int, listed: str | None) -> list[str]:
     """Apply a ``CUDA_VISIBLE_DEVICES``-style list. As in CUDA, parsing stops at the first invalid entry."""
     ordinals = [str(index) for index in range(installed)]
     if listed is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from procguard.agent.command_line import values
-from procguard.agent.command_line.values import Read
+from procguard.agent.command_line.values import ValueParser
 from procguard.agent.files.logs import Std
 from procguard.agent.warm.packages import package_patterns
 
@@ -23,7 +23,7 @@ class Option:
     name: str
     group: str
     help: str = ""
-    read: Read | None = None
+    parse: ValueParser | None = None
     default: str | None = None
     metavar: str = "TEXT"
     short: str = ""
@@ -67,7 +67,7 @@ OPTIONS = (
     Option(
         "virtual-local-rank", WORKERS, "Make only its own GPU visible to each worker, and set LOCAL_RANK=0."
     ),
-    Option("start-method", HIDDEN, read=values.one_of("spawn", "fork", "forkserver"), default="spawn"),
+    Option("start-method", HIDDEN, parse=values.one_of("spawn", "fork", "forkserver"), default="spawn"),
     Option(
         "numa-binding",
         WORKERS,
@@ -254,7 +254,7 @@ OPTIONS = (
         "120",
         "S",
     ),
-    Option("monitor-interval", HIDDEN, read=values.seconds, default="0.1"),
+    Option("monitor-interval", HIDDEN, parse=values.seconds, default="0.1"),
     Option(
         "log-dir",
         OUTPUT,

@@ -18,7 +18,7 @@ from procguard.agent.command_line.option_table import HIDDEN, OPTIONS, Option
 from procguard.agent.command_line.values import RawValue, flag
 from procguard.errors import UsageError
 
-VARIABLE = "PET_{}"
+OPTION_ENV_TEMPLATE = "PET_{}"
 ABBREVIATIONS = {
     "--p": "--progress-timeout",
     "--pr": "--progress-timeout",
@@ -72,7 +72,7 @@ class CommandLine:
     arguments: tuple[str, ...]
     options: Mapping[str, Any]
     given: frozenset[str]
-    written: Mapping[str, RawValue] = field(default_factory=dict)
+    raw_values: Mapping[str, RawValue] = field(default_factory=dict)
 
 
 def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLine:
@@ -86,38 +86,38 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
     parsed = vars(parser().parse_args([*map(_normalize_option, arguments[:at]), *arguments[at : at + 1]]))
     if parsed["script"] is None:
         raise UsageError("SCRIPT is required. Add it after the options, for example: procguard-run train.py")
-    given = _given(parsed, environment)
-    options = {option.dest: _value(option, given.get(option.dest)) for option in OPTIONS}
+    given = _explicit_options(parsed, environment)
+    options = {option.dest: _parse_value(option, given.get(option.dest)) for option in OPTIONS}
     if options["from_slurm"]:
         for dest, found in slurm.defaults(options, frozenset(given), environment).items():
             given.setdefault(dest, found)
-        options = {option.dest: _value(option, given.get(option.dest)) for option in OPTIONS}
+        options = {option.dest: _parse_value(option, given.get(option.dest)) for option in OPTIONS}
     options["warm_restart"] = options["preload"] or options["warm_restart"]
     if arguments[at + 1 : at + 2] == ["--"] and "--" not in arguments[:at]:
         at += 1
     return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given), given)
 
 
-def _given(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, RawValue]:
+def _explicit_options(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, RawValue]:
     """Return the options that are set on the command line or in the environment."""
     given = {}
     for option in OPTIONS:
-        written = RawValue(f"--{option.name}", parsed[option.dest])
-        if written.value in (None, False):
-            name = VARIABLE.format(option.dest.upper())
-            written = RawValue(name, environment.get(name) or None)
-        if written.value is not None:
-            given[option.dest] = written
+        raw = RawValue(f"--{option.name}", parsed[option.dest])
+        if raw.value in (None, False):
+            name = OPTION_ENV_TEMPLATE.format(option.dest.upper())
+            raw = RawValue(name, environment.get(name) or None)
+        if raw.value is not None:
+            given[option.dest] = raw
     return given
 
 
-def _value(option: Option, written: RawValue | None) -> Any:
-    source, value = written or RawValue(f"--{option.name}", None)
+def _parse_value(option: Option, raw: RawValue | None) -> Any:
+    source, value = raw or RawValue(f"--{option.name}", None)
     try:
-        if option.read is None:
+        if option.parse is None:
             return value if isinstance(value, bool) else flag(value or "0")
         found = option.default if value is None else value
-        return None if found is None else option.read(found)
+        return None if found is None else option.parse(found)
     except UsageError as error:
         raise UsageError(f"{source}: {error}") from None
 
@@ -136,7 +136,7 @@ def parser() -> argparse.ArgumentParser:
     for option in OPTIONS:
         if option.group not in groups:
             groups[option.group] = result.add_argument_group(option.group)
-        more = {"action": "store_true"} if option.read is None else {"metavar": option.metavar}
+        more = {"action": "store_true"} if option.parse is None else {"metavar": option.metavar}
         shown = option.help or argparse.SUPPRESS
         groups[option.group].add_argument(*option.names, dest=option.dest, help=shown, **more)
     other = result.add_argument_group("other")
@@ -163,7 +163,7 @@ def _script_index(arguments: Sequence[str]) -> int:
 
     Later arguments must be hidden from argparse, which would consume the script's own options.
     """
-    takes_value = {name: option.read is not None for option in OPTIONS for name in option.names}
+    takes_value = {name: option.parse is not None for option in OPTIONS for name in option.names}
     words: Iterator[tuple[int, str]] = iter(enumerate(arguments))
     for at, written in words:
         word = _normalize_option(written)

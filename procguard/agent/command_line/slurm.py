@@ -30,19 +30,19 @@ RunCommand = Callable[[Sequence[str]], str]
 STOP_AT = "PROCGUARD_STOP_AT"
 PREEMPTION_SIGNAL = "USR1"
 """Slurm sends this signal to every process of the step if the job sets ``--signal=USR1@120``."""
-ASK_TIMEOUT_S = 20.0
+COMMAND_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
-FIRST_PORT, PORTS_PER_JOB, JOBS_COUNT = 15_000, 20, 700
+FIRST_PORT, PORTS_PER_JOB, NUM_PORT_RANGES = 15_000, 20, 700
 """The Slurm job ID selects a port range, so that several jobs can share a machine.
 
 All ranges are below the ephemeral ports.
 """
-_SPAN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
+_DURATION_PATTERN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
 
 
 def run_command(command: Sequence[str]) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=ASK_TIMEOUT_S, check=True)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True)
     return done.stdout
 
 
@@ -63,8 +63,8 @@ def defaults(
     if not job or not step:
         where = "directly in the batch script" if job else "outside a Slurm job"
         raise UsageError(f"--from-slurm cannot be used {where}. Run: srun procguard-run --from-slurm ...")
-    tasks = _number(environment, "SLURM_STEP_NUM_TASKS")
-    task = _number(environment, "SLURM_PROCID")
+    tasks = _int_from_env(environment, "SLURM_STEP_NUM_TASKS")
+    task = _int_from_env(environment, "SLURM_PROCID")
     restarts = environment.get("SLURM_RESTART_COUNT") or "0"
     found = {
         "nnodes": RawValue("SLURM_STEP_NUM_TASKS", str(tasks)),
@@ -75,7 +75,7 @@ def defaults(
     }
     _, most = options["nnodes"] if "nnodes" in given else (tasks, tasks)
     if most > 1 and not options["standalone"] and not given & {"rdzv_endpoint", "master_addr"}:
-        port = FIRST_PORT + int(job) % JOBS_COUNT * PORTS_PER_JOB
+        port = FIRST_PORT + int(job) % NUM_PORT_RANGES * PORTS_PER_JOB
         found["master_addr"] = RawValue("SLURM_STEP_NODELIST", _first_host(environment, run_command))
         found["master_port"] = RawValue("SLURM_JOB_ID", str(port))
         found["node_rank"] = RawValue("SLURM_PROCID", str(task))
@@ -156,14 +156,14 @@ def has_lost_first_node(job: str, run_command: RunCommand) -> bool:
 
 def seconds_left(text: str) -> float | None:
     """Parse the ``%L`` field of ``squeue``, such as ``1-02:03:04``. Return None if unlimited or unknown."""
-    match = _SPAN.fullmatch(text.strip())
+    match = _DURATION_PATTERN.fullmatch(text.strip())
     if match is None:
         return None
     days, hours, minutes, seconds = (int(part or 0) for part in match.groups())
     return float(((days * 24 + hours) * 60 + minutes) * 60 + seconds)
 
 
-def _number(environment: Mapping[str, str], name: str) -> int:
+def _int_from_env(environment: Mapping[str, str], name: str) -> int:
     text = environment.get(name, "")
     if not text.isdecimal():
         raise UsageError(f"--from-slurm: {name} must be a number, got {text!r}. Launch with srun.")

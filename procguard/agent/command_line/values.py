@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from procguard.errors import UsageError
 from procguard.system.signals import signal_number
 
-Read = Callable[[str], Any]
+ValueParser = Callable[[str], Any]
 
 
 class RawValue(NamedTuple):
@@ -38,14 +38,14 @@ def flag(value: str) -> bool:
     return bool(int(value))
 
 
-def integer(least: int) -> Read:
+def integer(minimum: int) -> ValueParser:
 
-    def read(value: str) -> int:
-        if not value.isdecimal() or int(value) < least:
-            raise UsageError(f"{value!r} is not an integer greater than or equal to {least}")
+    def parse(value: str) -> int:
+        if not value.isdecimal() or int(value) < minimum:
+            raise UsageError(f"{value!r} is not an integer greater than or equal to {minimum}")
         return int(value)
 
-    return read
+    return parse
 
 
 def port(value: str) -> int:
@@ -68,14 +68,14 @@ def seconds_or_auto(value: str) -> float | str:
     return value if value == "auto" else seconds(value)
 
 
-def one_of(*words: str) -> Read:
+def one_of(*words: str) -> ValueParser:
 
-    def read(value: str) -> str:
+    def parse(value: str) -> str:
         if value not in words:
             raise UsageError(f"{value!r} is not a valid choice. Use {' or '.join(words)}")
         return value
 
-    return read
+    return parse
 
 
 def workers_count(value: str) -> int | str:

@@ -14,20 +14,20 @@ from dataclasses import replace
 import msgspec
 
 from procguard.agent.diagnosis import evidence, probe
-from procguard.agent.diagnosis.evidence import NodeNote, RankState, printable
+from procguard.agent.diagnosis.evidence import NodeReport, RankState, printable
 from procguard.agent.diagnosis.root_cause import diagnose
 from procguard.agent.diagnosis.wording import describe_stall
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 
-OTHER_NODES_S = 8.0
+OTHER_NODES_TIMEOUT_S = 8.0
 """How long a diagnosis waits for the other nodes' rank states. Restarts do not wait for a diagnosis."""
-FIRST_PAUSE_S, LAST_PAUSE_S = 0.05, 1.0
+MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 PROBES_MAX = 32
 TRACEBACK_CHARS_MAX = 8_000
 
-Share = Callable[[str, bytes], Sequence[bytes] | None]
+ExchangeFn = Callable[[str, bytes], Sequence[bytes] | None]
 """Publishes this node's value under a key, and returns the nonempty values of all nodes for that key.
 
 Returns None if the lighthouse (the rendezvous server) is unreachable or too old to support this.
@@ -41,23 +41,28 @@ class Collector:
     """
 
     def __init__(
-        self, hook: WorkerHook, share: Share | None, round_: Round, workers: Sequence[Worker], host: str
+        self,
+        hook: WorkerHook,
+        exchange_values: ExchangeFn | None,
+        round_: Round,
+        workers: Sequence[Worker],
+        host: str,
     ) -> None:
         self.round = round_
-        self._hook, self._share = hook, share if len(round_.nodes) > 1 else None
-        self._blank = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
+        self._hook, self._exchange_values = hook, exchange_values if len(round_.nodes) > 1 else None
+        self._empty_states = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
         """For each local rank, a state with only the global rank and the host set."""
         self._world_size = sum(node.local_world_size for node in round_.nodes)
         self._states: dict[int, RankState] = {}
         self._is_stopping = self._is_final = False
-        self._is_stalled = self._is_late = False
+        self._stopped_for_hang = self._is_progress_overdue = False
         self._lock = threading.Lock()
 
     @property
     def has_succeeded(self) -> bool:
         return self._is_final and all(state.has_succeeded for state in self._states.values())
 
-    def announce(self) -> None:
+    def publish_states(self) -> None:
         self._exchange()
 
     def capture(self, pids: Mapping[int, int], *, may_signal: bool) -> dict[int, RankState]:
@@ -67,23 +72,23 @@ class Collector:
         ``may_signal`` is set.
         """
         states = self._query(pids, may_signal)
-        for local_rank in self._blank.keys() - pids.keys():
-            state = probe.final_state(self._hook, local_rank, self._blank[local_rank])
+        for local_rank in self._empty_states.keys() - pids.keys():
+            state = probe.final_state(self._hook, local_rank, self._empty_states[local_rank])
             states[local_rank] = msgspec.structs.replace(state, has_succeeded=True)
         with self._lock:
             if not self._is_stopping:
-                self._states, self._is_late = states, True
+                self._states, self._is_progress_overdue = states, True
         return states
 
-    def withdraw(self) -> bool:
+    def discard_captured(self) -> bool:
         """Discard the captured states once progress resumes. Return whether there were any."""
         with self._lock:
             if self._is_stopping or not self._states:
                 return False
-            self._states, self._is_late = {}, False
+            self._states, self._is_progress_overdue = {}, False
             return True
 
-    def stop_begins(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
+    def capture_before_stop(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
         """Query the workers one last time before they are terminated.
 
         Workers that ``capture`` already found waiting for other ranks are skipped. If a query fails, the
@@ -91,18 +96,18 @@ class Collector:
         """
         if self._is_stopping:
             return
-        self._is_stopping, self._is_stalled = True, is_stalled
+        self._is_stopping, self._stopped_for_hang = True, is_stalled
         fresh = self._query({rank: pid for rank, pid in pids.items() if not self._was_waiting(rank)}, True)
         with self._lock:
             self._states = {
                 **self._states,
-                **{rank: state for rank, state in fresh.items() if state != self._blank[rank]},
+                **{rank: state for rank, state in fresh.items() if state != self._empty_states[rank]},
             }
 
-    def stop_ends(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
+    def record_exits(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
         """Record how the workers exited. Both arguments use local ranks."""
         states = {}
-        for local_rank, blank in self._blank.items():
+        for local_rank, blank in self._empty_states.items():
             failure = failures.get(local_rank)
             state = self._states.get(local_rank, blank)
             if failure or local_rank in succeeded:
@@ -128,21 +133,21 @@ class Collector:
         With ``wait``, block until every node has reported, ``OTHER_NODES_TIMEOUT_S`` elapses, or
         ``should_stop_waiting()`` returns True.
         """
-        is_final, pause_s = self._is_final, FIRST_PAUSE_S
-        deadline = time.monotonic() + (OTHER_NODES_S if wait else 0.0)
-        notes: list[NodeNote] = []
+        is_final, pause_s = self._is_final, MIN_BACKOFF_S
+        deadline = time.monotonic() + (OTHER_NODES_TIMEOUT_S if wait else 0.0)
+        notes: list[NodeReport] = []
         while (latest := self._exchange()) is not None:
             notes = latest
             complete = sum(note.is_final or not is_final for note in notes)
             if complete >= len(self.round.nodes) or time.monotonic() >= deadline or should_stop_waiting():
                 break
             time.sleep(pause_s)
-            pause_s = min(2 * pause_s, LAST_PAUSE_S)
+            pause_s = min(2 * pause_s, MAX_BACKOFF_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
-        found = diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
+        found = diagnose(states, self._world_size, is_stalled=self._stopped_for_hang or not is_final)
         # Unlike a worker's exit, a progress timeout does not identify a rank. If the diagnosis found no
         # culprit either, fall back to reporting where each rank is stuck.
-        has_timed_out = self._is_late and (self._is_stalled or not is_final)
+        has_timed_out = self._is_progress_overdue and (self._stopped_for_hang or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found
         )
@@ -150,25 +155,30 @@ class Collector:
     def _was_waiting(self, local_rank: int) -> bool:
         state = self._states.get(local_rank)
         return (
-            self._is_stalled and state is not None and any((state.groups or {}).values()) and state.is_waiting
+            self._stopped_for_hang
+            and state is not None
+            and any((state.groups or {}).values())
+            and state.is_waiting
         )
 
     def _query(self, pids: Mapping[int, int], may_signal: bool) -> dict[int, RankState]:
-        if not (pids and self._hook.diagnoses):
-            return {rank: self._blank[rank] for rank in pids}
+        if not (pids and self._hook.diagnosis_enabled):
+            return {rank: self._empty_states[rank] for rank in pids}
         with ThreadPoolExecutor(PROBES_MAX, "procguard-probe") as pool:
             states = pool.map(
                 lambda rank: probe.live_state(
-                    self._hook, rank, pids[rank], self._blank[rank], may_signal=may_signal
+                    self._hook, rank, pids[rank], self._empty_states[rank], may_signal=may_signal
                 ),
                 pids,
             )
             return dict(zip(pids, states, strict=True))
 
-    def _exchange(self) -> list[NodeNote] | None:
-        if self._share is None:
+    def _exchange(self) -> list[NodeReport] | None:
+        if self._exchange_values is None:
             return None
         with self._lock:
-            note = NodeNote(tuple(self._states.values()), self._is_final)
-        values = self._share(f"round/{self.round.number}", evidence.encode(note) if note.ranks else b"")
+            note = NodeReport(tuple(self._states.values()), self._is_final)
+        values = self._exchange_values(
+            f"round/{self.round.number}", evidence.encode(note) if note.ranks else b""
+        )
         return None if values is None else evidence.decode(values)

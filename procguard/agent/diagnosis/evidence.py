@@ -14,12 +14,12 @@ from procguard.agent.hook.locations import is_installed
 from procguard.wire.messages import DATA_BYTES_MAX
 
 DECODED_BYTES_MAX = 16 << 20
-_WAITS = re.compile(
+_BLOCKING_CALL_FILES = re.compile(
     r"/torch/(distributed/(distributed_c10d|rendezvous|elastic/utils/store|rpc/api)|futures/__init__)\.py"
     r"|/procguard/client/(step|group)/"
 )
 """Matches the source files of calls that block on other ranks."""
-_COMMUNICATION = re.compile(
+_COMMUNICATION_ERROR = re.compile(
     r"\A(Dist(Network|Backend|Store)Error|ReplicaGroupLost|CollectiveError|QuorumTimeout):"
     r"(?!.*failed to (listen|bind))"
     r"|\ARuntimeError: .*(gloo/transport|Gloo connectFullMesh|NCCL communicator was aborted|monitoredBarrier)"
@@ -100,7 +100,7 @@ class Helper(msgspec.Struct, frozen=True):
     is_blocking: bool = False
 
 
-class Caught(msgspec.Struct, frozen=True):
+class CaughtException(msgspec.Struct, frozen=True):
     """An exception that the script caught, or that terminated a background thread.
 
     Attributes:
@@ -151,7 +151,7 @@ class RankState(msgspec.Struct, frozen=True):
     aborted_in_background: bool = False
     wait: Wait | None = None
     helpers: tuple[Helper, ...] = ()
-    caught: Caught | None = None
+    caught: CaughtException | None = None
     exit_call: Stack = ()
     is_exiting: bool = False
     has_left: bool = False
@@ -207,10 +207,10 @@ class RankState(msgspec.Struct, frozen=True):
         # Gloo marks calls as completed with a delay, so the last call of an exiting rank may still look
         # pending.
         is_pending = self.has_pending_call and not self.is_exiting
-        return is_pending or self.wait is not None or any(_WAITS.search(f.file) for f in below)
+        return is_pending or self.wait is not None or any(_BLOCKING_CALL_FILES.search(f.file) for f in below)
 
     @property
-    def cause(self) -> Caught | None:
+    def cause(self) -> CaughtException | None:
         """The caught exception, if it plausibly explains why this rank hung or exited."""
         caught = self.caught
         if caught is None:
@@ -221,11 +221,11 @@ class RankState(msgspec.Struct, frozen=True):
         # Libraries routinely catch their own exceptions. Ignore an exception whose traceback has no user
         # code, unless the rank is exiting or waiting for other ranks.
         if caught.when == "now":
-            return caught if has_ended or self.is_waiting or has_own_code(caught.stack) else None
+            return caught if has_ended or self.is_waiting or has_user_code(caught.stack) else None
         return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None
 
 
-class NodeNote(msgspec.Struct, frozen=True):
+class NodeReport(msgspec.Struct, frozen=True):
     """The states of one node's ranks. ``is_final`` means that all of these ranks have exited."""
 
     ranks: tuple[RankState, ...]
@@ -234,29 +234,29 @@ class NodeNote(msgspec.Struct, frozen=True):
 
 def is_communication_error(error: str) -> bool:
     """Whether this "Type: message" string is only a symptom of another rank's failure or delay."""
-    return bool(_COMMUNICATION.search(error))
+    return bool(_COMMUNICATION_ERROR.search(error))
 
 
-def has_own_code(stack: Stack) -> bool:
-    return _innermost_own(stack) >= 0
+def has_user_code(stack: Stack) -> bool:
+    return _innermost_user_frame(stack) >= 0
 
 
 def library_frames(stack: Stack) -> Stack:
     """Return the library frames that were called from the innermost frame of the user's code."""
-    return stack[_innermost_own(stack) + 1 :]
+    return stack[_innermost_user_frame(stack) + 1 :]
 
 
 def location(stack: Stack) -> Frame | None:
     """Return the innermost frame in user code, or the innermost frame if all are in libraries."""
-    return stack[_innermost_own(stack)] if stack else None
+    return stack[_innermost_user_frame(stack)] if stack else None
 
 
-def encode(note: NodeNote) -> bytes:
+def encode(report: NodeReport) -> bytes:
     """Serialize a report as compressed JSON of at most ``DATA_BYTES_MAX`` bytes.
 
     An oversized report loses details such as tracebacks. If it still does not fit, the result is empty.
     """
-    data = zlib.compress(msgspec.json.encode(note))
+    data = zlib.compress(msgspec.json.encode(report))
     if len(data) <= DATA_BYTES_MAX:
         return data
     brief = [
@@ -268,19 +268,19 @@ def encode(note: NodeNote) -> bytes:
             helpers=tuple(helper for helper in rank.helpers if helper.is_blocking)[:1],
             caught=rank.caught and msgspec.structs.replace(rank.caught, traceback=""),
         )
-        for rank in note.ranks
+        for rank in report.ranks
     ]
-    data = zlib.compress(msgspec.json.encode(NodeNote(tuple(brief), note.is_final)))
+    data = zlib.compress(msgspec.json.encode(NodeReport(tuple(brief), report.is_final)))
     return data if len(data) <= DATA_BYTES_MAX else b""
 
 
-def decode(values: Sequence[bytes]) -> list[NodeNote]:
+def decode(values: Sequence[bytes]) -> list[NodeReport]:
     """Deserialize the nodes' reports, skipping any that this version cannot read."""
     notes = []
     for value in values:
         try:
             text = zlib.decompressobj().decompress(value, DECODED_BYTES_MAX)
-            notes.append(msgspec.json.decode(text, type=NodeNote))
+            notes.append(msgspec.json.decode(text, type=NodeReport))
         except (zlib.error, msgspec.DecodeError):
             continue
     return notes
@@ -291,5 +291,5 @@ def printable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def _innermost_own(stack: Stack) -> int:
+def _innermost_user_frame(stack: Stack) -> int:
     return max((index for index, frame in enumerate(stack) if not frame.is_library), default=-1)

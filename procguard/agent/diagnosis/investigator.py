@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
 
-from procguard.agent.diagnosis.collector import Collector, Share
+from procguard.agent.diagnosis.collector import Collector, ExchangeFn
 from procguard.agent.diagnosis.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.watch.liveness import Hang, stacks_of
@@ -21,9 +21,9 @@ from procguard.system.threads import JobThread
 
 _log = logging.getLogger(__name__)
 
-HUNG = "hung: "
+HANG_PREFIX = "hung: "
 """Marks a failure message as a hang, because the message is all that the other nodes receive."""
-FAILED_ELSEWHERE = "workers failed on"
+REMOTE_FAILURE_MARKER = "workers failed on"
 """A substring of the stop reason that the agent receives when another node's workers have failed."""
 CLOSE_TIMEOUT_S = 1.0
 
@@ -51,16 +51,16 @@ class Investigator:
         self,
         hook: WorkerHook,
         steps: StepWatch,
-        share: Share | None,
+        exchange_values: ExchangeFn | None,
         host: str,
         post: Callable[[Hang | Stall], None],
         record: Callable[..., None],
     ) -> None:
-        self._hook, self._steps, self._share, self._host = hook, steps, share, host
+        self._hook, self._steps, self._exchange_values, self._host = hook, steps, exchange_values, host
         self._post, self._record = post, record
         self._collector: Collector | None = None
         self._has_failed = False
-        self._examining: Future[None] | None = None
+        self._stall_diagnosis: Future[None] | None = None
         self._thread = JobThread("procguard-diagnosis")
         self._is_closed = False
 
@@ -70,51 +70,53 @@ class Investigator:
         # A higher restart count means that the previous round failed, possibly only on another node.
         if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
             self._thread.call(lambda: self._log_cause(previous))
-        self._collector = Collector(self._hook, self._share, round_, workers, self._host)
+        self._collector = Collector(self._hook, self._exchange_values, round_, workers, self._host)
         self._has_failed = False
-        self._thread.call(self._collector.announce)
+        self._thread.call(self._collector.publish_states)
 
     def check(self, pids: Mapping[int, int]) -> None:
         """Check for a stall. Call it regularly while the round is active."""
         collector = self._collector
-        if collector is None or (self._examining and not self._examining.done()):
+        if collector is None or (self._stall_diagnosis and not self._stall_diagnosis.done()):
             return
-        if not self._steps.is_late and collector.withdraw():
-            self._thread.call(collector.announce)
-        if (self._hook.diagnoses or self._steps.is_enforced) and (late := self._steps.check()):
-            self._examining = self._thread.submit(lambda: self._examine(collector, late, pids))
-            self._examining.add_done_callback(Future.result)  # logs any exception from _diagnose_stall
+        if not self._steps.has_active_alert and collector.discard_captured():
+            self._thread.call(collector.publish_states)
+        if (self._hook.diagnosis_enabled or self._steps.is_enforced) and (late := self._steps.check()):
+            self._stall_diagnosis = self._thread.submit(lambda: self._diagnose_stall(collector, late, pids))
+            self._stall_diagnosis.add_done_callback(Future.result)  # logs any exception from _diagnose_stall
 
-    def stop_begins(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
+    def capture_before_stop(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
         """Capture the workers' states before the agent terminates them because of a failure on any node.
 
         To keep restarts fast, the workers are not queried if the failure was a SIGKILL.
         """
-        if self._collector and (has_failed or FAILED_ELSEWHERE in because):
+        if self._collector and (has_failed or REMOTE_FAILURE_MARKER in because):
             self._has_failed = True
-            self._collector.stop_begins({} if "SIGKILL" in because else pids, is_stalled=HUNG in because)
-            self._thread.call(self._collector.announce)
+            self._collector.capture_before_stop(
+                {} if "SIGKILL" in because else pids, is_stalled=HANG_PREFIX in because
+            )
+            self._thread.call(self._collector.publish_states)
 
-    def stop_ends(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
+    def record_exits(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
         if self._collector:
-            self._collector.stop_ends(failures, succeeded)
-            self._thread.call(self._collector.announce)
+            self._collector.record_exits(failures, succeeded)
+            self._thread.call(self._collector.publish_states)
 
     def conclude(self, *, wait: bool) -> Diagnosis:
         """Diagnose the last round. With ``wait``, give the other nodes time to stop their workers."""
         if self._collector is None:
             return Diagnosis()
         is_by_workers = self._has_failed or self._collector.has_succeeded
-        return self._recorded(self._collector.diagnose(wait=wait and is_by_workers))
+        return self._record_unless_crash(self._collector.diagnose(wait=wait and is_by_workers))
 
     def close(self) -> None:
         self._is_closed = True
         self._thread.close(CLOSE_TIMEOUT_S)
 
-    def _examine(self, collector: Collector, late: ProgressAlert, pids: Mapping[int, int]) -> None:
-        states = collector.capture(pids, may_signal=not (late.is_early or late.not_restarting))
-        collector.announce()
-        if late.is_early and late.is_expected and self._steps.is_enforced:
+    def _diagnose_stall(self, collector: Collector, late: ProgressAlert, pids: Mapping[int, int]) -> None:
+        states = collector.capture(pids, may_signal=not (late.is_early or late.no_restart_reason))
+        collector.publish_states()
+        if late.is_early and late.expects_progress and self._steps.is_enforced:
             for local_rank, pid in pids.items():
                 stacks = f"{grouped_stacks([states[local_rank]])}\n\n{stacks_of(pid)}".lstrip()
                 self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
@@ -123,15 +125,15 @@ class Investigator:
         diagnosis = collector.diagnose(
             should_stop_waiting=lambda: self._is_closed or collector is not self._collector
         )
-        if not late.not_restarting:
-            self._post(Stall(collector.round, HUNG + late.why, diagnosis))
+        if not late.no_restart_reason:
+            self._post(Stall(collector.round, HANG_PREFIX + late.why, diagnosis))
             return
         is_waiting = any(state.is_waiting for state in states.values())
-        if late.is_expected or self._steps.is_enforced or is_waiting:
+        if late.expects_progress or self._steps.is_enforced or is_waiting:
             cause = f": {diagnosis.summary}" if diagnosis.summary else ""
-            text = f"Possible hang ({late.why}){cause}. Not restarting, because {late.not_restarting}."
+            text = f"Possible hang ({late.why}){cause}. Not restarting, because {late.no_restart_reason}."
             _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
-            self._recorded(diagnosis)
+            self._record_unless_crash(diagnosis)
 
     def _log_cause(self, collector: Collector) -> None:
         diagnosis = collector.diagnose(should_stop_waiting=lambda: self._is_closed)
@@ -139,7 +141,7 @@ class Investigator:
             self._write(diagnosis, collector)
             _log.warning("Cause of the restart: %s", diagnosis.summary)
 
-    def _recorded(self, diagnosis: Diagnosis) -> Diagnosis:
+    def _record_unless_crash(self, diagnosis: Diagnosis) -> Diagnosis:
         # A worker crash is already recorded in its own event and error file.
         if diagnosis.summary and not diagnosis.is_failure:
             self._write(diagnosis, self._collector)

@@ -22,7 +22,7 @@ from procguard.agent.diagnosis.evidence import (
     Helper,
     RankState,
     Stack,
-    has_own_code,
+    has_user_code,
     is_communication_error,
     library_frames,
     printable,
@@ -30,22 +30,22 @@ from procguard.agent.diagnosis.evidence import (
 from procguard.agent.hook import gil
 from procguard.agent.worker_hook import WorkerHook, query_hook
 from procguard.process.health.process_tree import descendants
-from procguard.process.health.stacks import dump
+from procguard.process.health.stacks import dump_via_signal
 from procguard.system import proc, stacks
 
 ANSWER_TIMEOUT_S = 2.0
-USUAL_EXIT_S = 1.0
+EXIT_GRACE_S = 1.0
 """How long a process may take to exit before it is considered stuck and its stack is dumped."""
 CHILDREN_MAX, CHILDREN_TIMEOUT_S = 64, 2.0
 ERROR_CHARS_MAX = 1_000
-_CONDITIONS = {"T": "is suspended", "t": "is suspended", "D": "is blocked in a system call"}
+_PROC_STATE_TEXT = {"T": "is suspended", "t": "is suspended", "D": "is blocked in a system call"}
 _DATA_LOADER = "/torch/utils/data/"
 _WAITS_FOR_CHILD = re.compile(rf"{_DATA_LOADER}dataloader\.py|/multiprocessing/|/concurrent/futures/")
 _FROM_DATA_LOADER = re.compile(r"\A\w+: Caught \w+ in DataLoader worker process \d+")
 
 
 def live_state(
-    hook: WorkerHook, local_rank: int, root: int, blank: RankState, *, may_signal: bool
+    hook: WorkerHook, local_rank: int, root_pid: int, empty_state: RankState, *, may_signal: bool
 ) -> RankState:
     """Query the state of a running worker.
 
@@ -59,44 +59,46 @@ def live_state(
             terminated.
     """
     found = []
-    for pid, path in hook.processes(local_rank).items():
-        state = _examine(pid, path, blank, may_signal)
-        if state is None and pid == root:
-            state = _recorded(path, blank)
+    for pid, path in hook.sockets_by_pid(local_rank).items():
+        state = _examine(pid, path, empty_state, may_signal)
+        if state is None and pid == root_pid:
+            state = _load_saved_state(path, empty_state)
         if state and state.error:
             return state
         found += [state] if state else []
-    return max(found, key=lambda state: (state.groups is not None, bool(state.condition)), default=blank)
+    return max(
+        found, key=lambda state: (state.groups is not None, bool(state.condition)), default=empty_state
+    )
 
 
 def final_state(
-    hook: WorkerHook, local_rank: int, known: RankState, *, may_have_crashed: bool = False
+    hook: WorkerHook, local_rank: int, last_state: RankState, *, may_have_crashed: bool = False
 ) -> RankState:
     """Return the state that the worker saved when it exited or crashed, falling back to ``last_state``."""
-    for path in list(hook.processes(local_rank).values())[:1]:
-        known = _recorded(path, known) or known
+    for path in list(hook.sockets_by_pid(local_rank).values())[:1]:
+        last_state = _load_saved_state(path, last_state) or last_state
         with suppress(OSError):
             _, fatal, text = (
                 path.with_suffix(".stacks").read_text(errors="replace").rpartition("Fatal Python")
             )
-            if fatal and may_have_crashed and not (known.error or known.exit_call):
+            if fatal and may_have_crashed and not (last_state.error or last_state.exit_call):
                 _, current, rest = text.partition("Current thread")
                 threads = list(stacks.parse_dump(current + rest or text).values()) or [[]]
                 return replace(
-                    known,
+                    last_state,
                     stack=_frames(threads[0] if current else threads[-1]),
                     helpers=(),
-                    caught=known.caught if known.is_exiting else None,
+                    caught=last_state.caught if last_state.is_exiting else None,
                     aborted_in_background=text.startswith(" error: Aborted") and not current,
                 )
-    return known
+    return last_state
 
 
-def parse(answer: dict[str, Any], known: RankState) -> RankState:
+def parse(answer: dict[str, Any], base_state: RankState) -> RankState:
     """Convert the hook's JSON report to a ``RankState``, taking the rank and host from ``base_state``."""
     fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
     if exception := fields.pop("exception", None):
-        chain, when = list(_unwrapped(exception.pop("chain"))), exception["when"]
+        chain, when = list(_with_remote_frames(exception.pop("chain"))), exception["when"]
         has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
         lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
         if lost is not None:  # exceptions raised after a communication error are only side effects
@@ -108,10 +110,10 @@ def parse(answer: dict[str, Any], known: RankState) -> RankState:
             chain = []
         if errors := [link for link in chain if not link["error"].startswith("SystemExit:")] or chain:
             fields["caught"] = {**exception, **errors[-1], "when": when}
-    return msgspec.convert({**fields, "rank": known.rank, "host": known.host}, RankState)
+    return msgspec.convert({**fields, "rank": base_state.rank, "host": base_state.host}, RankState)
 
 
-def _unwrapped(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def _with_remote_frames(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Add the child process's frames to an exception that a ``DataLoader`` or process pool re-raised."""
     remote: stacks.Stack = []
     for link in chain:
@@ -127,35 +129,35 @@ def _unwrapped(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
         remote = []
 
 
-def _recorded(path: Path, known: RankState) -> RankState | None:
+def _load_saved_state(path: Path, base_state: RankState) -> RankState | None:
     with suppress(OSError, ValueError):
-        return parse(json.loads(path.with_suffix(".json").read_bytes()), known)
+        return parse(json.loads(path.with_suffix(".json").read_bytes()), base_state)
     return None
 
 
-def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankState | None:
+def _examine(pid: int, path: Path, empty_state: RankState, may_signal: bool) -> RankState | None:
     """Return the state of one process, or None if it has exited."""
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
     file, threads = path.with_suffix(".stacks"), {}
     # Do not query a process that has saved its final state: the hook's thread may already have exited.
-    if state := _recorded(path, blank):
+    if state := _load_saved_state(path, empty_state):
         with suppress(OSError):
             is_stuck = (
-                not state.error and time.time() > path.with_suffix(".json").stat().st_mtime + USUAL_EXIT_S
+                not state.error and time.time() > path.with_suffix(".json").stat().st_mtime + EXIT_GRACE_S
             )
-            if is_stuck and (may_signal or stat.letter == "S"):
+            if is_stuck and (may_signal or stat.state_code == "S"):
                 return replace(state, stack=_main_stack(_dump(pid, file)))
         return state
     with suppress(OSError, ValueError):
         threads = json.loads(path.with_suffix(".threads").read_bytes())
     before = gil.holder(pid, threads.get("gil"))
     try:
-        state = parse(query_hook(path, "state", ANSWER_TIMEOUT_S), blank)
+        state = parse(query_hook(path, "state", ANSWER_TIMEOUT_S), empty_state)
     except (TimeoutError, BlockingIOError):
         holder = gil.holder(pid, threads.get("gil"))
-        state = replace(blank, condition=_CONDITIONS.get(stat.letter, "is unresponsive"))
-        if stat.letter in "Tt" or not (may_signal or (holder and holder == before)):
+        state = replace(empty_state, condition=_PROC_STATE_TEXT.get(stat.state_code, "is unresponsive"))
+        if stat.state_code in "Tt" or not (may_signal or (holder and holder == before)):
             return state
         dumped = _dump(threads.get("monitor_task", pid), file)
         dumped.pop(threads.get("monitor", 0), None)
@@ -167,16 +169,18 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
     return state
 
 
-def _with_dump(state: RankState, dumped: dict[int, Stack], holder: int) -> RankState:
+def _with_dump(state: RankState, dumped: dict[int, Stack], gil_holder: int) -> RankState:
     """Add the dumped stacks to ``state``. ``gil_holder`` is a thread ID, or 0 if unknown."""
     helpers = tuple(
         Helper(
-            "thread that holds the GIL" if thread == holder else f"thread {thread}", stack, thread == holder
+            "thread that holds the GIL" if thread == gil_holder else f"thread {thread}",
+            stack,
+            thread == gil_holder,
         )
         for thread, stack in list(dumped.items())[:-1]
-        if thread == holder or has_own_code(stack)
+        if thread == gil_holder or has_user_code(stack)
     )
-    condition = "holds the GIL" if holder in list(dumped)[-1:] else state.condition
+    condition = "holds the GIL" if gil_holder in list(dumped)[-1:] else state.condition
     return replace(state, stack=_main_stack(dumped), helpers=helpers, condition=condition)
 
 
@@ -188,10 +192,12 @@ def _busy_children(pid: int, file: Path, may_signal: bool) -> Iterator[Helper]:
     deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     for child in descendants(pid)[:CHILDREN_MAX]:
         stat = proc.find_stat(child)
-        if time.monotonic() > deadline or stat is None or not proc.catches(child, stacks.HOOK_SIGNAL):
+        if time.monotonic() > deadline or stat is None or not proc.signal_in_mask(child, stacks.HOOK_SIGNAL):
             continue
-        if stat.letter in _CONDITIONS or not (may_signal or stat.letter == "S"):
-            yield Helper(f"child process {child} {_CONDITIONS.get(stat.letter, 'is running')}", (), True)
+        if stat.state_code in _PROC_STATE_TEXT or not (may_signal or stat.state_code == "S"):
+            yield Helper(
+                f"child process {child} {_PROC_STATE_TEXT.get(stat.state_code, 'is running')}", (), True
+            )
             continue
         stack = _main_stack(_dump(child, file))
         # Drop the frames that a forked child inherited from its parent.
@@ -199,14 +205,14 @@ def _busy_children(pid: int, file: Path, may_signal: bool) -> Iterator[Helper]:
         stack = stack[max(starts, default=0) :]
         is_loader = any(_DATA_LOADER in frame.file for frame in stack)
         is_fetching = any(frame.file.endswith(f"{_DATA_LOADER}_utils/fetch.py") for frame in stack)
-        if has_own_code(stack) or is_fetching:
+        if has_user_code(stack) or is_fetching:
             yield Helper(
                 f"{'DataLoader worker' if is_loader else 'child process'} (pid {child})", stack, True
             )
 
 
 def _dump(thread: int, file: Path) -> dict[int, Stack]:
-    text = dump(thread, stacks.HOOK_SIGNAL, file)
+    text = dump_via_signal(thread, stacks.HOOK_SIGNAL, file)
     return {ident: _frames(stack) for ident, stack in stacks.parse_dump(text).items()}
 
 

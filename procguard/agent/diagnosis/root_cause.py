@@ -21,59 +21,63 @@ from procguard.agent.diagnosis.blockages import (
     group_members,
     is_in_cycle,
 )
-from procguard.agent.diagnosis.evidence import Call, Caught, RankState, library_frames, location
+from procguard.agent.diagnosis.evidence import Call, CaughtException, RankState, library_frames, location
 from procguard.agent.diagnosis.wording import (
     activity,
-    at,
+    at_location,
+    describe_error,
     describe_ranks,
     grouped_stacks,
+    join_truncated,
     locations,
-    raised,
     ranks_and_host,
-    shortened,
 )
 from procguard.agent.spec import Diagnosis
 
-SAME_INPUTS = ("all_reduce", "broadcast", "reduce")
-SAME_INPUTS_IN_GLOO = (*SAME_INPUTS, "all_gather", "gather")
-UNCHECKED_SIZES = ("all_to_all", "all_to_all_single", "scatter", "recv")
+SAME_SHAPE_OPS = ("all_reduce", "broadcast", "reduce")
+GLOO_SAME_SHAPE_OPS = (*SAME_SHAPE_OPS, "all_gather", "gather")
+VARIABLE_SIZE_OPS = ("all_to_all", "all_to_all_single", "scatter", "recv")
 """Operations in which a size mismatch cannot be attributed to either the sender or the receiver."""
-NEED_ALL_RANKS = ("all_reduce", "all_gather", "barrier")
+SYNCHRONIZING_OPS = ("all_reduce", "all_gather", "barrier")
 """Collectives that cannot complete on any rank until all ranks have entered them."""
 
 
 def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -> Diagnosis:
     """Find the root cause. Unless the job ``is_stalled``, a rank that is late is assumed to be just slow."""
     ordered = sorted(ranks, key=lambda state: state.rank)
-    states = _with_unseen_errors({state.rank: state for state in ordered}, world_size)
+    states = _infer_communication_errors({state.rank: state for state in ordered}, world_size)
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
     if certain := [state for state in failed if not state.aborted_in_background]:
-        return _failure(certain)
+        return _blame_first_failure(certain)
     nccl_timed_out = bool(failed) and any(call.backend == "nccl" for _, _, call in blocked_calls(states))
     is_stalled = is_stalled or nccl_timed_out or any(state.timed_out for state in states.values())
     blockages = find_blockages(states)
-    found = _mismatch(states) or _absent(states, blockages, is_stalled)
-    if found is None and failed and not (found := _held_exception(states) or _aborted_receivers(failed)):
-        return _failure(failed)
+    found = _diagnose_mismatch(states) or _blame_absent_ranks(states, blockages, is_stalled)
+    if (
+        found is None
+        and failed
+        and not (found := _blame_exception_handlers(states) or _diagnose_gloo_abort(failed))
+    ):
+        return _blame_first_failure(failed)
     if found is None and (is_stalled or any(state.lost_peer for state in states.values())):
         found = (
-            (_not_waiting(states, blockages, is_stalled) if len(states) == world_size else None)
-            or _held_exception(states)
-            or (_deadlock(states, blockages) if is_stalled else None)
-            or _only_waiting(states, blockages, is_stalled)
+            (_blame_stragglers(states, blockages, is_stalled) if len(states) == world_size else None)
+            or _blame_exception_handlers(states)
+            or (_diagnose_deadlock(states, blockages) if is_stalled else None)
+            or _diagnose_without_culprit(states, blockages, is_stalled)
         )
     if found is None:
         return Diagnosis(details=grouped_stacks(states.values()))
     unknown = [rank for rank in range(world_size) if rank not in states]
     missing = f"; no report from {describe_ranks(unknown)}" if unknown else ""
     details = [
-        *_caught(states[rank] for rank in found.culprits),
+        *_format_caught_exception(states[rank] for rank in found.culprits),
         grouped_stacks(states.values(), found.culprits),
     ]
     return replace(found, summary=found.summary + missing, details="\n".join(details).rstrip())
 
 
-def _with_unseen_errors(states: States, world_size: int) -> States:
+def _infer_communication_errors(states: States, world_size: int) -> States:
     """Assign a communication error to each rank that failed only because a peer never entered a collective.
 
     This keeps such a rank from being blamed when its script swallowed the real error, raised a different one,
@@ -90,7 +94,7 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
     def has_failed(name: str, call: Call) -> bool:
         """A failed Gloo call may still be recorded as pending."""
         has_ended = not call.is_pending or (name, call.number) in abandoned
-        return has_ended and call.backend == "gloo" and call.name in NEED_ALL_RANKS
+        return has_ended and call.backend == "gloo" and call.name in SYNCHRONIZING_OPS
 
     def was_blocked(state: RankState) -> bool:
         latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
@@ -109,17 +113,17 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
     return {r: msgspec.structs.replace(s, error=error) if r in victims else s for r, s in states.items()}
 
 
-def _failure(failed: Sequence[RankState]) -> Diagnosis:
+def _blame_first_failure(failed: Sequence[RankState]) -> Diagnosis:
     first = min(failed, key=lambda s: s.cause.at if s.cause and not s.error else s.failed_at)
     details = first.traceback.rstrip()
     if first.error:
-        what = raised(first.error, first.stack)
+        what = describe_error(first.error, first.stack)
     elif first.cause:
-        what = f"{raised(first.cause.error, first.cause.stack)}; it then failed with {first.exit}"
+        what = f"{describe_error(first.cause.error, first.cause.stack)}; it then failed with {first.exit}"
     else:
         stack = first.stack if first.by_watchdog else first.exit_call or first.stack
-        what = f"failed{at(stack)}: {first.exit}"
-    details = details or "\n".join([*_caught([first]), grouped_stacks([first])]).rstrip()
+        what = f"failed{at_location(stack)}: {first.exit}"
+    details = details or "\n".join([*_format_caught_exception([first]), grouped_stacks([first])]).rstrip()
     return Diagnosis(f"{ranks_and_host([first])} {what}", (first.rank,), details, is_failure=True)
 
 
@@ -136,7 +140,7 @@ def _credibility(states: States, ranks: Collection[int], call: Call | None) -> t
     return not has_raised, len(ranks), not (call and call.is_unusual)
 
 
-def _mismatch(states: States) -> Diagnosis | None:
+def _diagnose_mismatch(states: States) -> Diagnosis | None:
     calls: dict[tuple[int, str, tuple[int, ...]], dict[int, Call]] = {}
     members = group_members(states)
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
@@ -151,7 +155,7 @@ def _mismatch(states: States) -> Diagnosis | None:
     for (number, name, group_ranks), by_rank in sorted(calls.items()):
         variants: dict[str, list[int]] = {}
         for rank, call in by_rank.items():
-            same = SAME_INPUTS_IN_GLOO if call.backend == "gloo" else SAME_INPUTS
+            same = GLOO_SAME_SHAPE_OPS if call.backend == "gloo" else SAME_SHAPE_OPS
             tensors = f" with {call.tensors}" if call.name in same else ""
             variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
         # Gloo aborts a rank that receives more data than it expects. So if the tensor sizes differ, count the
@@ -164,22 +168,24 @@ def _mismatch(states: States) -> Diagnosis | None:
             for text, ranks in variants.items()
         }
         *others, usual = sorted(variants, key=weights.__getitem__)
-        placed = {t: t + at(by_rank[r[0]].stack or states[r[0]].stack) for t, r in variants.items()}
+        placed = {t: t + at_location(by_rank[r[0]].stack or states[r[0]].stack) for t, r in variants.items()}
         called = {
             t: f"{ranks_and_host([states[r] for r in ranks])} called {placed[t]}"
             for t, ranks in variants.items()
         }
         if others and weights[others[-1]] == weights[usual]:
-            return Diagnosis(f"mismatched collectives: {shortened(list(placed.values()), ' and ')}")
+            return Diagnosis(f"mismatched collectives: {join_truncated(list(placed.values()), ' and ')}")
         if others:
             culprits = sorted(rank for text in others for rank in variants[text])
-            summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
-            return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
+            summary = (
+                f"mismatched collectives: {join_truncated([called[t] for t in others])}, but {called[usual]}"
+            )
+            return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
         # The recorded calls all match, but an aborted rank leaves no record of its call. If just one rank has
         # a record, and its call differs from its own earlier calls, assume that it caused the abort.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
-        is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
+        is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual
         # A gather or broadcast can complete on the sender even though the receiver aborts, so the sender may
         # already be in its next collective.
         functions = (frame.function for each in unrecorded for frame in library_frames(states[each].stack))
@@ -190,36 +196,38 @@ def _mismatch(states: States) -> Diagnosis | None:
     return None
 
 
-def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
+def _blame_absent_ranks(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
     """Blame the ranks that others wait for, unless they are themselves waiting for a peer."""
     faults: dict[int, str] = {}
     for blockage in blockages:
         absent = [states[rank] for rank in sorted(blockage.absent) if not states[rank].is_waiting]
         gone = [state.rank for state in absent if state.has_departed]
-        if blockage.name and gone and _is_extra(states, blockage, gone):
+        if blockage.name and gone and _is_extra_call(states, blockage, gone):
             return _blame_callers(states, blockage, f"{describe_ranks(gone)} had finished")
         for state in absent:
             if is_stalled or state.has_departed:
                 waiting = f"is keeping {describe_ranks(blockage.present)} waiting"
                 faults.setdefault(state.rank, f"did not enter {blockage.name}" if blockage.name else waiting)
     # Blame an unresponsive rank only as a last resort: its machine may just be overloaded.
-    proven = {rank: fault for rank, fault in faults.items() if not _is_unknown(states[rank])}
+    proven = {rank: fault for rank, fault in faults.items() if not _is_unresponsive(states[rank])}
     return _blame(states, proven or faults) if faults else None
 
 
-def _is_extra(states: States, blockage: Blockage, gone: Sequence[int]) -> bool:
+def _is_extra_call(states: States, blockage: Blockage, exited_ranks: Sequence[int]) -> bool:
     """Whether the blocked ranks made one call too many, as opposed to ``exited_ranks`` finishing early."""
-    if any(states[rank].cause for rank in gone):
+    if any(states[rank].cause for rank in exited_ranks):
         return False
-    is_unusual = bool(blockage.call and blockage.call.is_unusual) and len(gone) >= len(blockage.present)
-    return is_unusual or 2 * len(gone) > len(blockage.members)
+    is_unusual = bool(blockage.call and blockage.call.is_unusual) and len(exited_ranks) >= len(
+        blockage.present
+    )
+    return is_unusual or 2 * len(exited_ranks) > len(blockage.members)
 
 
-def _is_unknown(state: RankState) -> bool:
+def _is_unresponsive(state: RankState) -> bool:
     return state.condition == "is unresponsive" and not state.stack
 
 
-def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
+def _blame_stragglers(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
     """Blame the ranks that are still busy although the others have finished or are waiting."""
     idle = [state for state in states.values() if not state.is_waiting]
     running = [state for state in idle if not state.has_succeeded]
@@ -234,7 +242,7 @@ def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool
     waiting = [r for r, s in states.items() if s.is_waiting and not s.has_pending_call and r not in explained]
     busy = [state for state in running if state.stack or state.condition] if is_stalled else []
     busy = [state for state in busy if not state.has_departed] or busy
-    suspects = [s for s in busy if not _is_unknown(s)] or busy or [s for s in idle if s.has_departed]
+    suspects = [s for s in busy if not _is_unresponsive(s)] or busy or [s for s in idle if s.has_departed]
     suspects = [state for state in suspects if state.cause] or suspects
     is_clear = len(suspects) == 1 or (bool(busy) and len({location(state.stack) for state in suspects}) == 1)
     if not (waiting and is_clear):
@@ -242,33 +250,33 @@ def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool
     return _blame(states, {state.rank: f"is keeping {describe_ranks(waiting)} waiting" for state in suspects})
 
 
-def _held_exception(states: States) -> Diagnosis | None:
+def _blame_exception_handlers(states: States) -> Diagnosis | None:
     """Blame the ranks that raised an exception and then blocked or exited while handling it."""
     suspects = [rank for rank, s in states.items() if s.cause and (s.is_waiting or s.has_departed)]
     has_victim = any(not s.cause and (s.is_waiting or s.aborted_in_background) for s in states.values())
-    return _explained(states, suspects) if suspects and has_victim else None
+    return _blame_exceptions(states, suspects) if suspects and has_victim else None
 
 
-def _aborted_receivers(aborted: Sequence[RankState]) -> Diagnosis | None:
-    if all(any(f.function in UNCHECKED_SIZES for f in library_frames(state.stack)) for state in aborted):
+def _diagnose_gloo_abort(aborted: Sequence[RankState]) -> Diagnosis | None:
+    if all(any(f.function in VARIABLE_SIZE_OPS for f in library_frames(state.stack)) for state in aborted):
         return Diagnosis(
             f"a worker was aborted {locations(aborted)}, as Gloo does if it receives too large a tensor"
         )
     return None
 
 
-def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:
+def _diagnose_deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:
     """In a deadlock, blame either the ranks that entered an operation or those that skipped it.
 
     Only the smallest deadlocked process group is considered. ``_credibility`` decides between the two sets.
     """
 
-    def order(blockage: Blockage) -> tuple[int, bool, int, int]:
+    def sort_key(blockage: Blockage) -> tuple[int, bool, int, int]:
         number = int(blockage.new_group) if blockage.new_group.isdigit() else 0
         callers = -len(blockage.present) if blockage.new_group else len(blockage.present)
         return len(blockage.members), not blockage.new_group, callers, -number
 
-    blockage = next((each for each in sorted(blockages, key=order) if is_in_cycle(each, blockages)), None)
+    blockage = next((each for each in sorted(blockages, key=sort_key) if is_in_cycle(each, blockages)), None)
     if blockage is None or not blockage.name:
         return None
     entered = _credibility(states, blockage.members - blockage.absent, blockage.call)
@@ -284,13 +292,17 @@ def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None
     if entered == skipped and not blockage.new_group:
         return None
     callers = describe_ranks(blockage.present)
-    fault = f"skipped {blockage.name}, which {callers} called{at(states[min(blockage.present)].stack)}"
+    fault = (
+        f"skipped {blockage.name}, which {callers} called{at_location(states[min(blockage.present)].stack)}"
+    )
     if blockage.new_group and all(state.wait and state.wait.new_group for state in others):
         fault = f"has called new_group() fewer times than {callers}, but all ranks must make the same calls"
     return _blame(states, dict.fromkeys(blockage.absent, fault))
 
 
-def _only_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
+def _diagnose_without_culprit(
+    states: States, blockages: Sequence[Blockage], is_stalled: bool
+) -> Diagnosis | None:
     waiting = [state for state in states.values() if state.is_waiting]
     if not is_stalled:
         return Diagnosis("the failed ranks only lost their connection to a peer")
@@ -298,38 +310,43 @@ def _only_waiting(states: States, blockages: Sequence[Blockage], is_stalled: boo
     return Diagnosis(f"the workers waited for {what} {locations(waiting)}".rstrip()) if waiting else None
 
 
-def _blame_callers(states: States, blockage: Blockage, others: str) -> Diagnosis:
+def _blame_callers(states: States, blockage: Blockage, peer_activity: str) -> Diagnosis:
     callers = [states[rank] for rank in sorted(blockage.present)]
-    where = at((blockage.call and blockage.call.stack) or callers[0].stack)
-    summary = f"{ranks_and_host(callers)} called {blockage.name}{where}, but {others}"
-    return _explained(states, blockage.present) or Diagnosis(summary, tuple(sorted(blockage.present)))
+    where = at_location((blockage.call and blockage.call.stack) or callers[0].stack)
+    summary = f"{ranks_and_host(callers)} called {blockage.name}{where}, but {peer_activity}"
+    return _blame_exceptions(states, blockage.present) or Diagnosis(summary, tuple(sorted(blockage.present)))
 
 
-def _explained(states: States, culprits: Collection[int]) -> Diagnosis | None:
+def _blame_exceptions(states: States, culprits: Collection[int]) -> Diagnosis | None:
     """Report the culprits' caught exceptions as the root cause, provided that every culprit has one."""
-    has_causes = all(states[rank].cause for rank in culprits) and _causes(states, culprits)
+    has_causes = all(states[rank].cause for rank in culprits) and _describe_exceptions(states, culprits)
     return _blame(states, dict.fromkeys(culprits, "raised an exception")) if has_causes else None
 
 
-def _is_shared(states: States, caught: Caught, culprits: Collection[int]) -> bool:
+def _is_caught_by_healthy_rank(states: States, caught: CaughtException, culprits: Collection[int]) -> bool:
     """An exception that a healthy rank also caught is probably harmless."""
     return any(
         s.caught and s.caught.stack == caught.stack for rank, s in states.items() if rank not in culprits
     )
 
 
-def _causes(states: States, culprits: Collection[int]) -> dict[int, str]:
+def _describe_exceptions(states: States, culprits: Collection[int]) -> dict[int, str]:
     blamed = set(culprits)
-    causes = {rank: c for rank in culprits if (c := states[rank].cause) and not _is_shared(states, c, blamed)}
+    causes = {
+        rank: c
+        for rank in culprits
+        if (c := states[rank].cause) and not _is_caught_by_healthy_rank(states, c, blamed)
+    }
     return {
-        rank: raised(cause.error, cause.stack) + (f" (in thread {cause.thread})" if cause.thread else "")
+        rank: describe_error(cause.error, cause.stack)
+        + (f" (in thread {cause.thread})" if cause.thread else "")
         for rank, cause in causes.items()
     }
 
 
 def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
     findings: dict[tuple[str, str], list[RankState]] = {}
-    for rank, fault in sorted({**faults, **_causes(states, faults)}.items()):
+    for rank, fault in sorted({**faults, **_describe_exceptions(states, faults)}.items()):
         findings.setdefault((fault, activity(states[rank])), []).append(states[rank])
     texts = [
         "; ".join(
@@ -346,13 +363,13 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
         first.has_departed
         and first.caught
         and not first.cause
-        and not _is_shared(states, first.caught, faults)
+        and not _is_caught_by_healthy_rank(states, first.caught, faults)
     ):
-        texts[0] += f"; earlier, it {raised(first.caught.error, first.caught.stack)}"
-    return Diagnosis(shortened(texts), tuple(sorted(faults)))
+        texts[0] += f"; earlier, it {describe_error(first.caught.error, first.caught.stack)}"
+    return Diagnosis(join_truncated(texts), tuple(sorted(faults)))
 
 
-def _caught(culprits: Iterable[RankState]) -> list[str]:
+def _format_caught_exception(culprits: Iterable[RankState]) -> list[str]:
     """Format one exception that a culprit caught. It can be a useful hint even if it is not the cause."""
     for state in culprits:
         if state.caught and state.caught.traceback:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 
-from procguard.agent.diagnosis.evidence import RankState, Stack, has_own_code, location
+from procguard.agent.diagnosis.evidence import RankState, Stack, has_user_code, location
 
 FINDINGS_MAX = 4
 STACKS_MAX = 8
@@ -27,34 +27,36 @@ def ranks_and_host(states: Sequence[RankState]) -> str:
     return describe_ranks(state.rank for state in states) + (f" on {hosts.pop()}" if len(hosts) == 1 else "")
 
 
-def at(stack: Stack) -> str:
+def at_location(stack: Stack) -> str:
     """Return text such as " in load (data.py:88)", or "" for an empty stack."""
     return f" in {location(stack)}" if stack else ""
 
 
-def raised(error: str, stack: Stack) -> str:
+def describe_error(error: str, stack: Stack) -> str:
     """Return text such as "raised ValueError in load (data.py:88): corrupt sample"."""
     kind, _, message = error.splitlines()[0].partition(": ")
-    return f"raised {kind}{at(stack)}{': ' if message else ''}{message}"
+    return f"raised {kind}{at_location(stack)}{': ' if message else ''}{message}"
 
 
 def activity(state: RankState, subject: str = "it") -> str:
     """Return text such as "it is exiting in main (train.py:40)". ``subject`` replaces the word "it"."""
     if state.has_succeeded:
-        return f"{subject} has exited with code 0{at(state.exit_call)}"
+        return f"{subject} has exited with code 0{at_location(state.exit_call)}"
     if blocker := state.blocker:
-        main = f", and its main thread{at(state.stack)}" if has_own_code(state.stack) else ""
+        main = f", and its main thread{at_location(state.stack)}" if has_user_code(state.stack) else ""
         where = (
-            f" is{at(blocker.stack)}{main}" if blocker.stack else f", and its main thread is{at(state.stack)}"
+            f" is{at_location(blocker.stack)}{main}"
+            if blocker.stack
+            else f", and its main thread is{at_location(state.stack)}"
         )
         return f"{f'{subject} is exiting, but ' if state.is_exiting else ''}its {blocker.name}{where}"
     if state.is_exiting:
-        is_stuck = has_own_code(state.stack) or not state.exit_call
-        return f"{subject} is exiting{at(state.stack if is_stuck else state.exit_call)}"
+        is_stuck = has_user_code(state.stack) or not state.exit_call
+        return f"{subject} is exiting{at_location(state.stack if is_stuck else state.exit_call)}"
     parts = [
         state.condition,
         "has called destroy_process_group()" * state.has_left,
-        state.stack and f"is{at(state.stack)}",
+        state.stack and f"is{at_location(state.stack)}",
     ]
     return f"{subject} {' and '.join(part for part in parts if part)}" if any(parts) else ""
 
@@ -62,8 +64,8 @@ def activity(state: RankState, subject: str = "it") -> str:
 def locations(states: Iterable[RankState]) -> str:
     """Return the ranks' current source lines, most common first, such as "in load (data.py:88)"."""
     stacks = (state.blocker.stack if state.blocker else state.stack for state in states)
-    counts = Counter(at(stack).lstrip() for stack in stacks if stack)
-    return shortened([text for text, _ in counts.most_common()], " and ")
+    counts = Counter(at_location(stack).lstrip() for stack in stacks if stack)
+    return join_truncated([text for text, _ in counts.most_common()], " and ")
 
 
 def describe_stall(states: Sequence[RankState]) -> str:
@@ -76,7 +78,7 @@ def describe_stall(states: Sequence[RankState]) -> str:
     )
 
 
-def shortened(texts: Sequence[str], separator: str = "; ") -> str:
+def join_truncated(texts: Sequence[str], separator: str = "; ") -> str:
     more = f" and {len(texts) - FINDINGS_MAX} more" if len(texts) > FINDINGS_MAX else ""
     return separator.join(texts[:FINDINGS_MAX]) + more
 

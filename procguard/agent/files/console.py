@@ -17,7 +17,7 @@ from procguard.agent.spec import Worker, WorkerSpec
 
 STDOUT_FD, STDERR_FD = 1, 2
 PREFIX = "[${role_name}${local_rank}]:"
-FILTERED = {STDOUT_FD: "filtered_stdout.log", STDERR_FD: "filtered_stderr.log"}
+FILTERED_LOG_NAMES = {STDOUT_FD: "filtered_stdout.log", STDERR_FD: "filtered_stderr.log"}
 
 
 class Console:
@@ -36,7 +36,7 @@ class Console:
             STDERR_FD: [text.encode() for text in spec.duplicate_stderr_filters or ()],
         }
         self._tee = Tee()
-        self._filtered: dict[Path, int] = {}
+        self._filtered_log_fds: dict[Path, int] = {}
 
     def show(
         self, workers: Sequence[Worker], files: Sequence[WorkerFiles], *, from_end: bool = False
@@ -49,12 +49,14 @@ class Console:
                 local_rank=worker.local_rank,
                 hostname=self._hostname,
             )
-            for stream, path in own.shown.items():
+            for stream, path in own.tee_files.items():
                 sinks = [Sink(stream)]
                 if filters := self._filters[stream]:
                     sinks.append(
                         Sink(
-                            self._opened(own.filtered.get(stream) or path.parents[1] / FILTERED[stream]),
+                            self._open_filtered_log(
+                                own.filtered.get(stream) or path.parents[1] / FILTERED_LOG_NAMES[stream]
+                            ),
                             filters,
                         )
                     )
@@ -62,16 +64,18 @@ class Console:
 
     def end_round(self) -> None:
         """Flush the remaining output. Call this after the current workers have exited."""
-        is_shown = self._tee.end_all()
+        is_shown = self._tee.flush_and_close_files()
         # If the flush timed out, leave the filtered logs open: the background thread may still write to them.
-        for fd in self._filtered.values() if is_shown else ():
+        for fd in self._filtered_log_fds.values() if is_shown else ():
             os.close(fd)
-        self._filtered.clear()
+        self._filtered_log_fds.clear()
 
     def close(self) -> None:
         self._tee.close()
 
-    def _opened(self, path: Path) -> int:
-        if path not in self._filtered:
-            self._filtered[path] = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
-        return self._filtered[path]
+    def _open_filtered_log(self, path: Path) -> int:
+        if path not in self._filtered_log_fds:
+            self._filtered_log_fds[path] = os.open(
+                path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644
+            )
+        return self._filtered_log_fds[path]

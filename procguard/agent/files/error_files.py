@@ -53,7 +53,7 @@ def record(function: Callable[P, R]) -> Callable[P, R]:
     return recorded
 
 
-def write_error(error: BaseException, began: TracebackType | None) -> None:
+def write_error(error: BaseException, tb: TracebackType | None) -> None:
     """Write an exception to ``$TORCHELASTIC_ERROR_FILE``, if that variable is set."""
     path = os.environ.get(ERROR_FILE)
     if not path:
@@ -61,7 +61,7 @@ def write_error(error: BaseException, began: TracebackType | None) -> None:
     message = {
         "message": f"{type(error).__name__}: {error}",
         "extraInfo": {
-            "py_callstack": "".join(traceback.format_exception(type(error), error, began)),
+            "py_callstack": "".join(traceback.format_exception(type(error), error, tb)),
             "timestamp": str(int(time.time())),
         },
     }
@@ -83,9 +83,11 @@ def read_error(path: Path) -> WorkerError | None:
         content = json.loads(text)
         message = content["message"]
         if isinstance(message, str):
-            return WorkerError(_short(message), "", written_at, content)
+            return WorkerError(_truncate(message), "", written_at, content)
         stack = message.get("extraInfo", {}).get("py_callstack", "")
-        return WorkerError(_short(str(message.get("message", ""))), _short(str(stack)), written_at, content)
+        return WorkerError(
+            _truncate(str(message.get("message", ""))), _truncate(str(stack)), written_at, content
+        )
     except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
         return WorkerError(
             f"(the error file cannot be read: truncated or invalid JSON) {text[:200]}", "", written_at
@@ -104,5 +106,5 @@ def propagate_error(content: dict[str, Any], exit_code: int) -> None:
         replace_file(path, json.dumps(content).encode(), mode=0o644)
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= TEXT_CHARS_MAX else text[:TEXT_CHARS_MAX] + "\n... (truncated)"

@@ -13,8 +13,8 @@ from typing import Any
 
 from procguard.agent.spec import Worker
 
-NAME = "events.jsonl"
-STATUS = "torchelastic.worker.status."
+FILE_NAME = "events.jsonl"
+STATUS_PREFIX = "torchelastic.worker.status."
 STDERR_FD = 2
 
 
@@ -30,12 +30,12 @@ class EventLines:
         self._common = {**common, "hostname": socket.gethostname()}
         self._began_at = time.monotonic()
         self._fds = [STDERR_FD] if handler == "console" else []
-        self._own_fd: int | None = None
+        self._file_fd: int | None = None
         if directory is not None:
             with suppress(OSError):
                 flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-                self._own_fd = os.open(directory / NAME, flags, 0o644)
-                self._fds.append(self._own_fd)
+                self._file_fd = os.open(directory / FILE_NAME, flags, 0o644)
+                self._fds.append(self._file_fd)
 
     def begin_round(self, **fields: Any) -> None:
         """Add ``fields`` to all later events. Called whenever the workers are started or restarted."""
@@ -46,7 +46,7 @@ class EventLines:
         if worker is not None:
             ranks = {"global_rank": worker.global_rank, "local_rank": worker.local_rank}
             fields = {**ranks, "worker_id": worker.id, **fields}
-        self.write(STATUS + state, "AGENT" if worker is None else "WORKER", state=state, **fields)
+        self.write(STATUS_PREFIX + state, "AGENT" if worker is None else "WORKER", state=state, **fields)
 
     @contextmanager
     def duration(self, state: str) -> Iterator[None]:
@@ -65,5 +65,5 @@ class EventLines:
                 os.write(fd, json.dumps(line).encode() + b"\n")
 
     def close(self) -> None:
-        if self._own_fd is not None:
-            os.close(self._own_fd)
+        if self._file_fd is not None:
+            os.close(self._file_fd)

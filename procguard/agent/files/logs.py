@@ -19,7 +19,7 @@ from typing import Any
 from procguard.errors import NodeUnfit, UsageError
 
 STDOUT, STDERR, ERROR_FILE = "stdout.log", "stderr.log", "error.json"
-_NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
+_UNSAFE_NAME_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 _NAME_CHARS_MAX = 100
 _NODE_ERRNOS = {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
 """Errors that are specific to this node. EDQUOT is excluded, because a quota affects all nodes."""
@@ -77,12 +77,12 @@ class WorkerFiles:
     stdout: Path | None
     stderr: Path | None
     error_file: Path | None
-    shown: Mapping[int, Path]
+    tee_files: Mapping[int, Path]
     filtered: Mapping[int, Path] = field(default_factory=dict)
 
 
 def directory_prefix(run_id: str) -> str:
-    return _NOT_IN_A_NAME.sub("_", run_id)[:_NAME_CHARS_MAX]
+    return _UNSAFE_NAME_CHARS.sub("_", run_id)[:_NAME_CHARS_MAX]
 
 
 def create_run_directory(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
@@ -131,11 +131,11 @@ def worker_files(
     if not is_shown:
         written = {stream: path or Path(os.devnull) for stream, path in written.items()}
         teed = Std.NONE
-    shown = {int(stream): path for stream, path in files.items() if teed & stream}
-    return WorkerFiles(written[Std.OUT], written[Std.ERR], own / ERROR_FILE, shown)
+    tee_files = {int(stream): path for stream, path in files.items() if teed & stream}
+    return WorkerFiles(written[Std.OUT], written[Std.ERR], own / ERROR_FILE, tee_files)
 
 
-def reified_files(destinations: Any, local_rank: int) -> WorkerFiles:
+def files_from_logs_dest(destinations: Any, local_rank: int) -> WorkerFiles:
     """Convert the result of torch's ``LogsSpecs.reify()``."""
 
     def files(*names: str | None) -> dict[int, Path]:

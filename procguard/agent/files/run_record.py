@@ -24,7 +24,7 @@ from procguard.system.files import Locked, lock_file, replace_file
 
 _log = logging.getLogger(__name__)
 
-NAME, LOCK = "agent.json", "agent.lock"
+RECORD_FILE, LOCK_FILE = "agent.json", "agent.lock"
 RECORD_BYTES_MAX = 1 << 20
 
 
@@ -47,7 +47,7 @@ class RunDirectory:
     @classmethod
     def acquire(cls, path: Path) -> RunDirectory:
         """Lock the directory. Raises ``Locked`` if another agent holds it, and ``OSError`` on failure."""
-        return cls(path, lock_file(path / LOCK))
+        return cls(path, lock_file(path / LOCK_FILE))
 
     def write(self, record: RunRecord) -> None:
         """Replace the record. A write error is logged, not raised."""
@@ -58,17 +58,17 @@ class RunDirectory:
             "finished": sorted(record.finished),
         }
         try:
-            replace_file(self.path / NAME, json.dumps(content).encode())
+            replace_file(self.path / RECORD_FILE, json.dumps(content).encode())
         except OSError as error:
             _log.error(
                 "Could not write %s (%s). A restarted agent will not find the workers",
-                self.path / NAME,
+                self.path / RECORD_FILE,
                 error,
             )
 
     def close(self) -> None:
         """Delete the record and release the lock. Call this when the run has ended."""
-        for name in (NAME, LOCK):
+        for name in (RECORD_FILE, LOCK_FILE):
             with contextlib.suppress(OSError):
                 (self.path / name).unlink()
         with contextlib.suppress(OSError):
@@ -113,8 +113,8 @@ def abandoned_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunDi
     if specs.log_dir in (None, os.devnull):
         return
     # Another run's directory may have the same prefix, so check the run ID in the record.
-    found = Path(str(specs.log_dir)).absolute().glob(f"{directory_prefix(run_id)}_*/{NAME}")
-    for path in sorted(found, key=_changed_at, reverse=True):
+    found = Path(str(specs.log_dir)).absolute().glob(f"{directory_prefix(run_id)}_*/{RECORD_FILE}")
+    for path in sorted(found, key=_mtime, reverse=True):
         if not _is_private(path.parent) or _read(path, run_id) is None:
             continue
         with contextlib.suppress(Locked, OSError):
@@ -149,7 +149,7 @@ def _read(path: Path, run_id: str) -> RunRecord | None:
         return None
 
 
-def _changed_at(path: Path) -> float:
+def _mtime(path: Path) -> float:
     with contextlib.suppress(OSError):
         return path.stat().st_mtime
     return 0.0

@@ -21,7 +21,7 @@ from procguard.system.files import write_all
 
 INTERVAL_S = 0.05
 LINE_BYTES_MAX = 1 << 20
-LAST_LINES_S = 5.0
+FLUSH_TIMEOUT_S = 5.0
 PARTIAL_LINE_S = 0.5
 """How long an unterminated line, such as a progress bar, must stay unchanged before it is shown."""
 _LINE_END = re.compile(rb"\r*\n\r*|\r+")
@@ -34,16 +34,16 @@ class Sink:
 
     fd: int
     filters: Sequence[bytes] = ()
-    is_gone: bool = False
+    is_broken: bool = False
 
     def write(self, prefix: bytes, lines: Sequence[bytes]) -> None:
         """Write the matching lines. Never raises, so that a closed console does not stop training."""
         wanted = [line for line in lines if not self.filters or any(text in line for text in self.filters)]
         try:
-            if not self.is_gone:
+            if not self.is_broken:
                 write_all(self.fd, b"".join([b"%s%s\n" % (prefix, line) for line in wanted]))
         except OSError:
-            self.is_gone = True
+            self.is_broken = True
 
 
 class _Source:
@@ -57,15 +57,15 @@ class _Source:
             renew_hold=True,
             line_ends=b"\r\n",
         )
-        self._owes_newline = False
+        self._newline_pending = False
         """True if the last line was printed without waiting for its newline. That newline is then skipped."""
 
     def copy(self, *, flush: bool = False) -> None:
         while chunk := self._follower.poll(flush=flush):
             if not (text := chunk.lstrip(b"\r")):
                 continue
-            *lines, rest = _LINE_END.split(text.removeprefix(b"\n") if self._owes_newline else text)
-            self._owes_newline = not text.endswith(b"\n")
+            *lines, rest = _LINE_END.split(text.removeprefix(b"\n") if self._newline_pending else text)
+            self._newline_pending = not text.endswith(b"\n")
             for sink in self._sinks:
                 sink.write(self._prefix, [*lines, rest] if rest else lines)
 
@@ -92,7 +92,7 @@ class Tee:
             self._thread = threading.Thread(target=self._run, name="procguard-tee", daemon=True)
             self._thread.start()
 
-    def end_all(self, timeout_s: float = LAST_LINES_S) -> bool:
+    def flush_and_close_files(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
         """Return False if the flush times out, for example because the console is blocked."""
         if self._thread is None:
             return True
@@ -103,7 +103,7 @@ class Tee:
     def close(self) -> None:
         self._closing.set()
         if self._thread is not None:
-            self._thread.join(LAST_LINES_S)
+            self._thread.join(FLUSH_TIMEOUT_S)
 
     def _run(self) -> None:
         sources: list[_Source] = []

@@ -37,7 +37,7 @@ class DefaultStore:
     def __init__(self, settings: dict[str, Any]) -> None:
         self._agent, self._prefix = settings["store"], settings["prefix"]
         self._port = int(os.environ["MASTER_PORT"])
-        self._is_searching = self._has_opened = False
+        self._is_searching = self._has_opened_store = False
 
     def install(self) -> None:
         if C10D in sys.modules:
@@ -77,9 +77,9 @@ class DefaultStore:
             if not (is_default and given.get("is_master")):
                 initialize(store, *args, **kwargs)
                 return
-            if (given.get("multi_tenant") and self._hand_over(given)) or not try_serve(store, given):
+            if (given.get("multi_tenant") and self._ask_agent_to_host(given)) or not try_serve(store, given):
                 initialize(store, **{**given, "is_master": False})
-            self._has_opened = True
+            self._has_opened_store = True
 
         def try_serve(store: Any, given: dict[str, Any]) -> bool:
             """Start the store's server in this process, or return False to connect as a client instead.
@@ -90,19 +90,21 @@ class DefaultStore:
             try:
                 initialize(store, **given)
             except RuntimeError as error:
-                if self._has_opened and "address already in use" in str(error).lower():
+                if self._has_opened_store and "address already in use" in str(error).lower():
                     return False
                 raise
             return True
 
-        def rendezvous_with_new_keys(*args: Any, **kwargs: Any) -> Iterator[Any]:
+        def rendezvous_with_key_prefix(*args: Any, **kwargs: Any) -> Iterator[Any]:
             for store, rank, world_size in rendezvous(*args, **kwargs):
-                count = self._count_use(world_size) if getattr(store, "port", None) == self._port else 0
+                count = (
+                    self._next_init_number(world_size) if getattr(store, "port", None) == self._port else 0
+                )
                 yield c10d.PrefixStore(f"procguard/{count}", store) if count else store, rank, world_size
 
-        store_class.__init__, c10d.rendezvous = initialize_as_client, rendezvous_with_new_keys
+        store_class.__init__, c10d.rendezvous = initialize_as_client, rendezvous_with_key_prefix
 
-    def _hand_over(self, arguments: dict[str, Any]) -> bool:
+    def _ask_agent_to_host(self, arguments: dict[str, Any]) -> bool:
         """Return False if the agent cannot host the store, in which case this process must."""
         with suppress(OSError), socket.socket(socket.AF_UNIX) as agent:
             with channel.short_path(self._agent) as address:
@@ -119,7 +121,7 @@ class DefaultStore:
             return bool(channel.receive(agent))
         return False
 
-    def _count_use(self, world_size: int) -> int:
+    def _next_init_number(self, world_size: int) -> int:
         """Return a number for this ``init_process_group`` call: 0 for the first, 1 for the second, etc.
 
         The number becomes a key prefix, so that a new process group does not read stale addresses from the

@@ -32,7 +32,7 @@ RECENT_S = 60.0
 """How long after it was logged an exception is still considered a possible cause of a failure."""
 TEXT_CHARS_MAX = 8_000
 
-Position = dict[str, tuple[int, int]]
+CollectiveProgress = dict[str, tuple[int, int]]
 """The sequence numbers of the last enqueued and the last completed collective, by process group."""
 
 
@@ -42,45 +42,47 @@ class ExceptionLog:
     ``before_hard_exit`` is called just before ``os._exit``, which skips ``atexit`` handlers.
     """
 
-    def __init__(self, position: Callable[[], Position], before_hard_exit: Callable[[], None]) -> None:
-        self._position, self._before_hard_exit, self._pid = position, before_hard_exit, os.getpid()
-        self._logged: tuple[dict[str, Any], Position] | None = None
+    def __init__(
+        self, get_progress: Callable[[], CollectiveProgress], before_hard_exit: Callable[[], None]
+    ) -> None:
+        self._get_progress, self._before_hard_exit, self._pid = get_progress, before_hard_exit, os.getpid()
+        self._logged: tuple[dict[str, Any], CollectiveProgress] | None = None
         self._exit: tuple[stacks.Stack, dict[str, Any] | None] = [], None
-        self._busy = threading.local()
+        self._reentrancy_guard = threading.local()
 
     def install(self) -> None:
         initialize, thread_hook = traceback.TracebackException.__init__, threading.excepthook
         make_record = logging.getLogRecordFactory()
 
         @wraps(initialize)
-        def formatting(instance: Any, exc_type: Any, exc_value: Any, *args: Any, **kwargs: Any) -> None:
+        def patched_init(instance: Any, exc_type: Any, exc_value: Any, *args: Any, **kwargs: Any) -> None:
             if kwargs.get("_seen") is None:  # ``_seen`` is set in the nested calls for chained exceptions
                 self._log(exc_value)
             initialize(instance, exc_type, exc_value, *args, **kwargs)
 
-        def logging_error(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        def record_factory(*args: Any, **kwargs: Any) -> logging.LogRecord:
             record = make_record(*args, **kwargs)
             if isinstance(record.levelno, int) and record.levelno >= logging.ERROR:
                 self._log(sys.exc_info()[1])
             return record
 
-        def thread_failed(failure: Any) -> None:
+        def thread_excepthook(failure: Any) -> None:
             thread_hook(failure)
             self._log(failure.exc_value, getattr(failure.thread, "name", ""))
 
-        traceback.TracebackException.__init__ = formatting  # type: ignore[method-assign,assignment]
-        threading.excepthook = thread_failed
-        logging.setLogRecordFactory(logging_error)
+        traceback.TracebackException.__init__ = patched_init  # type: ignore[method-assign,assignment]
+        threading.excepthook = thread_excepthook
+        logging.setLogRecordFactory(record_factory)
         for module, name in ((sys, "exit"), (os, "_exit"), (builtins, "exit"), (builtins, "quit")):
             if hasattr(module, name):
-                setattr(module, name, _ExitFunction(module, name, self._exiting))
+                setattr(module, name, _ExitFunction(module, name, self._on_exit))
 
-    def latest(self, handled: BaseException | None, *, is_exiting: bool) -> dict[str, Any]:
+    def latest(self, current_exception: BaseException | None, *, is_exiting: bool) -> dict[str, Any]:
         """Return the stack of the exit call, and the exception that is being handled or was last logged."""
         exit_call, at_exit = self._exit if is_exiting else ([], None)
-        exception = self.describe(handled, "now") or at_exit
+        exception = self.describe(current_exception, "now") or at_exit
         if exception is None and (logged := self._logged):
-            (exception, then), now = logged, self._position()
+            (exception, then), now = logged, self._get_progress()
             has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
             # Do not apply RECENT_S to a rank that hangs during training, because detecting the hang may
             # itself take longer than RECENT_S.
@@ -95,22 +97,25 @@ class ExceptionLog:
         """
         if not isinstance(error, (Exception, SystemExit)):
             return None
-        self._busy.is_set = True
+        self._reentrancy_guard.is_set = True
         try:
             text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
             chain: list[dict[str, Any]] = []
             while error is not None and len(chain) < CHAIN_MAX:
                 frames = list(traceback.walk_tb(error.__traceback__))
-                link = {"stack": stacks.stack_of(frames), "wait": waits.for_ranks(frames, is_blocked=False)}
+                link = {
+                    "stack": stacks.stack_of(frames),
+                    "wait": waits.detect_wait_for_ranks(frames, is_blocked=False),
+                }
                 chain.insert(0, {"error": message_of(error)[:TEXT_CHARS_MAX], **link})
                 error = error.__cause__ or error.__context__
             return {"chain": chain, "traceback": text[-TEXT_CHARS_MAX:], "when": when, "at": time.time()}
         finally:
-            self._busy.is_set = False
+            self._reentrancy_guard.is_set = False
 
     def _log(self, error: Any, thread: str = "") -> None:
         if (
-            getattr(self._busy, "is_set", False)
+            getattr(self._reentrancy_guard, "is_set", False)
             or os.getpid() != self._pid
             or not isinstance(error, Exception)
         ):
@@ -120,15 +125,15 @@ class ExceptionLog:
             # Libraries also format exceptions that they handle internally. Record an exception only if its
             # traceback includes user code or it terminated a thread.
             if (thread or not all(map(is_installed, files))) and (found := self.describe(error, "recently")):
-                self._logged = {**found, "thread": thread}, self._position()
+                self._logged = {**found, "thread": thread}, self._get_progress()
 
-    def _exiting(self, name: str) -> None:
-        is_hard = name == "_exit"
-        if os.getpid() == self._pid and (is_hard or threading.current_thread() is threading.main_thread()):
+    def _on_exit(self, name: str) -> None:
+        is_os_exit = name == "_exit"
+        if os.getpid() == self._pid and (is_os_exit or threading.current_thread() is threading.main_thread()):
             with suppress(Exception):  # never prevent the script from exiting
                 stack = stacks.stack_of(stacks.walk(sys._getframe(2)))
                 self._exit = stack, self.describe(sys.exc_info()[1], "now")
-                if is_hard:
+                if is_os_exit:
                     self._before_hard_exit()
 
 

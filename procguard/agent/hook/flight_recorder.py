@@ -9,9 +9,9 @@ import time
 from contextlib import suppress
 from typing import Any
 
-RECORDERS = ("_dump_fr_trace", "_dump_nccl_trace")
+DUMP_FUNCTIONS = ("_dump_fr_trace", "_dump_nccl_trace")
 """Gloo and NCCL record into separate buffers."""
-BEFORE_MAX, AFTER_MAX = 4, 16
+WINDOW_BEFORE, WINDOW_AFTER = 4, 16
 """How many collectives to report before and after a process group's first unfinished collective."""
 FRAMES_MAX = 40
 COMPILATION_S_MAX = 600.0
@@ -36,9 +36,9 @@ class FlightRecorder:
             with suppress(AttributeError, RuntimeError):
                 numbers.append(group._get_sequence_number_for_group())
         counters = statuses + [str(number) for number in numbers if number]
-        return counters and [*counters, str(self._compiling_at())]
+        return counters and [*counters, str(self._last_compile_time())]
 
-    def _compiling_at(self) -> float:
+    def _last_compile_time(self) -> float:
         """Return the last time at which ``torch.compile`` was seen running.
 
         This keeps a compilation from being mistaken for a hang, for up to ``COMPILATION_S_MAX`` seconds.
@@ -54,7 +54,9 @@ class FlightRecorder:
     def _statuses(self) -> list[str]:
         try:
             self._find_groups()
-            statuses = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps("_json")]
+            statuses = [
+                json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions("_json")
+            ]
             return [str(group) for status in statuses for group in status.values()]
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)
@@ -73,7 +75,9 @@ class FlightRecorder:
         if self._has_failed:
             return None
         try:
-            statuses = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps("_json")]
+            statuses = [
+                json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions("_json")
+            ]
             return {
                 f"{index}/{key}": (
                     int(group["last_enqueued_collective"]),
@@ -99,7 +103,7 @@ class FlightRecorder:
             # Resolving call stacks imports torch._inductor.codecache, which takes seconds. Omit the stacks
             # unless that module is already loaded.
             with_stacks &= "torch._inductor.codecache" in sys.modules
-            traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dumps("")]
+            traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dump_functions("")]
             entries: dict[str, list[Any]] = {}
             for entry in (entry for trace in traces for entry in trace.get("entries", ())):
                 if not entry["is_p2p"]:
@@ -120,16 +124,16 @@ class FlightRecorder:
         self._is_active = True
         if "0" in (os.environ.get("TORCH_FR_BUFFER_SIZE"), os.environ.get("TORCH_NCCL_TRACE_BUFFER_SIZE")):
             raise LookupError("its buffer size is set to 0")
-        if not self._dumps("_json"):
+        if not self._dump_functions("_json"):
             raise LookupError("this version of PyTorch does not provide it")
         names, ranks = dict(c10d._world.pg_names), dict(c10d._world.pg_group_ranks)
         self._members.update({name: sorted(ranks[group]) for group, name in names.items() if group in ranks})
 
-    def _dumps(self, suffix: str) -> list[Any]:
+    def _dump_functions(self, suffix: str) -> list[Any]:
         if self._has_failed or not self._is_active:
             return []
         native = sys.modules["torch._C._distributed_c10d"]
-        return [getattr(native, name + suffix) for name in RECORDERS if hasattr(native, name + suffix)]
+        return [getattr(native, name + suffix) for name in DUMP_FUNCTIONS if hasattr(native, name + suffix)]
 
     def _disable(self, error: Exception) -> None:
         self._has_failed = True
@@ -164,7 +168,7 @@ def _summarize(entries: list[Any]) -> dict[str, Any]:
         seen.add(name + tensors)
     ordered = list(calls.values())
     at = next((index for index, call in enumerate(ordered) if call["is_pending"]), len(ordered) - 1)
-    window = ordered[max(0, at - BEFORE_MAX) : at + AFTER_MAX]
+    window = ordered[max(0, at - WINDOW_BEFORE) : at + WINDOW_AFTER]
     for call in window:
         call["stack"] = [[f["filename"], f["line"], f["name"]] for f in reversed(call["stack"][:FRAMES_MAX])]
     return {"last": ordered[-1]["number"], "calls": window}

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
-RUNTIME_BYTES = 256 << 10
+RUNTIME_SCAN_BYTES = 256 << 10
 THREAD_STATE_BYTES = 256
 _GIL = struct.Struct("LPiL")
 
@@ -40,7 +40,7 @@ def locate() -> tuple[int, int] | None:
         state = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyThreadState_Get", ctypes.pythonapi))()
         start = struct.pack("LP", round(sys.getswitchinterval() * 1e6), state)
         return (
-            runtime + _read("self", runtime, RUNTIME_BYTES).index(start),
+            runtime + _read("self", runtime, RUNTIME_SCAN_BYTES).index(start),
             _read("self", state, THREAD_STATE_BYTES).index(struct.pack("L", get_ident())),
         )
     except (ImportError, AttributeError, OSError, ValueError):  # unsupported interpreter or struct layout

@@ -13,16 +13,16 @@ from .locations import is_installed
 
 STARTUP_MODULES = ("sitecustomize", "usercustomize")
 """Modules that each worker imports itself, after it is forked from the standby process."""
-GENERATED = "_remote_module_"
+GENERATED_MODULE_PREFIX = "_remote_module_"
 """Name prefix of the modules that torch generates in a temporary directory when it is imported."""
-SEARCH_PATH = "=sys.path"
+SYS_PATH_KEY = "=sys.path"
 """Pseudo environment variable that holds ``sys.path``. The ``=`` prevents a clash with a real variable."""
-SEEDED = "=random.seed"
+SEEDED_KEY = "=random.seed"
 """Pseudo environment variable that is set once the script may have seeded ``random``.
 
 After seeding, an import that draws random numbers would affect the script's results.
 """
-UNUSED_STATE = 0x80000000, 624
+FRESHLY_SEEDED_STATE = 0x80000000, 624
 """The first word and the position of the Mersenne Twister state right after ``random.seed()``."""
 
 
@@ -31,26 +31,26 @@ class ImportLog:
 
     def __init__(self) -> None:
         self._initial = dict(os.environ)
-        self._seen = self._raw_environment().copy()
+        self._last_environment = self._raw_environment().copy()
         self._path = sys.path[:]
         self._random = __import__("random")  # imported lazily: most workers do not record imports
         self._random_state, self._is_seeded = self._random.getstate(), False
-        self._changes: list[dict[str, str | None]] = [{}]
+        self._environment_diffs: list[dict[str, str | None]] = [{}]
         self._names: dict[str, int] = {}
         """Maps each module, in import order, to an index into ``_environment_diffs``."""
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
-        if self._detect_seed() or self._raw_environment() != self._seen or sys.path != self._path:
-            self._seen, self._path = self._raw_environment().copy(), sys.path[:]
-            current = {os.fsdecode(key): os.fsdecode(value) for key, value in self._seen.items()}
+        if self._detect_seed() or self._raw_environment() != self._last_environment or sys.path != self._path:
+            self._last_environment, self._path = self._raw_environment().copy(), sys.path[:]
+            current = {os.fsdecode(key): os.fsdecode(value) for key, value in self._last_environment.items()}
             path = "\0".join(each for each in self._path if isinstance(each, str))
-            self._changes.append({**differences(self._initial, current), SEARCH_PATH: path})
+            self._environment_diffs.append({**environment_diff(self._initial, current), SYS_PATH_KEY: path})
             if self._is_seeded:
-                self._changes[-1][SEEDED] = "1"
+                self._environment_diffs[-1][SEEDED_KEY] = "1"
         # A module can be looked up before it is imported, so order the modules by their last lookup.
         self._names.pop(name, None)
-        self._names[name] = len(self._changes) - 1
+        self._names[name] = len(self._environment_diffs) - 1
 
     @property
     def count(self) -> int:
@@ -66,7 +66,12 @@ class ImportLog:
             elif is_user_code(name):
                 own.add(name)
         command = getattr(sys, "orig_argv", [])
-        return {"modules": modules, "changes": self._changes[:], "own": sorted(own), "command": command}
+        return {
+            "modules": modules,
+            "changes": self._environment_diffs[:],
+            "own": sorted(own),
+            "command": command,
+        }
 
     def _detect_seed(self) -> bool:
         """Return True once, when the script first appears to have seeded ``random``.
@@ -77,7 +82,7 @@ class ImportLog:
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False
         self._random_state = state
-        self._is_seeded = (state[1][0], state[1][-1]) == UNUSED_STATE or not _is_importing_package()
+        self._is_seeded = (state[1][0], state[1][-1]) == FRESHLY_SEEDED_STATE or not _is_importing_package()
         return self._is_seeded
 
     @staticmethod
@@ -96,7 +101,7 @@ def _is_importing_package() -> bool:
     return False
 
 
-def differences(before: dict[str, str], after: dict[str, str]) -> dict[str, str | None]:
+def environment_diff(before: dict[str, str], after: dict[str, str]) -> dict[str, str | None]:
     """Return the environment variables that changed. A removed variable has the value None."""
     return {key: after.get(key) for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
 
@@ -112,4 +117,8 @@ def file_of(name: str) -> str:
 
 def is_user_code(name: str) -> bool:
     file = file_of(name)
-    return bool(file) and not is_installed(file) and not name.startswith((GENERATED, "_procguard_hook"))
+    return (
+        bool(file)
+        and not is_installed(file)
+        and not name.startswith((GENERATED_MODULE_PREFIX, "_procguard_hook"))
+    )

@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from . import gil, waits
-from .exceptions import ExceptionLog, Position, message_of
+from .exceptions import CollectiveProgress, ExceptionLog, message_of
 from .flight_recorder import FlightRecorder
 from .locations import is_installed
 
@@ -37,11 +37,11 @@ else:
 
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
-STALLED_S = 1.0
+WATCHDOG_STALL_S = 1.0
 """If collectives stall this long and a background thread calls ``os._exit``, assume that a watchdog fired."""
 ERROR_MARKER = "writtenByHook"
 """A key that marks a torchelastic error file as written by this module, not by the script."""
-_REGISTER = """\
+_REGISTER_HANDLER_SOURCE = """\
 import contextlib, faulthandler, os
 with contextlib.suppress(OSError):
     faulthandler.register(number, os.open(path, os.O_WRONLY | os.O_APPEND))
@@ -55,7 +55,7 @@ class Inspector:
         self._path, self._pid = path, os.getpid()
         self._main_thread = threading.get_ident()
         self._recorder = FlightRecorder()
-        self._exceptions = ExceptionLog(self._position, lambda: self._record_exit(is_hard=True))
+        self._exceptions = ExceptionLog(self._collective_counts, lambda: self._record_exit(is_os_exit=True))
         self._lock = threading.Lock()
         """Held during calls into torch, which must not overlap with interpreter shutdown."""
         self._error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
@@ -92,7 +92,7 @@ class Inspector:
         self._exceptions.install()
         atexit.register(self._exit)
 
-    def attach(self) -> None:
+    def attach_signal_thread(self) -> None:
         """Handle ``HOOK_SIGNAL`` on the calling thread, so that stack dumps do not interrupt the script."""
         if self._threads:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [stacks.HOOK_SIGNAL])
@@ -146,7 +146,7 @@ class Inspector:
             if (stack := stacks.stack_of(frames[ident]))
             and (ident == joined or not all(is_installed(file) for file, _, _ in stack))
         ][:THREADS_MAX]
-        state["wait"] = waits.for_ranks(frames.get(joined or 0, main))
+        state["wait"] = waits.detect_wait_for_ranks(frames.get(joined or 0, main))
 
     @contextmanager
     def _locked(self, timeout_s: float) -> Iterator[bool]:
@@ -157,7 +157,7 @@ class Inspector:
             if is_held:
                 self._lock.release()
 
-    def _position(self) -> Position:
+    def _collective_counts(self) -> CollectiveProgress:
         with self._locked(0.1) as is_held:
             return (self._recorder.position() if is_held else None) or {}
 
@@ -188,21 +188,24 @@ class Inspector:
             state["exception"] = self._exceptions.describe(error, "uncaught")
         return state
 
-    def _record_exit(self, *, is_hard: bool) -> None:
+    def _record_exit(self, *, is_os_exit: bool) -> None:
         """Save the worker's state at exit. Skips the collectives on ``os._exit``, which must not block."""
         if not self._has_recorded:
             self._has_recorded = True
             with suppress(Exception):
                 state = {"is_exiting": True, **self._exceptions.latest(None, is_exiting=True)}
-                state |= self._watchdog_exit() if is_hard else self._collectives(with_stacks=False)
+                state |= self._watchdog_exit_state() if is_os_exit else self._collectives(with_stacks=False)
                 _write(f"{self._path}.json", state)
 
-    def _watchdog_exit(self) -> dict[str, Any]:
+    def _watchdog_exit_state(self) -> dict[str, Any]:
         """If a watchdog thread is exiting the process, return where the main thread is stuck."""
-        if threading.get_ident() == self._main_thread or self._polled_at < self._changed_at + STALLED_S:
+        if (
+            threading.get_ident() == self._main_thread
+            or self._polled_at < self._changed_at + WATCHDOG_STALL_S
+        ):
             return {}
         stack = stacks.stack_of(stacks.walk(sys._current_frames().get(self._main_thread)))
-        is_pending = any(enqueued > completed for enqueued, completed in self._position().values())
+        is_pending = any(enqueued > completed for enqueued, completed in self._collective_counts().values())
         return {"by_watchdog": True, "stack": stack, "wait": {} if is_pending else None}
 
     def _exit(self) -> None:
@@ -214,7 +217,7 @@ class Inspector:
         # Check that the exception reached the top of the stack, because pytest also sets sys.last_value.
         if trace is not None and trace.tb_frame.f_back is None:
             self._record_uncaught(error)
-        self._record_exit(is_hard=False)
+        self._record_exit(is_os_exit=False)
         self._has_exited = True
         self._lock.acquire(timeout=LOCK_TIMEOUT_S)
 
@@ -226,7 +229,7 @@ class _RegisterInChild:
         self._path = path
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return exec, (_REGISTER, {"number": stacks.HOOK_SIGNAL, "path": self._path})
+        return exec, (_REGISTER_HANDLER_SOURCE, {"number": stacks.HOOK_SIGNAL, "path": self._path})
 
 
 def _write(path: str, content: Any) -> None:

@@ -33,7 +33,7 @@ class Monitor:
 
     def start(self) -> None:
         fd = self._listen()
-        self._survive_exec()
+        self._patch_exec()
         # After an exec, the first report cancels any pause of the agent's progress timeout. Send it now,
         # before the new script can request a pause of its own.
         self._report_progress()
@@ -57,7 +57,7 @@ class Monitor:
             listener.listen()
             return listener.detach()
 
-    def _survive_exec(self) -> None:
+    def _patch_exec(self) -> None:
         """Patch ``os.execv`` and ``os.execve`` so that the new program loads the hook too.
 
         All other ``os.exec*`` functions call these two.
@@ -77,7 +77,7 @@ class Monitor:
         os.execv, os.execve = execv_with_hook, execve_with_hook
 
     def _serve(self, fd: int) -> None:
-        self._inspector.attach()
+        self._inspector.attach_signal_thread()
         with suppress(OSError):  # stop serving if the script closes the socket's file descriptor
             while True:
                 poll = select.poll()

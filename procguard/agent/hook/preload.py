@@ -25,14 +25,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import takewhile
 from typing import Any
 
-from .import_log import SEARCH_PATH, SEEDED, differences, file_of, is_user_code
+from .import_log import SEEDED_KEY, SYS_PATH_KEY, environment_diff, file_of, is_user_code
 from .locations import unlisted_package
-from .side_effects import SideEffects, importable
+from .side_effects import SideEffects, find_module_files
 
 FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """With this variable set, ``torch.cuda.is_available()`` does not initialize the CUDA driver."""
-CODE_GENERATOR = "torch.distributed.nn.jit.instantiator"
+JIT_INSTANTIATOR = "torch.distributed.nn.jit.instantiator"
 """In older torch versions, importing this module creates a temporary directory, which is safe to share."""
 STANDARD_LIBRARY = getattr(sys, "stdlib_module_names", ())
 
@@ -55,24 +55,24 @@ class Preloader:
         self._packages: list[str] = []
         self._searched_paths: set[str] = set()
         self._searched_names: set[str] = set()
-        self._found: set[str] = set()
-        self._changed = ""
+        self._module_files: set[str] = set()
+        self._changed_module_path = ""
         self._unchecked: list[str] = []
         self._stack: list[str] = []
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
-        self._own: set[str] = set()
+        self._user_modules: set[str] = set()
         self._creators = dict.fromkeys(_resources(), "")
         """Maps each thread and file descriptor to the module whose import created it, if any."""
-        self._copier: tuple[int, int] | None = None
+        self._environ_copy_site: tuple[int, int] | None = None
         """Call site of the last ``os.environ.keys()``, used to recognize ``dict(os.environ)``."""
-        self._is_active = self._may_draw = False
+        self._is_observing = self._ignore_python_rng = False
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the modules in ``plan``. Returns the unsafe ones, each with a reason."""
         # Check for added or removed module files now, because this call overwrites the list of known files.
-        self._changed = self.changed_module()
-        self._own, self._packages = set(plan["own"]), plan["packages"]
+        self._changed_module_path = self.changed_module()
+        self._user_modules, self._packages = set(plan["own"]), plan["packages"]
         with self._observing():
             for name, _, index in plan["modules"]:
                 if name not in sys.modules:
@@ -87,10 +87,10 @@ class Preloader:
         for path, name in self._temporary.items():
             if os.path.lexists(path):
                 self._unsafe.setdefault(name, f"{name} creates a temporary file or directory at import")
-        self._found = self._importable()
+        self._module_files = self._scan_module_files()
         for file in set(map(file_of, list(sys.modules))) - {""} - self.versions.keys():
             self.versions[file] = version_of(file)
-        return self._with_importers()
+        return self._propagate_unsafe()
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         """Record each top-level module name that is looked up, even if the module is not installed."""
@@ -99,15 +99,15 @@ class Preloader:
 
     def changed_module(self) -> str:
         """Return the path of a module that was added or removed since preloading, or an empty string."""
-        return self._changed or min(self._found ^ self._importable(), default="")
+        return self._changed_module_path or min(self._module_files ^ self._scan_module_files(), default="")
 
-    def _importable(self) -> set[str]:
-        return importable(self._searched_paths, self._searched_names)
+    def _scan_module_files(self) -> set[str]:
+        return find_module_files(self._searched_paths, self._searched_names)
 
     def _import(self, name: str, changes: dict[str, str | None]) -> None:
         """Import a module with the environment and ``sys.path`` that the worker had when it imported it."""
         changes, own_path = dict(changes), sys.path[:]
-        given, self._may_draw = changes.pop(SEARCH_PATH, None), not changes.pop(SEEDED, None)
+        given, self._ignore_python_rng = changes.pop(SYS_PATH_KEY, None), not changes.pop(SEEDED_KEY, None)
         path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))
         sys.path[:] = path
         self._searched_paths.update(path)
@@ -117,7 +117,7 @@ class Preloader:
             importlib.import_module(name)
         except BaseException as error:  # noqa: BLE001 - an import can raise anything, including SystemExit
             self._unsafe.setdefault(name, f"{name} cannot be imported in the standby ({error!r})")
-        self.changes.update(differences(before, dict(os.environ)))
+        self.changes.update(environment_diff(before, dict(os.environ)))
         prepended = list(takewhile(lambda each: each not in path, sys.path))
         sys.path[:] = [
             *prepended,
@@ -125,7 +125,7 @@ class Preloader:
             *(each for each in sys.path[len(prepended) :] if each not in path),
         ]
 
-    def _with_importers(self) -> dict[str, str]:
+    def _propagate_unsafe(self) -> dict[str, str]:
         unsafe, pending = dict(self._unsafe), list(self._unsafe)
         for name in pending:
             for importer in self._importers.get(name, set()) - unsafe.keys():
@@ -133,27 +133,27 @@ class Preloader:
                 pending.append(importer)
         return unsafe
 
-    def _reject_current(self, problem: str) -> None:
+    def _mark_current_unsafe(self, problem: str) -> None:
         if self._stack:
             self._unsafe.setdefault(self._stack[-1], f"{self._stack[-1]} {problem}")
 
-    def _note_import(self, name: str) -> None:
+    def _record_importer(self, name: str) -> None:
         if self._stack:
             self._importers.setdefault(name, set()).add(self._stack[-1])
 
-    def _note_side_effects(self) -> None:
+    def _check_side_effects(self) -> None:
         """If process state has changed, mark the module being imported as unsafe.
 
         Also marks the modules of the same package that were loaded since the last check.
         """
         loaded, self._unchecked = self._unchecked, []
-        if (effect := self._side_effects.take(may_draw=self._may_draw)) and self._stack:
+        if (effect := self._side_effects.poll(ignore_python_rng=self._ignore_python_rng)) and self._stack:
             package = self._stack[-1].partition(".")[0]
             for name in (*loaded, self._stack[-1]):
                 if name.partition(".")[0] == package:
                     self._unsafe.setdefault(name, f"{package} {effect} at import")
 
-    def _note_resources(self) -> None:
+    def _record_new_resources(self) -> None:
         current = self._stack[-1] if self._stack else ""
         self._creators = {each: self._creators.get(each, current) for each in _resources()}
 
@@ -190,18 +190,18 @@ class Preloader:
             self._patch(random, "seed", self._seed_globally)
             self._patch(random, "setstate", self._seed_globally)
             self._block_cuda()
-            self._is_active = True
+            self._is_observing = True
             try:
                 yield
             finally:
-                self._is_active = False
+                self._is_observing = False
 
     def _patch(self, owner: Any, name: str, observer: Callable[..., Any]) -> None:
         original = getattr(owner, name)
 
         # A module may keep a reference to this wrapper, so it must still work after the patch is removed.
         def patched(*args: Any, **kwargs: Any) -> Any:
-            return observer(original, *args, **kwargs) if self._is_active else original(*args, **kwargs)
+            return observer(original, *args, **kwargs) if self._is_observing else original(*args, **kwargs)
 
         def restore() -> None:
             if getattr(owner, name) is patched:
@@ -211,31 +211,31 @@ class Preloader:
         self._patches.callback(restore)
 
     def _find_and_load(self, original: Any, name: str, *args: Any) -> Any:
-        self._note_import(name)
+        self._record_importer(name)
         if name in sys.modules:
             return original(name, *args)
         self._importers.setdefault(name.rpartition(".")[0], set()).add(name)
-        self._note_resources()
+        self._record_new_resources()
         # Checking for side effects is slow, so check only when an import enters or leaves a package.
         package, importer = name.partition(".")[0], self._stack[-1] if self._stack else ""
         is_entry = not importer or package not in (importer.partition(".")[0], *STANDARD_LIBRARY)
         if is_entry:
-            self._note_side_effects()
+            self._check_side_effects()
         self._stack.append(name)
         try:
             return original(name, *args)
         finally:
-            if name in self._own or is_user_code(name):
-                self._reject_current("is your own code, but an installed package imports it")
+            if name in self._user_modules or is_user_code(name):
+                self._mark_current_unsafe("is your own code, but an installed package imports it")
             elif importer and (unlisted := unlisted_package(file_of(name), self._packages)):
                 reason = f"{importer} imports {unlisted}, which is not known to be safe (see --preload)"
                 self._unsafe.setdefault(name, reason)
             self._unchecked.append(name)
             if is_entry:
-                self._note_side_effects()
+                self._check_side_effects()
             if name == "torch.cuda":
                 self._block_cuda()
-            self._note_resources()
+            self._record_new_resources()
             self._stack.pop()
 
     def _import_statement(
@@ -255,32 +255,35 @@ class Preloader:
             )
             for each in (full, *(f"{full}.{attribute}" for attribute in fromlist or ())):
                 if each in sys.modules:
-                    self._note_import(each)
+                    self._record_importer(each)
         return module
 
     def _list_variables(self, original: Any, environ: Any) -> Any:
         caller = sys._getframe(2)
-        self._copier = id(caller), caller.f_lasti
+        self._environ_copy_site = id(caller), caller.f_lasti
         return original(environ)
 
     def _read_variable(self, original: Any, environ: Any, key: Any) -> Any:
         """Record a read of an environment variable, unless it is part of copying the whole environment."""
         caller = sys._getframe(2)
-        is_copy = caller.f_code.co_name == "__iter__" or self._copier == (id(caller), caller.f_lasti)
+        is_copy = caller.f_code.co_name == "__iter__" or self._environ_copy_site == (
+            id(caller),
+            caller.f_lasti,
+        )
         if self._stack and not is_copy and isinstance(key, (str, bytes)):
             self.readers.setdefault(os.fsdecode(key), []).append(self._stack[-1])
         return original(environ, key)
 
     def _make_temporary(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         made = original(*args, **kwargs)
-        if self._stack and self._stack[-1] == CODE_GENERATOR:
+        if self._stack and self._stack[-1] == JIT_INSTANTIATOR:
             self.directories.append(made)
         elif self._stack:
             self._temporary[made[1] if isinstance(made, tuple) else made] = self._stack[-1]
         return made
 
     def _seed_globally(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        self._reject_current("seeds the global generator of random at import")
+        self._mark_current_unsafe("seeds the global generator of random at import")
         return original(*args, **kwargs)
 
     def _seed(self, original: Any, generator: Any, a: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -291,7 +294,7 @@ class Preloader:
 
     def _block_cuda(self) -> None:
         def refuse(*args: Any, **kwargs: Any) -> None:
-            self._reject_current("initializes CUDA at import")
+            self._mark_current_unsafe("initializes CUDA at import")
             raise RuntimeError("CUDA cannot be initialized in procguard-run's standby")
 
         for module, name in (("torch.cuda", "_lazy_init"), ("torch._C", "_cuda_init")):
@@ -302,7 +305,7 @@ class Preloader:
 def set_environment(wanted: dict[str, str | None]) -> None:
     """Replace the contents of ``os.environ`` with ``wanted``. A value of None unsets the variable."""
     present = {key: value for key, value in wanted.items() if value is not None}
-    for key, value in differences(dict(os.environ), present).items():
+    for key, value in environment_diff(dict(os.environ), present).items():
         if value is None:
             del os.environ[key]
         else:

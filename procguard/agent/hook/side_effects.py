@@ -14,7 +14,7 @@ class SideEffects:
     def __init__(self) -> None:
         self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
 
-    def take(self, *, may_draw: bool) -> str:
+    def poll(self, *, ignore_python_rng: bool) -> str:
         """Describe what has changed since the last call, or return an empty string.
 
         Args:
@@ -24,33 +24,33 @@ class SideEffects:
         generators, logging, mappings = self._generators, self._logging, self._mappings
         self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
         for name, state in generators.items():
-            if self._generators.get(name, state) != state and not (may_draw and name == "random"):
+            if self._generators.get(name, state) != state and not (ignore_python_rng and name == "random"):
                 return f"seeds or uses the global generator of {name}"
         if self._logging != logging:
             return "configures the root logger"
         return "creates a lock or memory that processes share" if self._mappings - mappings else ""
 
 
-def _loaded(name: str) -> Any:
+def _fully_imported_module(name: str) -> Any:
     module = sys.modules.get(name)
     return None if getattr(getattr(module, "__spec__", None), "_initializing", False) else module
 
 
 def _generator_states() -> dict[str, object]:
     states = {}
-    if random := _loaded("random"):
+    if random := _fully_imported_module("random"):
         states["random"] = random.getstate()
-    if numpy_random := _loaded("numpy.random"):
+    if numpy_random := _fully_imported_module("numpy.random"):
         _, keys, *position = numpy_random.get_state()
         states["NumPy"] = keys.tobytes(), position
-    if generator := getattr(_loaded("torch"), "default_generator", None):
+    if generator := getattr(_fully_imported_module("torch"), "default_generator", None):
         states["PyTorch"] = generator.get_state().tolist()
     return states
 
 
 def _root_logger() -> object:
     """Return the root logger's configuration, or None if it has the default one."""
-    logging = _loaded("logging")
+    logging = _fully_imported_module("logging")
     if logging is None or (logging.root.level, logging.root.handlers) == (logging.WARNING, []):
         return None
     return logging.root.level, logging.root.handlers[:]
@@ -63,7 +63,7 @@ def _mappings() -> set[bytes]:
     return {line for line in content.splitlines() if b" rw-s " in line} if b" rw-s " in content else set()
 
 
-def importable(paths: set[str], names: set[str]) -> set[str]:
+def find_module_files(paths: set[str], names: set[str]) -> set[str]:
     """Return the module files and package directories in ``paths`` that match a module name in ``names``."""
     found = set()
     for path in paths:

@@ -22,7 +22,7 @@ from . import channel, take_settings
 from .preload import Preloader, set_environment, version_of
 
 PR_SET_PDEATHSIG, PR_SET_NAME, PR_GET_NAME = 1, 15, 16
-NAME = b"procguard-warm"
+PROCESS_NAME = b"procguard-warm"
 CUDA_NOT_INITIALIZED = 3
 
 
@@ -43,7 +43,7 @@ class Standby:
         """The address and length of each value in ``/proc/PID/environ``."""
         self._name = ctypes.create_string_buffer(16)
         self._libc.prctl(PR_GET_NAME, self._name, 0, 0, 0)
-        self._libc.prctl(PR_SET_NAME, NAME, 0, 0, 0)
+        self._libc.prctl(PR_SET_NAME, PROCESS_NAME, 0, 0, 0)
         self._libc.prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
         self._initial = dict(os.environ)
         self._control = socket.socket(fileno=take_settings()["standby"])

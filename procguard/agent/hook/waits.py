@@ -11,7 +11,7 @@ from types import FrameType
 from typing import Any
 
 C10D = "/torch/distributed/distributed_c10d.py"
-PEERS = {"send": "dst", "recv": "src"}
+PEER_ARGUMENTS = {"send": "dst", "recv": "src"}
 """Maps each point-to-point function of c10d to its argument that holds the peer's rank."""
 _NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop|check|add)\(")
 _POLLING_LOOP = re.compile(r"\s*(while .*):\s*(#.*)?\n.*\bsleep\(")
@@ -20,7 +20,7 @@ Frames = Sequence[tuple[FrameType, int]]
 """A thread's stack frames with their line numbers, innermost last."""
 
 
-def for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | None:
+def detect_wait_for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | None:
     """Detect blocking on other ranks that the flight recorder misses, such as in ``new_group`` or a store.
 
     Returns the fields of an ``evidence.Wait``, or None if the thread is not waiting for other ranks. Pass
@@ -32,7 +32,7 @@ def for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | No
             arguments = frame.f_locals
             members = arguments.get("global_ranks_in_group") or range(arguments.get("group_size", 0))
             return {"new_group": str(arguments.get("group_name")), "members": sorted(map(int, members))}
-        if name in PEERS and isinstance(peer := frame.f_locals.get(PEERS[name]), int):
+        if name in PEER_ARGUMENTS and isinstance(peer := frame.f_locals.get(PEER_ARGUMENTS[name]), int):
             return {"members": [peer]}
     return {} if is_blocked and frames and _is_native_wait(*frames[-1]) else None
 

@@ -6,16 +6,16 @@ from __future__ import annotations
 class RestartBudget:
     """A restart counter. With ``reset_on_progress``, each committed training step resets it to zero."""
 
-    def __init__(self, limit: int, *, refills: bool) -> None:
+    def __init__(self, limit: int, *, reset_on_progress: bool) -> None:
         self.limit = limit
-        self._refills = refills
+        self._reset_on_progress = reset_on_progress
         self._used = 0
 
-    def stepped(self) -> None:
-        if self._refills:
+    def record_progress(self) -> None:
+        if self._reset_on_progress:
             self._used = 0
 
-    def take(self) -> bool:
+    def try_consume(self) -> bool:
         """Count a restart. Returns False if it exceeds the limit."""
         self._used += 1
         return self._used <= self.limit

@@ -32,7 +32,7 @@ from procguard.exit_codes import (
 )
 from procguard.lighthouse.outcome.launchers import is_idle_restart
 from procguard.lighthouse.outcome.record import STOPS, JobRecord
-from procguard.system.deadlines import Suspensions
+from procguard.system.deadlines import SuspensionDetector
 from procguard.wire.outcome_messages import (
     Departure,
     GroupReport,
@@ -42,7 +42,7 @@ from procguard.wire.outcome_messages import (
     OutcomeView,
 )
 
-SILENCE_S, SILENCE_OF_NODES_S = 5.0, 60.0
+SINGLE_NODE_TIMEOUT_S, MULTI_NODE_TIMEOUT_S = 5.0, 60.0
 """How long to wait for a lighthouse reply before determining the job's outcome locally.
 
 Multi-node jobs wait longer, because only the lighthouse knows the state of the other nodes.
@@ -60,14 +60,14 @@ class Settings(NamedTuple):
     groups: Sequence[str]
     nodes: int = 1
     node_rank: int = 0
-    may_be_late: bool = False
+    has_per_node_launch_id: bool = False
     """Whether each node generated its own ``launch_id``, which identifies one run of the job.
 
     If so, the lighthouse cannot use the ID to distinguish a late node from a new run.
     """
     hosts_lighthouse: bool = False
     max_restarts: int = 3
-    refills: bool = True
+    reset_on_progress: bool = True
     """Whether each committed step resets the count toward ``max_restarts``."""
     stop_timeout_s: float = 35.0
     quorum_timeout_s: float = 600.0
@@ -80,7 +80,7 @@ class AgentStatus(NamedTuple):
     """How many times the agent has started its workers."""
     step: int | None = None
     """The latest training step since the workers last started."""
-    has_result: bool = False
+    has_final_result: bool = False
     """Whether the agent is exiting and must not be restarted, such as after success."""
     departure: Departure | None = None
 
@@ -140,18 +140,18 @@ class Supervision:
     def __init__(self, settings: Settings, now: float) -> None:
         self._settings = settings
         self._groups = {
-            name: _Group(RestartBudget(settings.max_restarts, refills=settings.refills))
+            name: _Group(RestartBudget(settings.max_restarts, reset_on_progress=settings.reset_on_progress))
             for name in settings.groups
         }
         self._serial = 1
         self._status: LaunchStatus | None = None
-        self._known: LaunchStatus | None = None
+        self._last_known: LaunchStatus | None = None
         """The last lighthouse reply that included a job record."""
         self._received_at = now
-        self._suspensions = Suspensions(now)
-        self._is_unsupported = False
+        self._suspensions = SuspensionDetector(now)
+        self._is_legacy_lighthouse = False
         self._signal: int | None = None
-        self._lost_before = self._lost_shown = 0
+        self._lost_steps_at_start = self._lost_steps_logged = 0
         self._log_late_at: float | None = None
         self.forbids_restarts = False
         """True once the job has ended, so agents must not restart failed workers."""
@@ -162,7 +162,7 @@ class Supervision:
             self._serial += status.departure != group.status.departure
             group.status = status
             if status.step is not None:
-                group.budget.stepped()
+                group.budget.record_progress()
 
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:
         """Call this after passing the agent's last status to ``observe``. Negative codes are signals."""
@@ -176,28 +176,28 @@ class Supervision:
         self._signal = self._signal or number
 
     def receive(self, status: LaunchStatus, now: float) -> None:
-        self._received_at, self._is_unsupported = now, False
+        self._received_at, self._is_legacy_lighthouse = now, False
         if self._status is not None and (status.epoch, status.serial) < self._status[:2]:
             return
         self._status = status
         if status.record is not None:
-            if self._known is None:
-                self._lost_before = self._lost_shown = status.record.lost_steps
-            self._known = status
+            if self._last_known is None:
+                self._lost_steps_at_start = self._lost_steps_logged = status.record.lost_steps
+            self._last_known = status
 
-    def lighthouse_is_older(self) -> None:
+    def mark_lighthouse_legacy(self) -> None:
         """Record that the lighthouse is too old to support job records."""
-        self._is_unsupported = True
+        self._is_legacy_lighthouse = True
 
     def report(self) -> LaunchReport:
-        settings, known = self._settings, self._known
+        settings, known = self._settings, self._last_known
         return LaunchReport(
             settings.job_id,
             settings.launch_id,
             self._serial,
             settings.replicas,
             settings.node_rank,
-            settings.may_be_late,
+            settings.has_per_node_launch_id,
             tuple([self._report(name, group) for name, group in self._groups.items()]),
             known.epoch if known else 0,
             known.record if known else None,
@@ -209,7 +209,7 @@ class Supervision:
 
     def step(self, now: float) -> list[Effect]:
         """Return the effects that the caller must execute. Call this several times per second."""
-        self._received_at += self._suspensions.since_last(now)
+        self._received_at += self._suspensions.tick(now)
         return list(self._step(now))
 
     def _step(self, now: float) -> Iterator[Effect]:
@@ -218,19 +218,21 @@ class Supervision:
         if view is not None:
             has_succeeded = any(each.exit_code == DONE for each in view.departures)
             self.forbids_restarts = has_succeeded if view.outcome is JobOutcome.FINISHED else view.is_final
-            if view.lost_steps > self._lost_shown:
-                yield Log(f"The job lost {view.lost_steps - self._lost_shown} steps: it {view.last_loss}")
-                self._lost_shown = view.lost_steps
+            if view.lost_steps > self._lost_steps_logged:
+                yield Log(
+                    f"The job lost {view.lost_steps - self._lost_steps_logged} steps: it {view.last_loss}"
+                )
+                self._lost_steps_logged = view.lost_steps
             yield from self._log_late_groups(view, now)
         serial = self._serial
         for name, group in self._groups.items():
-            yield from self._maintain(name, group, status, now)
+            yield from self._step_group(name, group, status, now)
         is_idle = all(group.state in (_State.DONE, _State.PARKED) for group in self._groups.values())
         # Do not exit in the same call that changed a group's state: the lighthouse must be notified first.
         if is_idle and serial == self._serial:
             if self._signal is not None:
                 yield from self._exit(SIGNAL_BASE + self._signal, view)
-            elif (code := self._exit_code(status)) is not None and not self._must_deliver(view, now):
+            elif (code := self._exit_code(status)) is not None and not self._is_awaiting_ack(view, now):
                 yield from self._exit(code, view)
 
     def _log_late_groups(self, view: OutcomeView, now: float) -> Iterator[Effect]:
@@ -250,20 +252,20 @@ class Supervision:
 
         Computes the status locally if the lighthouse has timed out or does not support job records.
         """
-        limit_s = SILENCE_S if self._settings.nodes == 1 else SILENCE_OF_NODES_S
-        if not self._is_unsupported and now - self._received_at < limit_s:
+        limit_s = SINGLE_NODE_TIMEOUT_S if self._settings.nodes == 1 else MULTI_NODE_TIMEOUT_S
+        if not self._is_legacy_lighthouse and now - self._received_at < limit_s:
             return self._status if self._status and self._status.serial == self._serial else None
         record, groups = JobRecord(), self.report().groups
         record.replicas = self._settings.replicas
-        if self._known is not None and self._known.record is not None:
-            record.restore(self._known.record)
+        if self._last_known is not None and self._last_known.record is not None:
+            record.restore(self._last_known.record)
         for group in groups:
             record.report(group)
         view = record.view(is_running=any(group.exit_code is None for group in groups))
         obsolete = tuple([group.group for group in groups if is_idle_restart(view, group)])
         return LaunchStatus(0, self._serial, view, obsolete)
 
-    def _maintain(
+    def _step_group(
         self, name: str, group: _Group, status: LaunchStatus | None, now: float
     ) -> Iterator[Effect]:
         view = status.record if status else None
@@ -276,38 +278,38 @@ class Supervision:
             if group.state is _State.PENDING:
                 group.state = _State.DONE
         elif group.state is _State.PENDING:
-            if self._settings.nodes == 1 or self._known is not None or self._is_unsupported:
+            if self._settings.nodes == 1 or self._last_known is not None or self._is_legacy_lighthouse:
                 yield self._start(name, group)
         elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
             group.state, group.kill_at = _State.STOPPING, now + self._settings.stop_timeout_s
             yield Log(f"Stopping replica {name}: the job has ended without it")
             yield StopAgent(name)
-        elif group.state is _State.PARKED and view is not None and _continues(view, group):
+        elif group.state is _State.PARKED and view is not None and _should_unpark(view, group):
             yield Log(f"Restarting replica {name}: the job has continued")
             yield self._start(name, group)
 
     def _handle_exit(self, name: str, group: _Group, view: OutcomeView | None) -> Iterator[Effect]:
         if self._signal is not None or (group.exit_code == DONE and not group.was_stopped):
-            self._settle(group, _State.DONE)
+            self._set_state(group, _State.DONE)
             return
         if view is None:
-            view = self._known.record if self._known else None
-            if self._has_result(group) or group.was_stopped:
+            view = self._last_known.record if self._last_known else None
+            if self._has_final_result(group) or group.was_stopped:
                 return  # the job's outcome determines whether this exit is a failure
         if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
-            self._settle(group, _State.PARKED)
-        elif not self._has_result(group) and group.budget.take():
+            self._set_state(group, _State.PARKED)
+        elif not self._has_final_result(group) and group.budget.try_consume():
             yield Log(f"Restarting the agent of replica {name}: {group.exit_text}")
             yield self._start(name, group)
         else:
-            self._settle(group, _State.DONE)
+            self._set_state(group, _State.DONE)
             departure = group.status.departure
             has_stopped = group.exit_code == STOPPED and departure is not None and departure.reason in STOPS
             how = "was stopped on request" if has_stopped else f"failed with exit code {group.exit_code}"
             yield Log(f"Replica {name} {how}")
 
-    def _has_result(self, group: _Group) -> bool:
-        return group.status.has_result or group.exit_code in _FINAL_EXIT_CODES
+    def _has_final_result(self, group: _Group) -> bool:
+        return group.status.has_final_result or group.exit_code in _FINAL_EXIT_CODES
 
     def _start(self, name: str, group: _Group) -> Effect:
         group.state, group.status, group.starts = _State.RUNNING, AgentStatus(), group.starts + 1
@@ -315,7 +317,7 @@ class Supervision:
         self._serial += 1
         return StartAgent(name)
 
-    def _settle(self, group: _Group, state: _State) -> None:
+    def _set_state(self, group: _Group, state: _State) -> None:
         group.state = state
         self._serial += 1
 
@@ -326,12 +328,12 @@ class Supervision:
             name, is_restart, status.step, status.departure, group.exit_code if has_ended else None
         )
 
-    def _must_deliver(self, view: OutcomeView | None, now: float) -> bool:
+    def _is_awaiting_ack(self, view: OutcomeView | None, now: float) -> bool:
         """Whether to delay exiting until the lighthouse acknowledges this node's final report.
 
         Without that report, other nodes would not know that the job has ended, and would restart training.
         """
-        if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
+        if self._settings.nodes == 1 or self._is_legacy_lighthouse or view is None or not view.is_final:
             return False
         is_delivered = self._status is not None and self._status.serial == self._serial
         return not is_delivered and now - self._received_at < self._settings.quorum_timeout_s
@@ -367,7 +369,7 @@ class Supervision:
         return FAILED if status.epoch or self._settings.nodes == 1 else LOST_PEERS
 
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
-        view = view or (self._known.record if self._known else None) or OutcomeView()
+        view = view or (self._last_known.record if self._last_known else None) or OutcomeView()
         if view.outcome is JobOutcome.FINISHED:
             failed = sum(group.exit_code != DONE for group in self._groups.values())
             if code != DONE and self._signal is None:
@@ -385,12 +387,12 @@ class Supervision:
         elif view.step:
             how = "was stopped on request" if code == STOPPED or self._signal else "failed"
             yield Log(f"The job {how} at step {view.step}, before it finished")
-        if lost := view.lost_steps - self._lost_before:
+        if lost := view.lost_steps - self._lost_steps_at_start:
             yield Log(f"The job lost {lost} steps in total. The last time, it {view.last_loss}")
         yield Exit(code)
 
 
-def _continues(view: OutcomeView, group: _Group) -> bool:
+def _should_unpark(view: OutcomeView, group: _Group) -> bool:
     if view.is_final or view.outcome is JobOutcome.FINISHED:
         return False
     return view.outcome is JobOutcome.RUNNING or group.was_stopped

@@ -12,10 +12,10 @@ from uuid import uuid4
 
 from procguard.agent.command_line import devices
 from procguard.agent.command_line.option_table import OPTIONS
-from procguard.agent.command_line.options import VARIABLE, CommandLine
+from procguard.agent.command_line.options import OPTION_ENV_TEMPLATE, CommandLine
 from procguard.agent.environment import VISIBLE_DEVICES
 from procguard.agent.replicas import link
-from procguard.agent.replicas.layout import Share, shares
+from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.agent.watch import health_port
 from procguard.client.options import QUORUM_TIMEOUT
 from procguard.env import Address, TrainerSettings, parse_address
@@ -24,7 +24,7 @@ from procguard.errors import UsageError
 MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
 """Disables the agents' limit on total restarts when ``Job.reset_on_progress`` is set."""
-OWN_OPTIONS = {
+JOB_LEVEL_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),
 }
@@ -39,29 +39,29 @@ class Job:
     replicas: int
     nodes: int
     node_rank: int
-    shares: list[Share]
+    placements: list[GroupPlacement]
     workers: int
     """The number of workers that each group runs on this node."""
     max_restarts: int
-    external: Address | None
+    external_lighthouse: Address | None
     host: str
     port: int | None
     launch_id: str = ""
-    may_be_late: bool = False
+    has_per_node_launch_id: bool = False
     """Whether each node of a multi-node job generated its own ``launch_id``, which identifies one run.
 
     If so, the lighthouse cannot use the ID to distinguish a late node from a new run.
     """
-    refills: bool = False
+    reset_on_progress: bool = False
     """Whether each committed step resets the count toward ``max_restarts``."""
     quorum_timeout_s: float = QUORUM_TIMEOUT.total_seconds()
 
     @property
     def hosts_lighthouse(self) -> bool:
-        return self.external is None and self.node_rank == 0
+        return self.external_lighthouse is None and self.node_rank == 0
 
 
-def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
+def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
     """Build a ``Job`` from the command line. Raises ``UsageError`` for invalid options."""
     options, settings = line.options, TrainerSettings.read(environment)
     least, nodes = (1, 1) if options["standalone"] else options["nnodes"]
@@ -75,7 +75,7 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
             external = parse_address(options["rdzv_endpoint"])
         except UsageError as error:
             raise UsageError(f"--rdzv-endpoint: {error}") from None
-    source, job_id = line.written.get("rdzv_id", ("", ""))
+    source, job_id = line.raw_values.get("rdzv_id", ("", ""))
     if not job_id or source.startswith("SLURM_"):
         job_id = settings.job_id or job_id
     node_rank = options["node_rank"] if nodes > 1 else 0
@@ -98,63 +98,66 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
     if not gpus:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
-    own = shares(options["replicas"], nodes, node_rank, gpus, workers)
+    own = place_groups(options["replicas"], nodes, node_rank, gpus, workers)
     return Job(
         job_id=job_id or (f"run-{uuid4().hex[:12]}" if external else "default"),
         replicas=options["replicas"],
         nodes=nodes,
         node_rank=node_rank,
-        shares=own,
+        placements=own,
         workers=workers or max(1, devices.count(wanted, environment) // len(own)),
         max_restarts=options["max_restarts"] if "max_restarts" in line.given else MAX_RESTARTS,
-        external=external,
+        external_lighthouse=external,
         host=options["master_addr"] if nodes > 1 else "127.0.0.1",
         port=options["master_port"],
         launch_id=settings.launch_id or uuid4().hex,
-        may_be_late=nodes > 1 and not settings.launch_id,
-        refills="max_restarts" not in line.given,
+        has_per_node_launch_id=nodes > 1 and not settings.launch_id,
+        reset_on_progress="max_restarts" not in line.given,
         quorum_timeout_s=(settings.quorum_timeout or QUORUM_TIMEOUT).total_seconds(),
     )
 
 
-def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address) -> list[str]:
-    max_restarts = UNLIMITED_RESTARTS if job.refills else job.max_restarts
+def group_command(job: Job, placement: GroupPlacement, line: CommandLine, lighthouse: Address) -> list[str]:
+    max_restarts = UNLIMITED_RESTARTS if job.reset_on_progress else job.max_restarts
     words = [f"--nproc-per-node={job.workers}", f"--max-restarts={max_restarts}"]
-    words.append(f"--rdzv-id={job.job_id}-replica{share.replica}")
-    if share.nodes > 1:
-        words += [f"--nnodes={share.nodes}", f"--node-rank={share.node_rank}"]
+    words.append(f"--rdzv-id={job.job_id}-replica{placement.replica}")
+    if placement.nodes > 1:
+        words += [f"--nnodes={placement.nodes}", f"--node-rank={placement.node_rank}"]
         words += ["--rdzv-backend=procguard", f"--rdzv-endpoint={lighthouse}"]
     for option in OPTIONS:
-        if option.dest in line.given - OWN_OPTIONS:
-            if option.read:
-                words.append(f"--{option.name}={line.written[option.dest].value}")
+        if option.dest in line.given - JOB_LEVEL_OPTIONS:
+            if option.parse:
+                words.append(f"--{option.name}={line.raw_values[option.dest].value}")
             elif line.options[option.dest]:
                 words.append(f"--{option.name}")
     # Agents should tolerate a lighthouse outage for as long as the workers do.
-    if share.nodes > 1:
+    if placement.nodes > 1:
         conf = {"connect_timeout": job.quorum_timeout_s, **line.options["rdzv_conf"]}
         words.append("--rdzv-conf=" + ",".join(f"{key}={value}" for key, value in conf.items()))
     return [*words, "--", line.script, *line.arguments]
 
 
 def group_environment(
-    job: Job, share: Share, lighthouse: Address, inherited: Mapping[str, str]
+    job: Job, placement: GroupPlacement, lighthouse: Address, inherited: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the environment overrides for one group's agent. An empty value means unset."""
-    cleared = [VARIABLE.format(name.upper()) for name in OWN_OPTIONS] + ["REPLICA_ID", health_port.VARIABLE]
-    if job.external is None:  # a lighthouse that procguard-run starts does not use encryption
+    cleared = [OPTION_ENV_TEMPLATE.format(name.upper()) for name in JOB_LEVEL_OPTIONS] + [
+        "REPLICA_ID",
+        health_port.PORT_ENV_VAR,
+    ]
+    if job.external_lighthouse is None:  # a lighthouse that procguard-run starts does not use encryption
         cleared.append("PROCGUARD_KEYS")
     variables = {name: "" for name in cleared if name in os.environ} | {
         "PROCGUARD_LIGHTHOUSE": str(lighthouse),
         "PROCGUARD_JOB_ID": job.job_id,
         "PROCGUARD_LAUNCH_ID": job.launch_id,
-        link.BUDGET_VARIABLE: str(job.max_restarts) if job.refills else "",
-        "REPLICA_GROUP_ID": str(share.replica),
+        link.BUDGET_VARIABLE: str(job.max_restarts) if job.reset_on_progress else "",
+        "REPLICA_GROUP_ID": str(placement.replica),
         "NUM_REPLICA_GROUPS": str(job.replicas),
     }
-    if len(job.shares) > 1:
+    if len(job.placements) > 1:
         variables["OMP_NUM_THREADS"] = inherited.get("OMP_NUM_THREADS", "1")
-        if share.gpus:
+        if placement.gpus:
             names = [VISIBLE_DEVICES, *inherited.keys() & {"HIP_VISIBLE_DEVICES"}]
-            variables |= dict.fromkeys(names, ",".join(share.gpus))
+            variables |= dict.fromkeys(names, ",".join(placement.gpus))
     return variables

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from procguard.errors import UsageError
 
 
-class Share(NamedTuple):
+class GroupPlacement(NamedTuple):
     """The part of a replica group that runs on this node."""
 
     replica: int
@@ -17,9 +17,9 @@ class Share(NamedTuple):
     gpus: tuple[str, ...] = ()
 
 
-def shares(
+def place_groups(
     replicas: int, nodes: int, node_rank: int, gpus: Sequence[str], workers: int | None
-) -> list[Share]:
+) -> list[GroupPlacement]:
     """Return the placement of each replica group that runs on this node.
 
     ``workers`` is the number of workers per group on each node. None means one worker per GPU.
@@ -39,7 +39,7 @@ def shares(
             "are visible. Reduce --replicas or --nproc-per-node, or set CUDA_VISIBLE_DEVICES='' for the CPU."
         )
     return [
-        Share(
+        GroupPlacement(
             node_rank // span * count + at, span, node_rank % span, tuple(gpus[at * each : (at + 1) * each])
         )
         for at in range(count)

@@ -15,10 +15,10 @@ from procguard.agent.replicas.budget import RestartBudget
 from procguard.client.departure import INTERRUPTION_SUFFIX
 from procguard.wire.messages import LeaveReason
 
-VARIABLE = "PROCGUARD_REPLICA_STATUS"
+STATUS_PATH_VARIABLE = "PROCGUARD_REPLICA_STATUS"
 BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
 """Environment variable that limits consecutive restarts without progress, in place of ``--max-restarts``."""
-FINISHED = "finished"
+FINISHED_MARKER = "finished"
 """The supervisor creates this file when the job has ended, so that agents stop restarting workers."""
 
 
@@ -31,10 +31,12 @@ class SupervisorLink:
         self._reported: tuple[int, int | None, bool] | None = None
 
     @classmethod
-    def take(cls, environment: MutableMapping[str, str]) -> SupervisorLink:
+    def from_environment(cls, environment: MutableMapping[str, str]) -> SupervisorLink:
         """Create the link from environment variables, and remove them so that workers do not inherit them."""
-        path, limit = environment.pop(VARIABLE, ""), environment.pop(BUDGET_VARIABLE, "")
-        return cls(Path(path) if path else None, RestartBudget(int(limit), refills=True) if limit else None)
+        path, limit = environment.pop(STATUS_PATH_VARIABLE, ""), environment.pop(BUDGET_VARIABLE, "")
+        return cls(
+            Path(path) if path else None, RestartBudget(int(limit), reset_on_progress=True) if limit else None
+        )
 
     @property
     def is_present(self) -> bool:
@@ -51,26 +53,26 @@ class SupervisorLink:
             has_stepped: The last attempt committed a training step. This resets the restart count.
             has_failed: The last attempt failed. Only failures count toward the restart limit.
         """
-        if self._path is not None and self._path.with_name(FINISHED).exists():
+        if self._path is not None and self._path.with_name(FINISHED_MARKER).exists():
             return "not restarting, because the job has ended"
         if self._budget is None:
             return ""
         if has_stepped:
-            self._budget.stepped()
-        if has_failed and not self._budget.take():
+            self._budget.record_progress()
+        if has_failed and not self._budget.try_consume():
             return f"{self._budget.limit} consecutive restarts committed no step (see --max-restarts)"
         return ""
 
-    def report(self, attempt: int, step: int | None, *, has_result: bool = False) -> None:
+    def report(self, attempt: int, step: int | None, *, has_final_result: bool = False) -> None:
         """Write the agent's status. ``has_final_result`` tells the supervisor not to restart the agent."""
-        if self._path is not None and self._reported != (attempt, step, has_result):
-            self._reported = attempt, step, has_result
+        if self._path is not None and self._reported != (attempt, step, has_final_result):
+            self._reported = attempt, step, has_final_result
             with suppress(OSError):
                 partial = self._path.with_suffix(".partial")
                 partial.write_text(json.dumps(self._reported), encoding="utf-8")
                 partial.replace(self._path)
 
-    def interrupt(self, reason: LeaveReason | None) -> None:
+    def set_stop_reason(self, reason: LeaveReason | None) -> None:
         """Tell the workers why the agent is about to signal them. None clears the reason."""
         if self._path is not None:
             with suppress(OSError):
@@ -85,6 +87,6 @@ class SupervisorLink:
         """Return the last reported ``(attempt, step, has_final_result)``."""
         with suppress(OSError, ValueError):
             if self._path is not None:
-                attempt, step, has_result = json.loads(self._path.read_bytes())
-                return attempt, None if step is None else max(0, step), has_result
+                attempt, step, has_final_result = json.loads(self._path.read_bytes())
+                return attempt, None if step is None else max(0, step), has_final_result
         return 0, None, False

@@ -16,7 +16,7 @@ from procguard.wire.snapshot_messages import Snapshot
 ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
-PROBES_UNTIL_OLDER = 3
+LEGACY_PROBE_THRESHOLD = 3
 """Assume an old lighthouse version if it answers this many probes without answering a report.
 
 A probe is a status request that all versions support. Old versions silently ignore reports.
@@ -29,35 +29,35 @@ class Reporter:
     def __init__(self, transport: MemberTransport) -> None:
         self._transport = transport
         self._received_at = time.monotonic()
-        self._has_record = False
+        self._has_received_status = False
         self._probes_answered = 0
 
     @property
-    def is_answered(self) -> bool:
-        return self._has_record
+    def has_received_status(self) -> bool:
+        return self._has_received_status
 
     def exchange(self, supervision: Supervision) -> None:
         """Send the current report of ``supervision``, and pass it any replies from the lighthouse."""
-        if self._probes_answered >= PROBES_UNTIL_OLDER:
-            supervision.lighthouse_is_older()
+        if self._probes_answered >= LEGACY_PROBE_THRESHOLD:
+            supervision.mark_lighthouse_legacy()
             return
         if time.monotonic() - self._received_at > RECONNECT_S:
             self._received_at = time.monotonic()
             self._transport.reconnect()
         self._transport.send(encode(supervision.report()))
-        if not self._has_record:
+        if not self._has_received_status:
             self._transport.send(LIGHTHOUSE_PROBE)
         self._transport.wait(ANSWER_WAIT_S)
         for frame in self._transport.receive(RECEIVE_MAX):
             now = self._received_at = time.monotonic()
             with suppress(ProtocolError):
                 if isinstance(message := decode(frame), LaunchStatus):
-                    self._has_record = True
+                    self._has_received_status = True
                     supervision.receive(message, now)
-                elif isinstance(message, Snapshot) and not self._has_record:
+                elif isinstance(message, Snapshot) and not self._has_received_status:
                     self._probes_answered += 1
 
     def close(self) -> None:
-        if time.monotonic() - self._received_at > 10 * ANSWER_WAIT_S or not self._has_record:
+        if time.monotonic() - self._received_at > 10 * ANSWER_WAIT_S or not self._has_received_status:
             self._transport.reconnect()  # discard unsent reports so that close() does not block
         self._transport.close()

@@ -27,8 +27,8 @@ from procguard.agent.files.tee import Sink, Tee
 from procguard.agent.launch import shutdown_timeout
 from procguard.agent.replicas import core, link
 from procguard.agent.replicas.core import AgentStatus, Supervision
-from procguard.agent.replicas.job import Job, describe_job, group_command, group_environment
-from procguard.agent.replicas.layout import Share
+from procguard.agent.replicas.job import Job, group_command, group_environment, parse_job
+from procguard.agent.replicas.layout import GroupPlacement
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.replicas.reporter import Reporter
 from procguard.agent.watch.health_port import report_healthy
@@ -56,15 +56,15 @@ JOIN_TIMEOUT_S = 600.0
 WAITING_LOG_S = 10.0
 LINGER_S = 2.0
 """How long the lighthouse stays up after the job ends, so that the other nodes can read the result."""
-AGENT_EXIT_S = 5.0
+AGENT_EXIT_GRACE_S = 5.0
 
 
 def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
     """Run this node's replica groups until all have exited, and return the exit code."""
-    job = describe_job(line, environment)
+    job = parse_job(line, environment)
     with ExitStack() as stack:
         stack.enter_context(report_healthy(environment))
-        address = job.external
+        address = job.external_lighthouse
         if address is None:  # the embedded lighthouse does not use authentication
             environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
             port = job.port or (_free_port() if job.nodes == 1 else LIGHTHOUSE_PORT)
@@ -73,7 +73,7 @@ def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
             bind = "127.0.0.1" if job.nodes == 1 else "::" if ":" in job.host else "0.0.0.0"
             stack.callback(EmbeddedLighthouse(address.port, bind).close)
             _log.warning("Started a lighthouse. Inspect it with: procguard status --lighthouse %s", address)
-        transport = ZmqMemberTransport(address.host, address.port, _keys(job, environment))
+        transport = ZmqMemberTransport(address.host, address.port, _load_auth_keys(job, environment))
         reporter = stack.enter_context(closing(Reporter(transport)))
         code = Supervisor(job, line, address, environment, stack).run(reporter)
         if job.hosts_lighthouse and job.nodes > 1:
@@ -103,29 +103,36 @@ class Supervisor:
         stack: ExitStack,
     ) -> None:
         self._lighthouse = lighthouse
-        self._stopping = _numbers(line.options["signals_to_handle"])
-        self._forwarded = _numbers(line.options["forward_signals"])
+        self._stop_signals = _parse_signals(line.options["signals_to_handle"])
+        self._forwarded_signals = _parse_signals(line.options["forward_signals"])
         self._is_stopping = False
         self._inbox: SimpleQueue[WorkerEvent | int] = SimpleQueue()
         self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_replicas_")))
         self._tee = Tee()
         stack.callback(self._tee.close)
-        stack.callback(self._tee.end_all)
+        stack.callback(self._tee.flush_and_close_files)
         self._groups: dict[str, _Group] = {}
-        for share in job.shares:
-            path, departure = (self._directory / f"{share.replica}.{kind}" for kind in ("json", "departure"))
-            variables = group_environment(job, share, lighthouse, environment)
-            variables |= {link.VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
-            stdout, stderr = (self._prefixed(share, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
+        for placement in job.placements:
+            path, departure = (
+                self._directory / f"{placement.replica}.{kind}" for kind in ("json", "departure")
+            )
+            variables = group_environment(job, placement, lighthouse, environment)
+            variables |= {link.STATUS_PATH_VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
+            stdout, stderr = (self._open_prefixed_pipe(placement, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
             output = Output(stdout, stderr, True)
-            self._groups[str(share.replica)] = _Group(variables, output, SupervisorLink(path), departure)
+            self._groups[str(placement.replica)] = _Group(variables, output, SupervisorLink(path), departure)
         self._manager = stack.enter_context(ProcessManager())
         self._manager.subscribe(self._inbox.put)
-        for share in job.shares:
-            command = (sys.executable, "-m", "procguard.agent", *group_command(job, share, line, lighthouse))
+        for placement in job.placements:
+            command = (
+                sys.executable,
+                "-m",
+                "procguard.agent",
+                *group_command(job, placement, line, lighthouse),
+            )
             config = {"command": command, "on_supervisor_death": "kill"}
-            self._manager.register_worker_config(str(share.replica), config)
-        stop_timeout_s = shutdown_timeout(line.options["shutdown_timeout"], environment) + AGENT_EXIT_S
+            self._manager.register_worker_config(str(placement.replica), config)
+        stop_timeout_s = shutdown_timeout(line.options["shutdown_timeout"], environment) + AGENT_EXIT_GRACE_S
         settings = core.Settings(
             job.job_id,
             job.launch_id,
@@ -133,10 +140,10 @@ class Supervisor:
             list(self._groups),
             job.nodes,
             job.node_rank,
-            job.may_be_late,
+            job.has_per_node_launch_id,
             job.hosts_lighthouse,
             job.max_restarts,
-            job.refills,
+            job.reset_on_progress,
             stop_timeout_s,
             job.quorum_timeout_s,
         )
@@ -144,7 +151,7 @@ class Supervisor:
         self._core = Supervision(settings, self._began_at)
 
     def run(self, reporter: Reporter) -> int:
-        with stop_signals(self._inbox.put, self._stopping | self._forwarded):
+        with stop_signals(self._inbox.put, self._stop_signals | self._forwarded_signals):
             while True:
                 for name, group in self._groups.items():
                     self._core.observe(name, group.status())
@@ -153,29 +160,31 @@ class Supervisor:
                     if isinstance(effect, core.Exit):
                         return effect.code
                     self._perform(effect)
-                self._publish()
-                self._check_start(reporter)
+                self._update_restart_marker()
+                self._check_join_timeout(reporter)
                 with suppress(Empty):
-                    self._take(self._inbox.get(timeout=POLL_INTERVAL_S))
+                    self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
 
-    def _prefixed(self, share: Share, fd: int, stack: ExitStack) -> int:
+    def _open_prefixed_pipe(self, placement: GroupPlacement, fd: int, stack: ExitStack) -> int:
         """Return the write end of a pipe whose lines are copied to ``fd`` with a ``[replica N]`` prefix."""
         reader, writer = os.pipe()
         stack.callback(os.close, writer)
         os.set_blocking(reader, False)
-        self._tee.follow_open(os.fdopen(reader, "rb", buffering=0), f"[replica {share.replica}] ", [Sink(fd)])
+        self._tee.follow_open(
+            os.fdopen(reader, "rb", buffering=0), f"[replica {placement.replica}] ", [Sink(fd)]
+        )
         return writer
 
-    def _take(self, event: WorkerEvent | int) -> None:
+    def _handle_event(self, event: WorkerEvent | int) -> None:
         if isinstance(event, int):
-            self._signaled(event)
+            self._handle_signal(event)
         elif isinstance(event, WorkerEnded):
             self._core.observe(event.worker_id, self._groups[event.worker_id].status())
             self._core.agent_exited(event.worker_id, exit_code_of(event.exit), event.exit.text)
 
-    def _signaled(self, number: int) -> None:
-        is_second = self._is_stopping and number not in self._forwarded
-        if number not in self._forwarded:
+    def _handle_signal(self, number: int) -> None:
+        is_second = self._is_stopping and number not in self._forwarded_signals
+        if number not in self._forwarded_signals:
             self._is_stopping = True
             self._core.signaled(number)
         for name in self._groups:
@@ -197,16 +206,16 @@ class Supervisor:
             # Stop the agent with SIGHUP, because SIGTERM could make its workers save a checkpoint first.
             self._manager.kill_worker(effect.group, signal.SIGHUP)
 
-    def _publish(self) -> None:
+    def _update_restart_marker(self) -> None:
         """Create or remove the marker file that forbids the agents to restart their workers."""
         with suppress(OSError):
             self._directory.mkdir(mode=0o700, exist_ok=True)  # a /tmp cleaner may have removed the directory
             if self._core.forbids_restarts:
-                (self._directory / link.FINISHED).touch()
+                (self._directory / link.FINISHED_MARKER).touch()
             else:
-                (self._directory / link.FINISHED).unlink(missing_ok=True)
+                (self._directory / link.FINISHED_MARKER).unlink(missing_ok=True)
 
-    def _check_start(self, reporter: Reporter) -> None:
+    def _check_join_timeout(self, reporter: Reporter) -> None:
         """Raise ``LighthouseUnreachable`` if no agent has been started within ``JOIN_TIMEOUT_S``."""
         now = time.monotonic()
         if self._core.has_started or self._is_stopping:
@@ -215,7 +224,7 @@ class Supervisor:
             raise LighthouseUnreachable(explain_unreachable(str(self._lighthouse), JOIN_TIMEOUT_S))
         if now - self._logged_at > WAITING_LOG_S:
             self._logged_at = now
-            if reporter.is_answered:
+            if reporter.has_received_status:
                 _log.warning(
                     "The job has already finished. Waiting for the other nodes, in case it runs again"
                 )
@@ -223,18 +232,18 @@ class Supervisor:
                 _log.warning("Still waiting for the lighthouse at %s", self._lighthouse)
 
 
-def _keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:
+def _load_auth_keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:
     """Load the keys for authenticating to the lighthouse. A single-node job may run without them."""
     path = TrainerSettings.read(environment).keys
-    for share in job.shares:
+    for placement in job.placements:
         with suppress(ConfigError):
-            return member_keys(path, str(share.replica))
+            return member_keys(path, str(placement.replica))
     with suppress(*([ConfigError] if job.nodes == 1 else [])):
         return member_keys(path, process_name(os.getpid()))
     return None
 
 
-def _numbers(names: str) -> set[int]:
+def _parse_signals(names: str) -> set[int]:
     return {signal_number(name.strip(), "signal") for name in names.split(",") if name.strip()}
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
-from procguard.agent.endpoints import NO_ID, RendezvousOptions
+from procguard.agent.endpoints import DEFAULT_RUN_ID, RendezvousOptions
 from procguard.agent.files.logs import DefaultLogsSpecs, Std
 from procguard.errors import UsageError
 
@@ -20,7 +20,7 @@ def logs_specs(name: str, options: DefaultLogsSpecs) -> Any:
         raise UsageError(
             f"--logs-specs: no torchrun.logs_specs entry point is named {name!r}. Install its package."
         )
-    std = _load("--logs-specs", "distributed.elastic.multiprocessing", "Std")
+    std = _import_from_torch("--logs-specs", "distributed.elastic.multiprocessing", "Std")
 
     def convert(streams: Any) -> Any:
         return std(int(streams)) if isinstance(streams, Std) else {r: convert(s) for r, s in streams.items()}
@@ -34,13 +34,13 @@ def logs_specs(name: str, options: DefaultLogsSpecs) -> Any:
 
 
 def numa_options(mode: str) -> Any:
-    affinity = _load("--numa-binding", "numa.binding", "AffinityMode")(mode)
-    return _load("--numa-binding", "numa.binding", "NumaOptions")(affinity_mode=affinity)
+    affinity = _import_from_torch("--numa-binding", "numa.binding", "AffinityMode")(mode)
+    return _import_from_torch("--numa-binding", "numa.binding", "NumaOptions")(affinity_mode=affinity)
 
 
 def bind_numa(command: Sequence[str], local_rank: int, options: Any) -> list[str]:
     """Wrap a command so that it runs on the CPUs closest to its GPU."""
-    wrap = _load("--numa-binding", "numa.binding", "_maybe_wrap_command_args_with_numa_binding")
+    wrap = _import_from_torch("--numa-binding", "numa.binding", "_maybe_wrap_command_args_with_numa_binding")
     try:
         return list(wrap(tuple(command), gpu_index=local_rank, numa_options=options))
     except (AssertionError, OSError, RuntimeError, ValueError) as error:
@@ -52,17 +52,24 @@ def bind_numa(command: Sequence[str], local_rank: int, options: Any) -> list[str
 def rendezvous_backend(job: RendezvousOptions) -> Any:
     """Create a ``RendezvousHandler`` from torch's backend registry."""
     option = f"--rdzv-backend {job.backend}"
-    parameters = _load(option, "distributed.elastic.rendezvous", "RendezvousParameters")
-    create = _load(option, "distributed.elastic.rendezvous.registry", "get_rendezvous_handler")
+    parameters = _import_from_torch(option, "distributed.elastic.rendezvous", "RendezvousParameters")
+    create = _import_from_torch(option, "distributed.elastic.rendezvous.registry", "get_rendezvous_handler")
     try:
         return create(
-            parameters(job.backend, job.endpoint, job.run_id or NO_ID, *job.nodes, job.local_addr, **job.conf)
+            parameters(
+                job.backend,
+                job.endpoint,
+                job.run_id or DEFAULT_RUN_ID,
+                *job.nodes,
+                job.local_addr,
+                **job.conf,
+            )
         )
     except (ImportError, ValueError) as error:
         raise UsageError(f"{option} is unavailable ({error}). Use c10d, static, or procguard.") from error
 
 
-def _load(option: str, module: str, name: str) -> Any:
+def _import_from_torch(option: str, module: str, name: str) -> Any:
     try:
         return getattr(import_module(f"torch.{module}"), name)
     except (ImportError, AttributeError) as error:

@@ -17,7 +17,7 @@ from typing import Any
 
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.errors import RendezvousClosed
-from procguard.system.servers import HeldPort
+from procguard.system.servers import ReservedPort
 
 POLL_S = 0.1
 KEEP_ALIVE_S = 15.0
@@ -34,12 +34,12 @@ class TorchRendezvous:
     def __init__(self, handler: Any, local_world_size: int, max_restarts: int) -> None:
         self.run_id: str = handler.get_run_id()
         self.worker_environment: Mapping[str, str] = {}
-        self._handler, self._size, self._max_restarts = handler, local_world_size, max_restarts
+        self._handler, self._local_world_size, self._max_restarts = handler, local_world_size, max_restarts
         self._round = Round(0, 0, 0, (), "", 0)
         self._restarts = 0
         self._store: Any = None
-        self._port: HeldPort | None = None
-        self._reason = ""
+        self._port: ReservedPort | None = None
+        self._cancel_reason = ""
         self._succeeded = False
         self._callbacks: list[Callable[[], None]] = []
         self._done = threading.Event()
@@ -50,17 +50,17 @@ class TorchRendezvous:
 
         self.leave()
         if self._store is not None and self._store.add("closed", 0):
-            raise RendezvousClosed(f"run {self.run_id!r} failed: {self._reason}")
+            raise RendezvousClosed(f"run {self.run_id!r} failed: {self._cancel_reason}")
         formed = self._handler.next_rendezvous()
         # The static backend returns the same store for every round, so each round gets its own key prefix.
         generation = (formed.store.add("procguard/joined", 1) - 1) // formed.world_size
         self._store = PrefixStore(f"procguard/{generation}", formed.store)
-        self._port = HeldPort()
-        own = socket.gethostname(), self._size, self._restarts, self._port.port
+        self._port = ReservedPort()
+        own = socket.gethostname(), self._local_world_size, self._restarts, self._port.port
         self._store.set(f"node/{formed.rank}", json.dumps(own))
         offers = [json.loads(self._store.get(f"node/{rank}")) for rank in range(formed.world_size)]
         hosts, sizes, restarts, ports = zip(*offers, strict=True)
-        self._restarts, self._reason = max(restarts), ""
+        self._restarts, self._cancel_reason = max(restarts), ""
         nodes, master = tuple(map(Node, hosts, hosts, sizes)), formed.bootstrap_store_info.master_addr
         self._round = Round(self._round.number + 1, self._restarts, formed.rank, nodes, master, ports[0])
         self._done = threading.Event()
@@ -68,15 +68,15 @@ class TorchRendezvous:
         self._watcher.start()
         return self._round
 
-    def waits_for(self) -> str:
+    def wait_reason(self) -> str:
         """Describe what ``join`` is waiting for."""
         return f"torch's {self._handler.get_backend()} rendezvous"
 
-    def called_off(self) -> str:
+    def cancel_reason(self) -> str:
         """Why the current round was canceled, or an empty string."""
-        return self._reason
+        return self._cancel_reason
 
-    def on_called_off(self, callback: Callable[[], None]) -> None:
+    def on_canceled(self, callback: Callable[[], None]) -> None:
         """Register a callback that runs on the watcher thread when a round is canceled."""
         self._callbacks.append(callback)
 
@@ -128,7 +128,7 @@ class TorchRendezvous:
         except Exception as error:  # noqa: BLE001 - each backend has its own exception types
             reason = f"the rendezvous store is unreachable: {error}"
         if reason and not done.is_set():
-            self._reason = reason
+            self._cancel_reason = reason
             for callback in self._callbacks:
                 callback()
         done.set()

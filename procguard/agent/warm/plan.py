@@ -14,9 +14,9 @@ from procguard.agent.hook.locations import unlisted_package
 from procguard.agent.warm.packages import SAFE_PACKAGES
 from procguard.wire.guard_messages import START_VARIABLE
 
-PER_ATTEMPT = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, START_VARIABLE)
+PER_RESTART_ENV_VARS = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, START_VARIABLE)
 
-Changes = dict[str, str | None]
+EnvChanges = dict[str, str | None]
 """Environment variables that a worker had set or unset (None) by the time it imported a module."""
 
 
@@ -34,21 +34,21 @@ class Plan:
         self.unlisted: dict[str, None] = {}
         """An ordered set of the packages that the workers import but that are not allowlisted."""
         self._packages = [*SAFE_PACKAGES, *packages]
-        self._modules: dict[str, tuple[str, Changes]] = {}
-        self._own: set[str] = set()
-        self._volatile = set(PER_ATTEMPT)
+        self._modules: dict[str, tuple[str, EnvChanges]] = {}
+        self._user_modules: set[str] = set()
+        self._volatile = set(PER_RESTART_ENV_VARS)
         """The environment variables that differ between workers or between restarts."""
         for option, value in pairwise(command[1:]):
             if option == "-m" and not value.startswith("procguard."):
-                self._own.add(value.partition(".")[0])
+                self._user_modules.add(value.partition(".")[0])
             if option == "-m" or not option.startswith("-"):
                 break
 
     def add(self, reports: Sequence[Mapping[str, Any]], environments: Sequence[Mapping[str, str]]) -> bool:
         """Merge the workers' import reports and environments into the plan. Return whether it changed."""
-        before = len(self._modules), len(self._own), len(self._volatile)
+        before = len(self._modules), len(self._user_modules), len(self._volatile)
         for report in reports:
-            self._own.update(report["own"])
+            self._user_modules.update(report["own"])
             for name, file, index in report["modules"]:
                 if name in self._modules:
                     continue
@@ -56,17 +56,17 @@ class Plan:
                     self.unlisted[package] = None
                 else:
                     self._modules[name] = file, report["changes"][index]
-        self._volatile |= _differing([set(environment.items()) for environment in environments])
-        self._volatile |= _differing(
+        self._volatile |= _keys_that_differ([set(environment.items()) for environment in environments])
+        self._volatile |= _keys_that_differ(
             [{item for changes in report["changes"] for item in changes.items()} for report in reports]
         )
-        return before != (len(self._modules), len(self._own), len(self._volatile))
+        return before != (len(self._modules), len(self._user_modules), len(self._volatile))
 
     def request(self) -> dict[str, Any]:
         """Return the message that tells the standby which modules to import, and in which environment."""
         modules: list[Any] = []
-        changes: list[Changes] = [{}]
-        skipped = self._own | self.unsafe.keys()
+        changes: list[EnvChanges] = [{}]
+        skipped = self._user_modules | self.unsafe.keys()
         for name, (file, change) in self._modules.items():
             parts = name.split(".")
             if skipped.isdisjoint(".".join(parts[: count + 1]) for count in range(len(parts))):
@@ -77,12 +77,12 @@ class Plan:
             "modules": modules,
             "changes": changes,
             "packages": self._packages,
-            "own": sorted(self._own),
+            "own": sorted(self._user_modules),
             "volatile": sorted(self._volatile),
         }
 
 
-def _differing(variables: Sequence[set[tuple[str, Any]]]) -> set[str]:
+def _keys_that_differ(variables: Sequence[set[tuple[str, Any]]]) -> set[str]:
     if not variables:
         return set()
     return {key for key, _ in set.union(*variables) - set.intersection(*variables)}

@@ -39,10 +39,10 @@ IMPORT_TIMEOUT_S = 1800.0
 FORK_TIMEOUT_S = 10.0
 BUSY_TIMEOUT_S = 2.0
 """How long a restart waits for the standby to finish importing before it falls back to a cold start."""
-PASSES_MAX = 5
+PRELOAD_ATTEMPTS_MAX = 5
 """If preloading finds fork-unsafe modules, it is retried in a new standby without them, up to this limit."""
 REASONS_SHOWN_MAX = 3
-NO_TOKEN = "0" * 2 * KEY_LENGTH
+PLACEHOLDER_TOKEN = "0" * 2 * KEY_LENGTH
 """Reserves space in the standby's environment for the token by which the agent recognizes a worker process.
 
 Each forked worker overwrites it in place, so that the real token appears in ``/proc/PID/environ``.
@@ -57,7 +57,7 @@ class StandbyProcess:
         with ExitStack() as undo, theirs:
             undo.enter_context(self._control)
             self._output = undo.enter_context(tempfile.TemporaryFile())
-            environment = environment_of(os.environ, {}, start.environment, NO_TOKEN)
+            environment = environment_of(os.environ, {}, start.environment, PLACEHOLDER_TOKEN)
             settings = {**json.loads(environment[hook.VARIABLE]), "standby": theirs.fileno()}
             with fork_lock:
                 self._process = subprocess.Popen(
@@ -122,13 +122,13 @@ class Standby:
     """
 
     def __init__(
-        self, worker_hook: WorkerHook, record: Callable[..., None], packages: Sequence[str] = ()
+        self, worker_hook: WorkerHook, record_event: Callable[..., None], packages: Sequence[str] = ()
     ) -> None:
-        self._hook, self._record, self._packages = worker_hook, record, packages
+        self._hook, self._record_event, self._packages = worker_hook, record_event, packages
         self._starts: Sequence[WorkerStart] = ()
         self._plan: Plan | None = None
         self._process: StandbyProcess | None = None
-        self._problem = "the workers exited before their imports were known"
+        self._cold_start_reason = "the workers exited before their imports were known"
         self._is_stale = False
         """Whether the standby has failed, or has not yet imported all the modules in the plan."""
         self._is_forking = False
@@ -151,11 +151,13 @@ class Standby:
         self._is_forking = is_reserved and self._process is not None
         try:
             if not (is_first or self._is_forking):
-                self._start_cold(self._problem if is_reserved else "the standby is still importing")
+                self._log_cold_start(
+                    self._cold_start_reason if is_reserved else "the standby is still importing"
+                )
             yield self._fork if self._is_forking else None
             if self._is_forking:
                 _log.info("Started the workers from the standby")
-                self._record("warm start")
+                self._record_event("warm start")
         finally:
             if is_reserved:
                 self._lock.release()
@@ -177,16 +179,16 @@ class Standby:
             return self._process.fork(command, environment, fds)
         except OSError as error:
             self._discard(f"the standby is unusable: {error}")
-            self._start_cold(self._problem)
+            self._log_cold_start(self._cold_start_reason)
             self._is_forking, self._is_stale = False, True
             return None
 
-    def _start_cold(self, reason: str) -> None:
+    def _log_cold_start(self, reason: str) -> None:
         _log.warning("--warm-restart: starting cold, because %s", reason)
-        self._record("cold start", reason=reason)
+        self._record_event("cold start", reason=reason)
 
     def _discard(self, problem: str) -> None:
-        process, self._process, self._problem = self._process, None, problem
+        process, self._process, self._cold_start_reason = self._process, None, problem
         if process:
             process.close()
 
@@ -200,7 +202,7 @@ class Standby:
             # The workers have stopped importing, or the wait has timed out
             if polls and (counts == previous or polls >= POLLS_MAX):
                 learned, polls = counts, 0
-                self._learn(starts)
+                self._update_plan(starts)
             previous = counts
             if (process := self._process) and process.has_exited:
                 with self._lock:
@@ -215,14 +217,16 @@ class Standby:
         """Send ``request`` to each worker and return the replies by PID, skipping unresponsive workers."""
         answers = {}
         for start in starts:
-            for pid, path in self._hook.processes(start.local_rank).items():
+            for pid, path in self._hook.sockets_by_pid(start.local_rank).items():
                 with suppress(OSError):
                     answers[pid] = query_hook(path, request, ANSWER_TIMEOUT_S)
         if starts and not (answers or self._plan):
-            self._problem = "the workers did not report their imports, which requires a Python script"
+            self._cold_start_reason = (
+                "the workers did not report their imports, which requires a Python script"
+            )
         return answers
 
-    def _learn(self, starts: Sequence[WorkerStart]) -> None:
+    def _update_plan(self, starts: Sequence[WorkerStart]) -> None:
         reports = list(self._query_all(starts, "imports").values())
         if not reports:
             return
@@ -234,7 +238,7 @@ class Standby:
         if not (
             is_python and any(report["command"][1:] == each[1:] for report in reports for each in commands)
         ):
-            self._problem = f"the workers run {commands[0][0]} rather than Python itself"
+            self._cold_start_reason = f"the workers run {commands[0][0]} rather than Python itself"
             return
         self._is_stale |= self._plan is None
         self._plan = self._plan or Plan(commands[0], self._packages)
@@ -248,9 +252,9 @@ class Standby:
             )
 
     def _preload(self, plan: Plan, start: WorkerStart) -> None:
-        self._record("standby importing")
+        self._record_event("standby importing")
         try:
-            for _ in range(PASSES_MAX):
+            for _ in range(PRELOAD_ATTEMPTS_MAX):
                 if self._closed.is_set():
                     return
                 self._process = process = self._process or StandbyProcess(start)
@@ -258,7 +262,7 @@ class Standby:
                 if not answer["unsafe"]:
                     memory_mib = round(psutil.Process(process.pid).memory_info().rss / 2**20)
                     _log.info("The standby has loaded %d modules (%d MiB)", answer["modules"], memory_mib)
-                    self._record(
+                    self._record_event(
                         "standby ready", pid=process.pid, modules=answer["modules"], memory_mib=memory_mib
                     )
                     return

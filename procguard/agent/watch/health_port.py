@@ -10,11 +10,11 @@ from http.server import ThreadingHTTPServer
 from typing import Any
 
 from procguard.errors import UsageError
-from procguard.system.servers import PromptRequests, listening_socket
+from procguard.system.servers import DeadlineRequestHandler, listening_socket
 
-VARIABLE = "TORCHELASTIC_HEALTH_CHECK_PORT"
+PORT_ENV_VAR = "TORCHELASTIC_HEALTH_CHECK_PORT"
 HOST = "0.0.0.0"
-SILENCE_S_MAX = 60.0
+UNHEALTHY_AFTER_S = 60.0
 REQUEST_TIMEOUT_S = 2.0
 BACKLOG = 64
 CONNECTIONS_COUNT_MAX = 64
@@ -32,11 +32,11 @@ class HealthPort:
         UsageError: the port is in use or invalid.
     """
 
-    def __init__(self, port: str | int, silent_s: Callable[[], float]) -> None:
+    def __init__(self, port: str | int, get_idle_s: Callable[[], float]) -> None:
         if not str(port).isdecimal():
-            raise UsageError(f"{VARIABLE}: {port!r} is not a valid port. Use a number, such as 8080")
-        listener = listening_socket(HOST, int(port), BACKLOG, host_key="the address", port_key=VARIABLE)
-        self._server = _Server((HOST, 0), _handler_class(silent_s), bind_and_activate=False)
+            raise UsageError(f"{PORT_ENV_VAR}: {port!r} is not a valid port. Use a number, such as 8080")
+        listener = listening_socket(HOST, int(port), BACKLOG, host_key="the address", port_key=PORT_ENV_VAR)
+        self._server = _Server((HOST, 0), _handler_class(get_idle_s), bind_and_activate=False)
         self._server.socket.close()
         self._server.socket = listener
         self.port: int = listener.getsockname()[1]
@@ -56,7 +56,9 @@ def report_healthy(environment: Mapping[str, str]) -> AbstractContextManager[obj
 
     This keeps a scheduler from killing a node that is waiting for the other nodes.
     """
-    return closing(HealthPort(port, lambda: 0.0)) if (port := environment.get(VARIABLE)) else nullcontext()
+    return (
+        closing(HealthPort(port, lambda: 0.0)) if (port := environment.get(PORT_ENV_VAR)) else nullcontext()
+    )
 
 
 class _Server(ThreadingHTTPServer):
@@ -77,13 +79,13 @@ class _Server(ThreadingHTTPServer):
         super().shutdown_request(request)
 
 
-def _handler_class(silent_s: Callable[[], float]) -> type[PromptRequests]:
-    class Handler(PromptRequests):
+def _handler_class(get_idle_s: Callable[[], float]) -> type[DeadlineRequestHandler]:
+    class Handler(DeadlineRequestHandler):
         timeout = REQUEST_TIMEOUT_S
 
         def do_GET(self) -> None:
-            seconds = silent_s()
-            is_healthy = seconds <= SILENCE_S_MAX
+            seconds = get_idle_s()
+            is_healthy = seconds <= UNHEALTHY_AFTER_S
             text = "ok" if is_healthy else f"no progress for {seconds:.0f} s"
             body = f"{text}\n".encode()
             self.send_response(200 if is_healthy else 503)

@@ -29,7 +29,7 @@ from procguard.process.health.events import Reported
 from procguard.process.health.notify_socket import NotifySocket, socket_path
 from procguard.process.health.stacks import take_stacks, threads
 from procguard.system import proc
-from procguard.system.deadlines import Suspensions
+from procguard.system.deadlines import SuspensionDetector
 from procguard.system.event_loop import EventLoop
 from procguard.system.stacks import STACK_SIGNAL
 from procguard.wire.progress_messages import PIPE_VARIABLE, VARIABLE, parse
@@ -81,10 +81,10 @@ class Liveness:
         stack: ExitStack,
     ) -> None:
         self._steps, self._on_hang = steps, on_hang
-        self._stuck = StuckWorkers.of(environment, stuck_timeout_s)
-        self._timers, self._timer_s, self._unread = Timers(), inf, b""
+        self._stuck = StuckWorkers.from_environment(environment, stuck_timeout_s)
+        self._timers, self._next_timer_in_s, self._partial_line = Timers(), inf, b""
         self._responsive_at = self._poll_at = time.monotonic()
-        self._suspensions = Suspensions(self._responsive_at, 2.0)
+        self._suspensions = SuspensionDetector(self._responsive_at, 2.0)
         self._loop: EventLoop | None = None
         self.worker_environment: dict[str, str] = {}
         try:
@@ -97,8 +97,8 @@ class Liveness:
                 if environment.get(ENABLED_VARIABLE) == "1":
                     raise
                 _log.warning("Hang detection is unavailable: %s", error)
-        if port := environment.get(health_port.VARIABLE):
-            stack.callback(health_port.HealthPort(port, self.silent_s).close)
+        if port := environment.get(health_port.PORT_ENV_VAR):
+            stack.callback(health_port.HealthPort(port, self.get_idle_s).close)
 
     def begin_round(self) -> None:
         """Discard the previous workers' timers. Call this before starting or restarting the workers."""
@@ -116,13 +116,15 @@ class Liveness:
             why = f"blocked in a system call for {self._stuck.timeout_s:g} s (state D)"
             self._on_hang(Hang(pids[rank], why, is_stuck=True))
 
-    def silent_s(self) -> float:
+    def get_idle_s(self) -> float:
         """Return the seconds since the last progress, for the HTTP health check.
 
         This is normally the time since the agent last called ``check``. Once the workers have exceeded their
         progress timeout, it is their idle time instead, unless one of them has an active watchdog timer.
         """
-        return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._responsive_at
+        return (
+            self._next_timer_in_s == inf and self._steps.overdue_s
+        ) or time.monotonic() - self._responsive_at
 
     def _open(self, directory: Path | None, environment: Mapping[str, str], stack: ExitStack) -> None:
         if directory is None:
@@ -147,15 +149,15 @@ class Liveness:
     def _after_iteration(self) -> None:
         assert self._loop is not None
         now = time.monotonic()
-        self._timers.postpone(self._suspensions.since_last(now))
+        self._timers.postpone(self._suspensions.tick(now))
         if now >= self._poll_at:
             self._poll_at = now + self._steps.interval_s
             self._steps.poll(proc.state_of, reports_lost=self._socket.repair(self._loop, self._read_socket))
         for timer in self._timers.take_expired(time.time()):
             why = f"hung: its timer {timer.scope!r} expired {time.time() - timer.expires_at:.1f} s ago"
             self._on_hang(Hang(timer.pid, why, timer, stacks_of(timer.pid), is_report_only=timer.signal <= 0))
-        self._timer_s = self._timers.next_deadline() - time.time()
-        self._loop.call_at("poll", min(self._poll_at, now + self._timer_s), lambda: None)
+        self._next_timer_in_s = self._timers.next_deadline() - time.time()
+        self._loop.call_at("poll", min(self._poll_at, now + self._next_timer_in_s), lambda: None)
 
     def _read_socket(self) -> None:
         for event in (event for datagram in self._socket.receive() for event in datagram.events):
@@ -163,13 +165,13 @@ class Liveness:
                 self._steps.on_report(replace(event.report, pid=event.pid))  # the PID as the agent sees it
 
     def _read_pipe(self, fd: int) -> None:
-        *lines, unread = (self._unread + os.read(fd, READ_BYTES)).split(b"\n")
-        self._unread = unread[-select.PIPE_BUF :]
+        *lines, unread = (self._partial_line + os.read(fd, READ_BYTES)).split(b"\n")
+        self._partial_line = unread[-select.PIPE_BUF :]
         for line in lines:
             try:
                 if b'"scope_id"' not in line and (report := parse(line)):
                     self._steps.on_report(report)
-                elif (timer := self._timers.take(line)).expires_at >= 0:
+                elif (timer := self._timers.handle_request(line)).expires_at >= 0:
                     self._steps.timer_set(timer.pid)
             except ProtocolError as error:
                 _log.warning("%s: %s", self._pipe, error)
@@ -178,7 +180,7 @@ class Liveness:
 def stacks_of(pid: int) -> str:
     """Return a stack dump from py-spy or faulthandler, falling back to the thread states in ``/proc``."""
     found = take_stacks(pid, [(pid, STACK_SIGNAL)])
-    return found.text or f"({found.by})\n{json.dumps(threads(pid), indent=1)}"
+    return found.text or f"({found.tool_or_error})\n{json.dumps(threads(pid), indent=1)}"
 
 
 def _make_pipe(path: Path) -> tuple[Path, int]:

@@ -16,17 +16,17 @@ from math import inf
 from typing import NamedTuple
 
 from procguard.agent.watch.steps import Steps
-from procguard.system.deadlines import Suspensions
-from procguard.system.progress import FIRST_STEPS, GAP_TIMES, Pace, Signal, Watchdog
+from procguard.system.deadlines import SuspensionDetector
+from procguard.system.progress import GAP_FACTOR, WARMUP_STEPS, Signal, StepTimeEstimator, Watchdog
 from procguard.wire.progress_messages import Report
 
-FLOOR_S = 60.0
-CONFIDENT_STEPS, CONFIDENT_TIMEOUTS = 100, 10.0
+MIN_AUTO_TIMEOUT_S = 60.0
+MIN_OBSERVED_STEPS, MIN_OBSERVED_TIME_FACTOR = 100, 10.0
 """An automatic timeout only triggers restarts once enough training has been observed.
 
 For example, a 60 s timeout requires at least 100 steps and 600 s of training.
 """
-EARLY_FRACTION = 0.75
+STACK_DUMP_FRACTION = 0.75
 """Stacks are dumped after this fraction of the timeout, so that no node has killed its workers yet."""
 
 
@@ -36,9 +36,9 @@ class ProgressAlert(NamedTuple):
     why: str
     is_early: bool = False
     """The timeout has not expired yet, but the workers' stacks should be dumped now."""
-    not_restarting: str = ""
+    no_restart_reason: str = ""
     """Empty if the workers should be restarted. Otherwise, the alert is only a warning."""
-    is_expected: bool = True
+    expects_progress: bool = True
     """False if the workers have never made progress. The script may simply have no steps or collectives."""
 
 
@@ -61,25 +61,25 @@ class StepWatch:
     def __init__(
         self,
         timeout: float | str | None,
-        stalled_restarts: int,
+        max_stalled_restarts: int,
         clock: Callable[[], float] = time.monotonic,
         *,
-        follows_rollbacks: bool = False,
+        allow_rollback: bool = False,
     ) -> None:
         self.is_enforced = bool(timeout)
-        self._fixed_s = float(timeout) if timeout and timeout != "auto" else 0.0
-        self.interval_s = min(1.0, (self._fixed_s or FLOOR_S) / 20)
-        self.is_hooked: Callable[[int], bool] = lambda pid: True
-        self._stalled_restarts = stalled_restarts
+        self._fixed_timeout_s = float(timeout) if timeout and timeout != "auto" else 0.0
+        self.interval_s = min(1.0, (self._fixed_timeout_s or MIN_AUTO_TIMEOUT_S) / 20)
+        self.reports_collectives: Callable[[int], bool] = lambda pid: True
+        self._max_stalled_restarts = max_stalled_restarts
         self._clock, self._lock = clock, threading.Lock()
-        self._suspensions = Suspensions(clock(), inf)
-        self._steps, self._pace = Steps(follows_rollbacks=follows_rollbacks), Pace()
+        self._suspensions = SuspensionDetector(clock(), inf)
+        self._steps, self._pace = Steps(allow_rollback=allow_rollback), StepTimeEstimator()
         self._reporting_ranks: set[int] = set()
         self._was_timed_by_collectives = False
         """Whether progress has been measured by collectives because the script sent no reports."""
         self._startup_s = 0.0
         """The longest time that any round has taken to make its first progress."""
-        self._hung_at, self._retry_s = -inf, 0.0
+        self._timed_out_step, self._retry_timeout_s = -inf, 0.0
         """A step that timed out may have been merely slow, so it is retried with a longer timeout."""
         self._begin(clock(), expects_reports=False)
 
@@ -96,7 +96,7 @@ class StepWatch:
             self._watchdog.step(Signal.ARM, now)
 
     @property
-    def is_late(self) -> bool:
+    def has_active_alert(self) -> bool:
         """Whether ``check`` has returned an alert and the workers have made no progress since."""
         return self._alert is not None
 
@@ -121,12 +121,12 @@ class StepWatch:
                 for healer in [each.pid for each in self._latest.values() if each.is_healing]:
                     self._watchdog.step(Signal.RESUME, now, healer)
             elif report.collectives is False:
-                self._leave_groups(pid, "the process group has been destroyed")
+                self._stop_tracking_collectives(pid, "the process group has been destroyed")
             elif report.state is None:
                 self._in_groups.add(pid)
                 if not self._reporters:
                     self._was_timed_by_collectives = not self._expects_reports
-                    self._progress(now, is_step=True, arms=self._was_timed_by_collectives)
+                    self._record_progress(now, is_step=True, should_arm=self._was_timed_by_collectives)
             else:
                 self._on_trainer_report(report, report.state, now)
 
@@ -140,11 +140,11 @@ class StepWatch:
             self._reporters.add(report.pid)
             self._expects_reports = True
             is_step = report.step is None or self._steps.report(report.pid, report.step)
-            self._progress(now, is_step=is_step, arms=True)
+            self._record_progress(now, is_step=is_step, should_arm=True)
         elif report.is_done:
             self._disarm("training has ended")
         elif not (report.is_state or report.waiting):
-            self._progress(now, is_step=False, arms=False)
+            self._record_progress(now, is_step=False, should_arm=False)
         self._latest[report.pid] = report
         if not (report.is_healing and self._is_left_behind):
             self._watchdog.step(state, now, report.pid)
@@ -155,7 +155,7 @@ class StepWatch:
     def timer_set(self, pid: int) -> None:
         """Record that a worker has set a torchelastic watchdog timer, which counts as progress."""
         with self._lock:
-            self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
+            self._record_progress(self._now(), is_step=self._steps.timer_set(pid), should_arm=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
         """Resume the timeout if a worker that paused it has since exited or been suspended.
@@ -171,16 +171,16 @@ class StepWatch:
             self._watchdog.skip(inf if reports_lost else 0.0, now)
             # Enable suspension detection. ``poll`` runs periodically, so a long gap between calls means that
             # the agent itself was suspended.
-            self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)
+            self._suspensions.threshold_s = max(0.25, 4 * self.interval_s)
             for pid in {*self._latest, *self._in_groups}:
                 if (letter := state_of(pid)) == "X":
                     self._latest.pop(pid, None)
                     self._watchdog.step(Signal.LEAVE, now, pid)
-                    self._leave_groups(pid, "the processes that ran collectives have exited")
+                    self._stop_tracking_collectives(pid, "the processes that ran collectives have exited")
                 elif letter == "T" and (last := self._latest.get(pid)) and (last.paused or last.waiting):
                     self._watchdog.step(Signal.RESUME, now, pid)
 
-    def own_idle_s(self) -> tuple[float, bool]:
+    def local_idle_s(self) -> tuple[float, bool]:
         """Return this node's idle time, and whether it is long enough to query the other nodes for theirs.
 
         The idle time is the time since a local worker last made progress. It is 0 while the timeout is
@@ -191,7 +191,7 @@ class StepWatch:
             idle_s = self._watchdog.idle_s(self._now())
             return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
 
-    def on_other_nodes(self, idle_s: float) -> None:
+    def update_global_idle_s(self, idle_s: float) -> None:
         """Record the minimum idle time across all nodes, so that progress on any node counts."""
         with self._lock:
             self._other_nodes.step(Signal.PROGRESS, self._now() - idle_s)
@@ -200,33 +200,39 @@ class StepWatch:
         """Return an alert if the workers stall: once shortly before the timeout, and once on expiry."""
         with self._lock:
             now, alert = self._now(), self._alert
-            idle_s, timeout_s, not_restarting = self._idle_s(now), self._timeout_s(), self._not_restarting()
-            if self._is_left_behind and not_restarting and self._restart_after_s:
-                timeout_s, not_restarting = self._restart_after_s, ""
-            is_expected = self._watchdog.is_armed or self._expects_reports or self._count > 0
+            idle_s, timeout_s, no_restart_reason = (
+                self._idle_s(now),
+                self._timeout_s(),
+                self._no_restart_reason(),
+            )
+            if self._is_left_behind and no_restart_reason and self._restart_after_s:
+                timeout_s, no_restart_reason = self._restart_after_s, ""
+            expects_progress = self._watchdog.is_armed or self._expects_reports or self._count > 0
             if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
                 self._has_warned, self._alert = True, None
-                because = not_restarting or f"it has {timeout_s - idle_s:.0f} s left to return"
+                because = no_restart_reason or f"it has {timeout_s - idle_s:.0f} s left to return"
                 return ProgressAlert(self._describe(idle_s), False, because)
-            if idle_s < EARLY_FRACTION * timeout_s:
+            if idle_s < STACK_DUMP_FRACTION * timeout_s:
                 self._alert = None
                 return None
             if alert is None:
-                self._alert = ProgressAlert("", is_early=True, is_expected=is_expected)
+                self._alert = ProgressAlert("", is_early=True, expects_progress=expects_progress)
                 return self._alert
             is_restarting = self._is_starting and self._watchdog.is_armed
-            if not alert.is_early or idle_s < timeout_s + is_restarting * GAP_TIMES * self._startup_s:
+            if not alert.is_early or idle_s < timeout_s + is_restarting * GAP_FACTOR * self._startup_s:
                 return None
             why = self._describe(idle_s)
-            for pid in [pid for pid in self._in_groups if not self.is_hooked(pid)]:
-                self._leave_groups(pid, "the workers no longer run the hook that reports their collectives")
-                not_restarting = not_restarting if self._expects_reports else self._not_restarting()
+            for pid in [pid for pid in self._in_groups if not self.reports_collectives(pid)]:
+                self._stop_tracking_collectives(
+                    pid, "the workers no longer run the hook that reports their collectives"
+                )
+                no_restart_reason = no_restart_reason if self._expects_reports else self._no_restart_reason()
             # Allow more time after the restart, in case the workers were slow rather than hung.
             if is_restarting:
                 self._startup_s = max(self._startup_s, now - self._began_at)
-            elif not not_restarting:
-                self._hung_at, self._retry_s = self._position(), GAP_TIMES * idle_s
-            self._alert = ProgressAlert(why, False, not_restarting, is_expected)
+            elif not no_restart_reason:
+                self._timed_out_step, self._retry_timeout_s = self._current_step(), GAP_FACTOR * idle_s
+            self._alert = ProgressAlert(why, False, no_restart_reason, expects_progress)
             return self._alert
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
@@ -241,9 +247,13 @@ class StepWatch:
             count = self._steps.end_round(restart_count, ranks)
             self._reporting_ranks |= {ranks[pid] for pid in self._reporters if pid in ranks}
             self._begin(self._now(), expects_reports=not self._reporting_ranks.isdisjoint(next_ranks))
-            if not 0 < self._stalled_restarts <= count:
+            if not 0 < self._max_stalled_restarts <= count:
                 return ""
-            furthest = "" if self._steps.best < 0 else f"; the highest completed step is {self._steps.best}"
+            furthest = (
+                ""
+                if self._steps.high_water_mark < 0
+                else f"; the highest completed step is {self._steps.high_water_mark}"
+            )
             return f"{count} consecutive restarts made no progress{furthest} (--stalled-restarts)"
 
     def _now(self) -> float:
@@ -252,23 +262,23 @@ class StepWatch:
         As a side effect, time that the agent spent suspended is excluded from the idle time.
         """
         now = self._clock()
-        if suspended_s := self._suspensions.since_last(now):
+        if suspended_s := self._suspensions.tick(now):
             self._watchdog.skip(suspended_s, now)
             self._other_nodes.skip(suspended_s, now)
         return now
 
-    def _progress(self, now: float, *, is_step: bool, arms: bool) -> None:
+    def _record_progress(self, now: float, *, is_step: bool, should_arm: bool) -> None:
         if self._count:
-            is_first = self._count < FIRST_STEPS
-            self._pace.observe(self._watchdog.idle_s(now), is_step, is_first=is_first)
-        if arms and self._is_starting:
+            is_warmup = self._count < WARMUP_STEPS
+            self._pace.observe(self._watchdog.idle_s(now), is_step, is_warmup=is_warmup)
+        if should_arm and self._is_starting:
             self._is_starting, self._startup_s = False, max(self._startup_s, now - self._began_at)
-        self._watchdog.step(Signal.ARM if arms else Signal.PROGRESS, now)
+        self._watchdog.step(Signal.ARM if should_arm else Signal.PROGRESS, now)
         self._count, self._alert = self._count + is_step, None
-        if arms and self._position() > self._hung_at:
-            self._retry_s = 0.0
+        if should_arm and self._current_step() > self._timed_out_step:
+            self._retry_timeout_s = 0.0
 
-    def _leave_groups(self, pid: int, why: str) -> None:
+    def _stop_tracking_collectives(self, pid: int, why: str) -> None:
         """Forget ``pid``, and disarm the timeout if it was the only source of progress."""
         if self._in_groups == {pid} and not self._expects_reports:
             self._disarm(why)
@@ -278,26 +288,27 @@ class StepWatch:
         self._unarmed_reason = why
         self._watchdog.step(Signal.DISARM, 0.0)
 
-    def _position(self) -> int:
+    def _current_step(self) -> int:
         return max(self._steps.last.values(), default=self._count)
 
     def _idle_s(self, now: float) -> float:
         return min(self._watchdog.idle_s(now), self._other_nodes.idle_s(now))
 
     def _timeout_s(self) -> float:
-        floor_s = max(FLOOR_S, GAP_TIMES * self._pace.longest_s, self._retry_s)
-        return self._fixed_s or self._pace.limit_s(floor_s)
+        floor_s = max(MIN_AUTO_TIMEOUT_S, GAP_FACTOR * self._pace.longest_s, self._retry_timeout_s)
+        return self._fixed_timeout_s or self._pace.timeout_s(floor_s)
 
-    def _not_restarting(self) -> str:
+    def _no_restart_reason(self) -> str:
         if not self.is_enforced:
             return "--progress-timeout is not set"
         if not self._watchdog.is_armed:
             return self._unarmed_reason
         pace = self._pace
-        is_confident = pace.steps >= CONFIDENT_STEPS and pace.observed_s >= CONFIDENT_TIMEOUTS * pace.limit_s(
-            FLOOR_S
+        is_confident = (
+            pace.steps >= MIN_OBSERVED_STEPS
+            and pace.observed_s >= MIN_OBSERVED_TIME_FACTOR * pace.timeout_s(MIN_AUTO_TIMEOUT_S)
         )
-        return "" if self._fixed_s or is_confident else "too few steps have been observed"
+        return "" if self._fixed_timeout_s or is_confident else "too few steps have been observed"
 
     def _describe(self, idle_s: float) -> str:
         if self._steps.last:

@@ -18,13 +18,13 @@ class Steps:
             checkpoint.
     """
 
-    def __init__(self, *, follows_rollbacks: bool = False) -> None:
-        self._follows_rollbacks = follows_rollbacks
+    def __init__(self, *, allow_rollback: bool = False) -> None:
+        self._allow_rollback = allow_rollback
         self.last: dict[int, int] = {}
         """The last step that each worker reported in this round, by PID."""
-        self.best = -1
+        self.high_water_mark = -1
         self._has_advanced = False
-        self._timed: set[int] = set()
+        self._pids_with_timers: set[int] = set()
         self._reporting_ranks: set[int] = set()
         self._stalled_count = self._restart_count = 0
 
@@ -32,8 +32,8 @@ class Steps:
         """Record a step. Return whether it is higher than the last step of every worker on this node."""
         is_new = step > max(self.last.values(), default=-1)
         self.last[pid] = step
-        if step > self.best:
-            self.best, self._has_advanced = step, True
+        if step > self.high_water_mark:
+            self.high_water_mark, self._has_advanced = step, True
         return is_new
 
     def timer_set(self, pid: int) -> bool:
@@ -41,8 +41,8 @@ class Steps:
 
         Return whether the timer was counted.
         """
-        is_second = pid in self._timed
-        self._timed.add(pid)
+        is_second = pid in self._pids_with_timers
+        self._pids_with_timers.add(pid)
         self._has_advanced = self._has_advanced or is_second
         return is_second
 
@@ -52,12 +52,12 @@ class Steps:
         ``ranks`` maps the PIDs of the round's workers to their global ranks.
         """
         has_failed_again, self._restart_count = restart_count > self._restart_count > 0, restart_count
-        self._reporting_ranks |= {ranks[pid] for pid in {*self.last, *self._timed} if pid in ranks}
+        self._reporting_ranks |= {ranks[pid] for pid in {*self.last, *self._pids_with_timers} if pid in ranks}
         if self._has_advanced:
             self._stalled_count = 0
         elif has_failed_again and not self._reporting_ranks.isdisjoint(ranks.values()):
             self._stalled_count += 1
-        if self._follows_rollbacks:
-            self.best = max(self.last.values(), default=self.best)
-        self.last, self._timed, self._has_advanced = {}, set(), False
+        if self._allow_rollback:
+            self.high_water_mark = max(self.last.values(), default=self.high_water_mark)
+        self.last, self._pids_with_timers, self._has_advanced = {}, set(), False
         return self._stalled_count

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 from procguard.errors import UsageError
 
-VARIABLE = "TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT"
-STATE = "D"
+TIMEOUT_ENV_VAR = "TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT"
+UNINTERRUPTIBLE_STATE = "D"
 
 
 class StuckWorkers:
@@ -22,14 +22,14 @@ class StuckWorkers:
         self._since: dict[int, float] = {}
 
     @classmethod
-    def of(cls, environment: Mapping[str, str], timeout_s: float | None) -> StuckWorkers:
+    def from_environment(cls, environment: Mapping[str, str], timeout_s: float | None) -> StuckWorkers:
         """Use ``timeout_s`` if it is not None, and otherwise read the timeout from ``environment``."""
-        text = environment.get(VARIABLE) or "0"
+        text = environment.get(TIMEOUT_ENV_VAR) or "0"
         try:
             return cls(max(0.0, float(text)) if timeout_s is None else timeout_s)
         except ValueError:
             raise UsageError(
-                f"{VARIABLE}: {text!r} is not a valid duration. Use seconds, or 0 to disable."
+                f"{TIMEOUT_ENV_VAR}: {text!r} is not a valid duration. Use seconds, or 0 to disable."
             ) from None
 
     def check(self, states: Mapping[int, str], now: float) -> int | None:
@@ -37,6 +37,6 @@ class StuckWorkers:
         self._since = {
             rank: self._since.get(rank, now)
             for rank, letter in states.items()
-            if letter == STATE and self.timeout_s
+            if letter == UNINTERRUPTIBLE_STATE and self.timeout_s
         }
         return next((rank for rank, since in self._since.items() if now - since >= self.timeout_s), None)

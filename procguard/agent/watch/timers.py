@@ -36,7 +36,7 @@ class Timers:
     def __init__(self) -> None:
         self._timers: dict[tuple[int, str], Timer] = {}
 
-    def take(self, line: bytes) -> Timer:
+    def handle_request(self, line: bytes) -> Timer:
         """Parse one line from ``FileTimerClient``, set or release the timer, and return it.
 
         Raises ``ProtocolError`` if the line is invalid or too many timers are active.

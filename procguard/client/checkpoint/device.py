@@ -31,12 +31,12 @@ class QueuedWork:
             self._event.record()
 
     @contextmanager
-    def done(self) -> Iterator[None]:
+    def wait_and_use_side_stream(self) -> Iterator[None]:
         """Wait for the queued work to finish, then run the ``with`` block on a side stream."""
         if self._event is None:
             yield
             return
-        with in_stream(_own_stream(self._device)):
+        with in_stream(_side_stream(self._device)):
             self._event.synchronize()
             yield
 
@@ -64,5 +64,5 @@ def _cuda() -> Any:
 
 
 @lru_cache
-def _own_stream(device: int) -> Any:
+def _side_stream(device: int) -> Any:
     return _cuda().Stream(device, priority=_HIGH_PRIORITY)

@@ -24,21 +24,27 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
-from procguard.client.checkpoint.server import NOT_YET, PATH_PREFIX, STEP_HEADER, WAIT_HEADER, omitted_in
+from procguard.client.checkpoint.server import (
+    HTTP_TOO_EARLY,
+    PATH_PREFIX,
+    STEP_HEADER,
+    WAIT_HEADER,
+    parse_omit_query,
+)
 from procguard.client.checkpoint.stream import decode
 from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError
 
 # The source may hold a request for this fraction of the timeout while its state is not ready. The remainder
 # leaves time for its error response to arrive.
-WAIT_SHARE = 0.9
+SOURCE_WAIT_FRACTION = 0.9
 TIMEOUT_MAX_S = 86_400.0  # poll() takes milliseconds as a signed 32-bit integer
 PROGRESS_INTERVAL_S = 0.1
-REASON_BYTES_MAX = 1024
+ERROR_BODY_BYTES_MAX = 1024
 _MADV_POPULATE_WRITE = 23  # linux/mman.h
 
 
-class _NotYet(Exception):
+class _SourceNotReady(Exception):
     """The source is still downloading the state from another replica. Repeat the request."""
 
 
@@ -55,15 +61,15 @@ class CheckpointFetch:
     ) -> None:
         self._on_progress = on_progress
         self._host, self._port, self._path = _parse(metadata)
-        self._what = (
+        self._description = (
             f"step {step} from replica rank {src_rank} at http://{_bracketed(self._host)}:{self._port}"
         )
         self._step = step
         self._timeout_s = min(timeout_s, TIMEOUT_MAX_S)
-        self._tried: list[str] = []
+        self._tried_addresses: list[str] = []
         self.received_bytes = 0
         self.local_address = ""
-        self.seconds = 0.0
+        self.transfer_time_s = 0.0
         self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
         self._lock = threading.Lock()  # serializes abort() with closing the socket
         self._socket: socket.socket | None = None
@@ -75,7 +81,7 @@ class CheckpointFetch:
                 sock = self._connect()
                 try:
                     return self._get(sock)
-                except _NotYet:
+                except _SourceNotReady:
                     self._on_progress()
                 finally:
                     self._close(sock)
@@ -101,7 +107,7 @@ class CheckpointFetch:
         for family, kind, protocol, _, address in socket.getaddrinfo(
             self._host, self._port, type=socket.SOCK_STREAM
         ):
-            self._tried.append(str(address[0]))
+            self._tried_addresses.append(str(address[0]))
             sock = socket.socket(family, kind, protocol)
             try:
                 self._begin_connecting(sock, address)
@@ -119,7 +125,7 @@ class CheckpointFetch:
                 raise ConnectionAbortedError
             self._socket = sock
             sock.setblocking(False)
-            _raise_if(sock.connect_ex(address), but=errno.EINPROGRESS)
+            _raise_if(sock.connect_ex(address), ignore=errno.EINPROGRESS)
 
     def _close(self, sock: socket.socket) -> None:
         with self._lock:
@@ -133,14 +139,14 @@ class CheckpointFetch:
         self.local_address = sock.getsockname()[0]
         connection = http.client.HTTPConnection(self._host, self._port)
         connection.sock = sock
-        wait_s = self._timeout_s * WAIT_SHARE
+        wait_s = self._timeout_s * SOURCE_WAIT_FRACTION
         headers = {STEP_HEADER: str(self._step), WAIT_HEADER: f"{wait_s:.3f}", "Connection": "close"}
         connection.request("GET", self._path, headers=headers)
         with connection.getresponse() as response:
-            if response.status == NOT_YET:
-                raise _NotYet
+            if response.status == HTTP_TOO_EARLY:
+                raise _SourceNotReady
             if response.status != 200:
-                reason = response.read(REASON_BYTES_MAX).decode(errors="replace")
+                reason = response.read(ERROR_BODY_BYTES_MAX).decode(errors="replace")
                 raise CheckpointError(f"{response.status}: {reason}")
             if response.length is None:
                 raise CheckpointError("the response has no Content-Length")
@@ -154,23 +160,25 @@ class CheckpointFetch:
                     self._report_at = now + PROGRESS_INTERVAL_S
                     self._on_progress()
 
-            began, omitted = time.monotonic(), omitted_in(self._path.partition("?")[2])
+            began, omitted = time.monotonic(), parse_omit_query(self._path.partition("?")[2])
             with closing(PagePrefault()) as prepare:
                 state = decode(read_into, response.length, _memory_bytes(), prepare, omitted)
-            self.seconds = time.monotonic() - began
+            self.transfer_time_s = time.monotonic() - began
             return state
 
     def _failure(self, error: Exception) -> CheckpointError:
-        progress = f"tried {', '.join(self._tried) or 'no address'}; received {self.received_bytes} bytes"
+        progress = (
+            f"tried {', '.join(self._tried_addresses) or 'no address'}; received {self.received_bytes} bytes"
+        )
         if self._aborted:
-            return CheckpointError(f"aborted: fetching {self._what} ({progress})")
+            return CheckpointError(f"aborted: fetching {self._description} ({progress})")
         if isinstance(error, TimeoutError):
             reason = f"no progress for {self._timeout_s:g} s"
         else:
             reason = str(error) or type(error).__name__
         if isinstance(error, OSError) and not (self.local_address or isinstance(error, ConnectionError)):
             reason += f"; if that address is unreachable from here, set {HEAL_IFNAME.name} on all replicas"
-        return CheckpointError(f"cannot fetch {self._what}: {reason} ({progress})")
+        return CheckpointError(f"cannot fetch {self._description}: {reason} ({progress})")
 
 
 def _parse(metadata: str) -> tuple[str, int, str]:
@@ -196,8 +204,8 @@ def _finish_connecting(sock: socket.socket, timeout_s: float) -> None:
     _raise_if(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
 
 
-def _raise_if(error_number: int, but: int = 0) -> None:
-    if error_number not in (0, but):
+def _raise_if(error_number: int, ignore: int = 0) -> None:
+    if error_number not in (0, ignore):
         raise OSError(error_number, os.strerror(error_number))
 
 

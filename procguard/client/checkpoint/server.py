@@ -37,13 +37,13 @@ from typing import Any
 
 from procguard.client.checkpoint.stream import Encoded, encode
 from procguard.system.peer_ports import listen
-from procguard.system.servers import PromptRequests
+from procguard.system.servers import DeadlineRequestHandler
 
 PATH_PREFIX = "/checkpoint/"
 STEP_HEADER = "ProcGuard-Step"
 WAIT_HEADER = "ProcGuard-Wait"
 MANIFEST_QUERY, OMIT_QUERY = "manifest", "omit="
-NOT_YET = 425
+HTTP_TOO_EARLY = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
 TRANSFER_COUNT_MAX = 4  # transfers share one network card, so requests beyond this number wait
@@ -74,11 +74,11 @@ class Rejection:
     reason: str
 
 
-def omitting(buffers: set[int]) -> str:
+def format_omit_query(buffers: set[int]) -> str:
     return f"{OMIT_QUERY}{sum(1 << each for each in buffers):x}"
 
 
-def omitted_in(query: str) -> set[int]:
+def parse_omit_query(query: str) -> set[int]:
     """Return the indices of the arrays to omit. Raises ``ValueError`` for an unknown query."""
     if query in ("", MANIFEST_QUERY):
         return set()
@@ -96,17 +96,17 @@ class CheckpointSource:
         self._changed = threading.Condition()
         self._tokens: deque[str] = deque(maxlen=TOKEN_COUNT_MAX)
         self._published: Publication | None = None
-        self._sending: set[socket.socket] = set()
-        self._aborted: tuple[str, ...] = ()
+        self._active_connections: set[socket.socket] = set()
+        self._aborted_tokens: tuple[str, ...] = ()
         self._closed = False
-        self._ended = 0
+        self._finished_transfers = 0
         """Successful and failed transfers since the last ``publish``."""
-        self.sent_at = 0.0
+        self.last_progress_at = 0.0
         self._server = _Server(self, listen(address, port, CONNECTION_COUNT_MAX))
-        self._accepting = threading.Thread(
+        self._accept_thread = threading.Thread(
             target=self._server.serve_forever, name="procguard-checkpoint", daemon=True
         )
-        self._accepting.start()
+        self._accept_thread.start()
 
     @property
     def port(self) -> int:
@@ -121,13 +121,15 @@ class CheckpointSource:
 
     def publish(self, publication: Publication) -> None:
         with self._changed:
-            self._published, self._ended = publication, 0
+            self._published, self._finished_transfers = publication, 0
             self._changed.notify_all()
 
-    def await_ended(self, count: int, timeout_s: float) -> bool:
+    def wait_for_transfers(self, count: int, timeout_s: float) -> bool:
         """Wait until ``count`` transfers finish or ``withdraw`` is called. Return False on a timeout."""
         with self._changed:
-            return self._changed.wait_for(lambda: self._ended >= count or self._published is None, timeout_s)
+            return self._changed.wait_for(
+                lambda: self._finished_transfers >= count or self._published is None, timeout_s
+            )
 
     def withdraw(self, timeout_s: float) -> None:
         """Stop serving the state, and wait for the running transfers to finish.
@@ -136,24 +138,24 @@ class CheckpointSource:
         """
         with self._changed:
             self._published = None
-            sent_at = time.monotonic()
+            last_progress_at = time.monotonic()
             while not self._changed.wait_for(
-                lambda: not self._sending, sent_at + timeout_s - time.monotonic()
+                lambda: not self._active_connections, last_progress_at + timeout_s - time.monotonic()
             ):
-                if self.sent_at <= sent_at:
-                    count = len(self._sending)
+                if self.last_progress_at <= last_progress_at:
+                    count = len(self._active_connections)
                     _log.warning(
                         "canceled %d checkpoint transfers after %g s without progress", count, timeout_s
                     )
                     self._disconnect_all()
                     return
-                sent_at = self.sent_at
+                last_progress_at = self.last_progress_at
 
     def abort(self) -> None:
         """Cancel running transfers, and reject all requests that use a token issued so far."""
         with self._changed:
             self._published = None
-            self._aborted = tuple(self._tokens)
+            self._aborted_tokens = tuple(self._tokens)
             self._disconnect_all()
             self._changed.notify_all()
 
@@ -163,7 +165,7 @@ class CheckpointSource:
         with suppress(OSError):
             self._server.socket.shutdown(socket.SHUT_RDWR)  # wakes the accepting thread
         self._server.shutdown()
-        self._accepting.join()
+        self._accept_thread.join()
         self._server.server_close()
 
     def close_inherited(self) -> None:
@@ -172,7 +174,7 @@ class CheckpointSource:
         The lock is replaced, because one of the parent's threads may have held it during the fork.
         """
         self._changed = threading.Condition()
-        self._sending = set()
+        self._active_connections = set()
         for sock in (self._server.socket, *self._server.connections):
             with suppress(OSError):
                 os.close(sock.detach())
@@ -188,31 +190,31 @@ class CheckpointSource:
             self._changed.wait_for(lambda: self._decide(token, step, is_transfer), wait_s)
             decision = self._decide(token, step, is_transfer)
             if isinstance(decision, Publication):
-                self._sending.add(connection)
+                self._active_connections.add(connection)
             if decision is None and self._published is not None and self._published.encoded is None:
-                return Rejection(NOT_YET, "the source is still fetching its part")
+                return Rejection(HTTP_TOO_EARLY, "the source is still fetching its part")
             return decision or Rejection(503, f"the source had no state to serve within {wait_s:g} s")
 
     def release(self, connection: socket.socket, *, is_transfer: bool = True) -> None:
         with self._changed:
-            self._sending.discard(connection)
-            self._ended += is_transfer
+            self._active_connections.discard(connection)
+            self._finished_transfers += is_transfer
             self._changed.notify_all()
 
     def _decide(self, token: str, step: int, is_transfer: bool) -> Publication | Rejection | None:
         published = self._published
         if not any(hmac.compare_digest(token.encode(), known.encode()) for known in self._tokens):
             return Rejection(403, "the token is invalid or has expired")
-        if token in self._aborted or self._closed:
+        if token in self._aborted_tokens or self._closed:
             return Rejection(503, "the source aborted")
         if published is not None and published.step != step:
             return Rejection(409, f"the source serves step {published.step}, not step {step}")
         if published is None or not is_transfer:
             return published
-        return published if published.encoded and len(self._sending) < TRANSFER_COUNT_MAX else None
+        return published if published.encoded and len(self._active_connections) < TRANSFER_COUNT_MAX else None
 
     def _disconnect_all(self) -> None:
-        for sock in self._sending:
+        for sock in self._active_connections:
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)  # unlike close(), this unblocks a send
 
@@ -248,7 +250,7 @@ class _Server(ThreadingTCPServer):
         _log.log(level, "checkpoint connection from %s ended: %r", client_address[0], error)
 
 
-class _RequestHandler(PromptRequests):
+class _RequestHandler(DeadlineRequestHandler):
     server: _Server
     protocol_version = "HTTP/1.1"
     default_request_version = "HTTP/1.1"  # so that a request without a version also gets a status line
@@ -259,20 +261,24 @@ class _RequestHandler(PromptRequests):
 
     def do_GET(self) -> None:
         if not self.path.startswith(PATH_PREFIX):
-            return self._answer(404, "ProcGuard serves checkpoints on this port, and nothing else")
+            return self._send_text_response(
+                404, "ProcGuard serves checkpoints on this port, and nothing else"
+            )
         try:
             step, wait_s = int(self.headers[STEP_HEADER]), float(self.headers[WAIT_HEADER])
         except (TypeError, ValueError):
-            return self._answer(400, f"{STEP_HEADER} and {WAIT_HEADER} must be numbers")
+            return self._send_text_response(400, f"{STEP_HEADER} and {WAIT_HEADER} must be numbers")
         token, _, query = self.path[len(PATH_PREFIX) :].partition("?")
         is_transfer, wait_s = query != MANIFEST_QUERY, max(0.0, min(WAIT_S_MAX, wait_s))
         try:
-            omitted = omitted_in(query)
+            omitted = parse_omit_query(query)
         except ValueError:
-            return self._answer(400, f"the query must be {MANIFEST_QUERY} or {OMIT_QUERY}<hexadecimal mask>")
+            return self._send_text_response(
+                400, f"the query must be {MANIFEST_QUERY} or {OMIT_QUERY}<hexadecimal mask>"
+            )
         decision = self.server.source.admit(token, step, wait_s, self.connection, is_transfer=is_transfer)
         if isinstance(decision, Rejection):
-            return self._answer(decision.status, decision.reason)
+            return self._send_text_response(decision.status, decision.reason)
         try:
             encoded = decision.encoded if is_transfer else encode(decision.manifest())
             assert encoded is not None
@@ -291,7 +297,7 @@ class _RequestHandler(PromptRequests):
         self.connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(*divmod(stall_us, 10**6))
         )
-        self._begin(200, "application/octet-stream", encoded.length_bytes)
+        self._send_headers(200, "application/octet-stream", encoded.length_bytes)
         try:
             for part in encoded.parts():
                 self._send(memoryview(part).cast("B"))
@@ -303,20 +309,20 @@ class _RequestHandler(PromptRequests):
     def _send(self, part: memoryview) -> None:
         if len(part) < WRITE_BUFFER_BYTES:
             self.wfile.write(part)
-            self.server.source.sent_at = time.monotonic()
+            self.server.source.last_progress_at = time.monotonic()
             return
         self.wfile.flush()
         rest = part
         while rest:  # on a slow link, send() can time out after a partial write
             rest = rest[self.connection.send(rest) :]
-            self.server.source.sent_at = time.monotonic()
+            self.server.source.last_progress_at = time.monotonic()
 
-    def _answer(self, status: int, reason: str) -> None:
+    def _send_text_response(self, status: int, reason: str) -> None:
         text = reason.encode()
-        self._begin(status, "text/plain; charset=utf-8", len(text))
+        self._send_headers(status, "text/plain; charset=utf-8", len(text))
         self.wfile.write(text)
 
-    def _begin(self, status: int, content_type: str, length_bytes: int) -> None:
+    def _send_headers(self, status: int, content_type: str, length_bytes: int) -> None:
         self.send_response(status)
         self.send_header("Content-Type", content_type)
         self.send_header("Content-Length", str(length_bytes))
@@ -325,7 +331,7 @@ class _RequestHandler(PromptRequests):
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
         """Reject a malformed request. The status is never 5xx, because the error is the client's."""
-        self._answer(code if code < 500 else 400, "invalid checkpoint request")
+        self._send_text_response(code if code < 500 else 400, "invalid checkpoint request")
 
     def log_message(self, format: str, *args: Any) -> None:
         """Suppress the access log, which would contain the token."""

@@ -17,16 +17,18 @@ from procguard.errors import UsageError
 _MARKER = "procguard.shard"
 
 
-def _module() -> Any:
-    return sys.modules.get("torch.distributed.tensor" if _is_public() else "torch.distributed._tensor")
+def _dtensor_module() -> Any:
+    return sys.modules.get(
+        "torch.distributed.tensor" if _has_public_dtensor_api() else "torch.distributed._tensor"
+    )
 
 
-def _is_public() -> bool:
+def _has_public_dtensor_api() -> bool:
     return hasattr(sys.modules.get("torch.distributed.tensor"), "DTensor")  # since PyTorch 2.5
 
 
 def is_dtensor(value: Any) -> bool:
-    return hasattr(value, "placements") and isinstance(value, getattr(_module(), "DTensor", ()))
+    return hasattr(value, "placements") and isinstance(value, getattr(_dtensor_module(), "DTensor", ()))
 
 
 def local(value: Any) -> Any:
@@ -94,33 +96,35 @@ class Unpacker:
         local_state: this rank's current state, flattened into a mapping from key path to value.
     """
 
-    def __init__(self, own: dict[str, Any]) -> None:
-        self._own = own
-        tensors = [value for value in own.values() if is_dtensor(value)]
-        self._examples = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
+    def __init__(self, local_state: dict[str, Any]) -> None:
+        self._local_state = local_state
+        tensors = [value for value in local_state.values() if is_dtensor(value)]
+        self._dtensor_by_mesh = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
         self._placements = {repr(each): each for tensor in tensors for each in tensor.placements}
         self._tensors_per_storage = Counter(
-            _memory(value) for value in own.values() if hasattr(value, "untyped_storage")
+            _device_storage_ptr(value) for value in local_state.values() if hasattr(value, "untyped_storage")
         )
-        self._optimizers = tuple(f"{path}state." for path, each in own.items() if _is_optimizer_state(each))
-        self._moved: dict[int, Any] = {}
+        self._optimizer_path_prefixes = tuple(
+            f"{path}state." for path, each in local_state.items() if _is_optimizer_state(each)
+        )
+        self._device_copies: dict[int, Any] = {}
         self._writes: list[tuple[Any, Any]] = []
 
     def unpack(self, path: str, value: Any) -> Any:
         """Invert ``pack``. Raises ``UsageError`` if this rank shards the tensor differently."""
-        own = self._own.get(path)
+        own = self._local_state.get(path)
         theirs = value[_MARKER] if is_packed(value) else _layout(value)
         if own is not None and value is not None and _layout(own) != theirs:
             raise _mismatch(path, theirs, _layout(own))
         if not is_packed(value):
             is_tensor = type(own) is type(value) and hasattr(own, "untyped_storage")
             return (
-                self._placed(value, own, value.device)
-                if is_tensor and path.startswith(self._optimizers)
+                self._reuse_or_move(value, own, value.device)
+                if is_tensor and path.startswith(self._optimizer_path_prefixes)
                 else value
             )
         # Optimizer state is created lazily, so this rank may have no tensor at this path yet.
-        api, example = _module(), self._examples.get(value["mesh"])
+        api, example = _dtensor_module(), self._dtensor_by_mesh.get(value["mesh"])
         if example is None:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
         common = [api.Replicate(), api.Partial(), api.Partial("avg")]
@@ -137,27 +141,27 @@ class Unpacker:
             stride=tuple(value["stride"]),
         )
         device = local(example if own is None else own).device  # CPU if the shard is offloaded
-        return distributed_like(layout, self._placed(value["local"], local(own), device))
+        return distributed_like(layout, self._reuse_or_move(value["local"], local(own), device))
 
     def write(self) -> None:
         """Copy the peer's values into the reused tensors. Call it once, after the whole state is unpacked."""
         for own, fetched in self._writes:
             own.copy_(fetched)
 
-    def _placed(self, fetched: Any, own: Any, device: Any) -> Any:
+    def _reuse_or_move(self, fetched: Any, own: Any, device: Any) -> Any:
         is_reusable = (
             own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
         )
         # Do not overwrite tensors that share a storage, because their values may differ on the peer.
-        if is_reusable and self._tensors_per_storage[_memory(own)] == 1:
+        if is_reusable and self._tensors_per_storage[_device_storage_ptr(own)] == 1:
             self._writes.append((own.detach(), fetched))
             return own.detach()
-        if id(fetched) not in self._moved:  # tied weights arrive as one tensor
-            self._moved[id(fetched)] = fetched.to(device)
-        return self._moved[id(fetched)]
+        if id(fetched) not in self._device_copies:  # tied weights arrive as one tensor
+            self._device_copies[id(fetched)] = fetched.to(device)
+        return self._device_copies[id(fetched)]
 
 
-def _memory(tensor: Any) -> int | None:
+def _device_storage_ptr(tensor: Any) -> int | None:
     shard = local(tensor)
     return None if shard.is_cpu else shard.untyped_storage().data_ptr()
 

@@ -27,7 +27,7 @@ def manifest_of(encoded: Encoded) -> Manifest:
     """Build a manifest. Each ID is a digest plus a counter, so that IDs are unique within one state."""
     manifest: Manifest = []
     seen: Counter[int] = Counter()
-    with encoded.reading():
+    with encoded.use_cuda_stream():
         for value, length in encoded.buffers():
             name = ""
             if length >= SHARED_BYTES_MIN and type(value) is not bytes:
@@ -38,7 +38,7 @@ def manifest_of(encoded: Encoded) -> Manifest:
     return manifest
 
 
-def checked_manifest(received: Any) -> Manifest:
+def validate_manifest(received: Any) -> Manifest:
     if type(received) is not list or not all(
         type(each) is tuple and [*map(type, each)] == [str, int] for each in received
     ):
@@ -46,7 +46,7 @@ def checked_manifest(received: Any) -> Manifest:
     return received
 
 
-def fetchers(manifests: Sequence[Manifest]) -> dict[str, int]:
+def assign_downloads(manifests: Sequence[Manifest]) -> dict[str, int]:
     """Choose the rank that downloads each shared array, balancing the number of bytes per rank."""
     needed_by: dict[tuple[str, int], list[int]] = {}
     for rank, manifest in enumerate(manifests):

@@ -19,10 +19,10 @@ from typing import Any
 
 from msgspec import msgpack
 
-from procguard.client.checkpoint.stream import DEPTH_MAX, described
+from procguard.client.checkpoint.stream import DEPTH_MAX, encode_leaf
 
 ROW_BYTES = 4 << 10
-PIECE_ROWS = 256
+BLOCK_ROWS = 256
 """Rows are summed in blocks of this size, which fit in the CPU cache."""
 SUM_BYTES = 8
 SUM_MAX = (1 << 8 * SUM_BYTES) - 1
@@ -32,7 +32,7 @@ DeviceSums = Callable[[Sequence[Any], int], Sequence[bytes]]
 Path = tuple[str | int, ...]
 
 
-def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) -> int:
+def state_sum(state: Any, excluded: Collection[str], device_sums: DeviceSums) -> int:
     """Return the checksum of ``state``.
 
     Args:
@@ -44,8 +44,8 @@ def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) ->
     """
     total = 0
     on_device = []
-    for path, value in _leaves(state, (), ".", [f".{name}." for name in left_out]):
-        node, memory = described(value, path)
+    for path, value in _leaves(state, (), ".", [f".{name}." for name in excluded]):
+        node, memory = encode_leaf(value, path)
         keys = [key if isinstance(key, int) else key.encode("utf-8", "surrogatepass") for key in path]
         known = blake2b(msgpack.encode([keys, node]), digest_size=SUM_BYTES)
         if memory is None:
@@ -56,7 +56,7 @@ def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) ->
         elif type(value) is bytes:
             known.update(value)
         else:
-            known.update(rows_and_columns(memory()))
+            known.update(row_and_column_sums(memory()))
         total += int.from_bytes(known.digest(), "big")
     if on_device:
         sums = device_sums([value for _, value in on_device], ROW_BYTES)
@@ -66,9 +66,9 @@ def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) ->
     return total & SUM_MAX
 
 
-def _leaves(value: Any, path: Path, name: str, left_out: Sequence[str]) -> Iterator[tuple[Path, Any]]:
+def _leaves(value: Any, path: Path, name: str, excluded: Sequence[str]) -> Iterator[tuple[Path, Any]]:
     """Yield each leaf with its path. ``name`` is ``path`` as a string, such as ``".model.bias."``."""
-    if any(each in name for each in left_out):
+    if any(each in name for each in excluded):
         return
     children: Any = None
     if len(path) < DEPTH_MAX:  # a deeper container is yielded as a leaf, and rejected later
@@ -80,10 +80,10 @@ def _leaves(value: Any, path: Path, name: str, left_out: Sequence[str]) -> Itera
         yield path, value
         return
     for key, child in children:
-        yield from _leaves(child, (*path, key), f"{name}{key}.", left_out)
+        yield from _leaves(child, (*path, key), f"{name}{key}.", excluded)
 
 
-def rows_and_columns(memory: memoryview) -> bytes:
+def row_and_column_sums(memory: memoryview) -> bytes:
     """Return the row sums, the column sums and the bytes after the last whole row."""
     rows, rest = divmod(len(memory), ROW_BYTES)
     tail = bytes(memory[len(memory) - rest :])
@@ -92,8 +92,8 @@ def rows_and_columns(memory: memoryview) -> bytes:
     numpy = sys.modules["numpy"]  # already imported if an array exists
     words = numpy.frombuffer(memory, "<u8", rows * ROW_BYTES // 8).reshape(rows, -1)
     of_rows, of_columns = numpy.empty(rows, "<u8"), numpy.zeros(words.shape[1], "<u8")
-    for start in range(0, rows, PIECE_ROWS):
-        piece = words[start : start + PIECE_ROWS]
-        numpy.add.reduce(piece, axis=1, out=of_rows[start : start + PIECE_ROWS])
+    for start in range(0, rows, BLOCK_ROWS):
+        piece = words[start : start + BLOCK_ROWS]
+        numpy.add.reduce(piece, axis=1, out=of_rows[start : start + BLOCK_ROWS])
         of_columns += numpy.add.reduce(piece, axis=0)
     return b"".join((of_rows.tobytes(), of_columns.tobytes(), tail))

@@ -48,7 +48,7 @@ def is_under(path: str, names: Collection[str]) -> bool:
     return any(f".{name}." in path for name in names)
 
 
-def assigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
+def find_reassigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
     """Compare two snapshots of a state, and return the path of the first reassigned number or string.
 
     Returns None if there is none. Floats are compared by identity, to detect a learning rate that was set

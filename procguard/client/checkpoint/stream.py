@@ -53,9 +53,9 @@ from procguard.errors import CheckpointError, UnsupportedState
 # Chunk sizes must be multiples of PAGE_BYTES. Sends are large, so that the GIL is reacquired less often.
 # Reads are small, so that the data is still in the CPU cache when it is checksummed (2.9 GB/s over loopback,
 # compared with 2.0 GB/s for 16 MiB reads).
-SENT_BYTES = 16 << 20
+SEND_CHUNK_BYTES = 16 << 20
 READ_BYTES = 1 << 20
-AHEAD_BYTES = 8 << 20
+PREPARE_AHEAD_BYTES = 8 << 20
 PAGE_BYTES = 4 << 10
 HEADER_BYTES_MAX = 64 << 20  # limits the memory that decoding the structure can allocate
 ELEMENTS_MAX = 1 << 63  # see _element_count
@@ -75,7 +75,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")  # surrogates occur in file names, bu
 _NUMPY_DTYPE = re.compile(r"[<>|][biufcmMSU][0-9]{1,9}(\[[0-9a-zA-Z]{1,16}\])?")
 _TORCH_DTYPE = re.compile(r"(bool|u?int|b?float|complex)[0-9]*(_[0-9a-z]+)?")  # excludes quantized dtypes
 _NUMPY_KINDS = "biufcmMSU"  # not O (pointers), V (structured), T (variable width)
-_ALLOWED = (
+_SUPPORTED_TYPES_TEXT = (
     "None, bool, int, float, str, bytes, list, tuple, dict with str or int keys, "
     "numpy arrays and scalars of plain dtypes, dense torch tensors"
 )
@@ -125,22 +125,22 @@ class Encoded:
         """Return the array or ``bytes`` object in each buffer, and its length."""
         return [(buffer.value, buffer.length) for buffer in self._buffers]
 
-    def reading(self) -> AbstractContextManager[Any]:
+    def use_cuda_stream(self) -> AbstractContextManager[Any]:
         return in_stream(self._cuda_stream)
 
     def without(self, omitted: Collection[int]) -> Encoded:
         """Return a copy in which the buffers at the ``omitted`` indices are empty."""
         buffers = [_EMPTY if index in omitted else each for index, each in enumerate(self._buffers)]
-        return _framed(self._structure, buffers, self._cuda_stream)
+        return _build_encoded(self._structure, buffers, self._cuda_stream)
 
     def parts(self) -> Iterator[memoryview]:
         """Yield the byte stream in chunks, reading the arrays lazily."""
         yield memoryview(self._head)
         for buffer in self._buffers:
-            with self.reading():
+            with self.use_cuda_stream():
                 raw = buffer.raw()
             checksum = 0
-            for chunk in _chunks(raw, SENT_BYTES):
+            for chunk in _chunks(raw, SEND_CHUNK_BYTES):
                 checksum = buffer.checksum(chunk, checksum)
                 yield chunk
             yield memoryview(_CHECKSUM.pack(checksum))
@@ -153,10 +153,10 @@ def encode(state: Any) -> Encoded:
     """
     encoder = _Encoder()
     structure = encoder.node(state)
-    return _framed(structure, encoder.buffers, current_stream())
+    return _build_encoded(structure, encoder.buffers, current_stream())
 
 
-def _framed(structure: Any, buffers: list[_Buffer], cuda_stream: Any) -> Encoded:
+def _build_encoded(structure: Any, buffers: list[_Buffer], cuda_stream: Any) -> Encoded:
     lengths = [buffer.length for buffer in buffers]
     header = msgpack.encode([structure, lengths])
     if len(header) > HEADER_BYTES_MAX:
@@ -195,7 +195,7 @@ def decode(
     return state
 
 
-def described(value: Any, path: Sequence[str | int]) -> tuple[Any, Callable[[], memoryview] | None]:
+def encode_leaf(value: Any, path: Sequence[str | int]) -> tuple[Any, Callable[[], memoryview] | None]:
     """Encode a single value. Return its structure and a getter for its buffer, if it has one.
 
     Raises ``UnsupportedState``. ``path`` is used only in the error message.
@@ -224,7 +224,7 @@ class _Encoder:
         if kind is str:
             return ["str", value.encode("utf-8", "surrogatepass")] if _SURROGATE.search(value) else value
         if kind is int:
-            return value if -(1 << 63) <= value < 1 << 64 else ["int", _digits(value)]
+            return value if -(1 << 63) <= value < 1 << 64 else ["int", _int_to_bytes(value)]
         if kind is bytes:
             self.buffers.append(_Buffer(len(value), lambda: memoryview(value), zlib.crc32, value))
             return ["bytes"]
@@ -232,14 +232,14 @@ class _Encoder:
             return [kind.__name__, *(self._child(i, item) for i, item in enumerate(value))]
         if kind in (dict, OrderedDict, Counter):
             return [kind.__name__, *self._pairs(value)]
-        if kind is _loaded("numpy", "ndarray"):
+        if kind is _type_if_imported("numpy", "ndarray"):
             return self._ndarray(value)
-        if isinstance(value, _loaded("numpy", "generic")):
+        if isinstance(value, _type_if_imported("numpy", "generic")):
             return ["numpy_scalar", self._ndarray(sys.modules["numpy"].asarray(value))]
-        if kind is _loaded("torch", "Tensor") or kind is _loaded("torch.nn", "Parameter"):
+        if kind is _type_if_imported("torch", "Tensor") or kind is _type_if_imported("torch.nn", "Parameter"):
             return self._tensor(value)
         if kind is Omitted:  # add an empty buffer, so that later buffers keep their indices
-            if not self._same(value):
+            if not self._deduplicate(value):
                 self.buffers.append(_EMPTY)
             return None
         raise self._unsupported(f"object of type {kind.__module__}.{kind.__qualname__}")
@@ -265,10 +265,10 @@ class _Encoder:
         if array.dtype.kind not in _NUMPY_KINDS:
             raise self._unsupported(f"numpy array of dtype {array.dtype}")
         form = array.dtype.str, array.shape, array.strides
-        if array.nbytes and (same := self._same(array.ctypes.data, *form)):
+        if array.nbytes and (same := self._deduplicate(array.ctypes.data, *form)):
             return same
         fortran = bool(array.flags.f_contiguous and not array.flags.c_contiguous)
-        self.buffers.append(_Buffer(array.nbytes, partial(_ndarray_bytes, array), _sums_of_pages, array))
+        self.buffers.append(_Buffer(array.nbytes, partial(_ndarray_bytes, array), _array_checksum, array))
         return ["ndarray", array.dtype.str, list(array.shape), fortran]
 
     def _tensor(self, tensor: Any) -> list[Any]:
@@ -276,12 +276,12 @@ class _Encoder:
             raise self._unsupported(f"torch tensor that is not dense ({tensor.layout}, {tensor.dtype})")
         length = tensor.numel() * tensor.element_size()
         form = tensor.dtype, tensor.shape, tensor.stride(), tensor.is_conj(), tensor.is_neg()
-        if length and (same := self._same(tensor.device, tensor.data_ptr(), *form)):
+        if length and (same := self._deduplicate(tensor.device, tensor.data_ptr(), *form)):
             return same
-        self.buffers.append(_Buffer(length, partial(_tensor_bytes, tensor), _sums_of_pages, tensor))
+        self.buffers.append(_Buffer(length, partial(_tensor_bytes, tensor), _array_checksum, tensor))
         return ["tensor", str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
 
-    def _same(self, *place: Hashable) -> list[Any] | None:
+    def _deduplicate(self, *place: Hashable) -> list[Any] | None:
         """Return a ``["same", index]`` reference if the array was already encoded. Otherwise record it."""
         buffer = self._indices.setdefault(place, len(self.buffers))
         return ["same", buffer] if buffer < len(self.buffers) else None
@@ -290,7 +290,7 @@ class _Encoder:
         keys = [f"[{key!r}]" for key in self._path]
         if len(keys) > _PATH_SEGMENTS_MAX:
             keys[_PATH_SEGMENTS_MAX // 2 : -_PATH_SEGMENTS_MAX // 2] = ["..."]
-        return UnsupportedState(f"state{''.join(keys)}: {problem}; allowed are {_ALLOWED}")
+        return UnsupportedState(f"state{''.join(keys)}: {problem}; allowed are {_SUPPORTED_TYPES_TEXT}")
 
 
 class _Decoder:
@@ -303,8 +303,8 @@ class _Decoder:
         self._read_into = read_into
         self._prepare = prepare
         self._lengths = lengths
-        self._used = 0
-        self._arrays: dict[int, Any] = {}
+        self._buffers_read = 0
+        self._arrays_by_index: dict[int, Any] = {}
 
     def node(self, node: Any, depth: int) -> Any:
         if node is None or isinstance(node, (bool, int, float, str)):
@@ -322,7 +322,7 @@ class _Decoder:
             case ["int", bytes(digits)]:
                 return int.from_bytes(digits, "big", signed=True)
             case ["str", bytes(raw)]:
-                return _text(raw)
+                return _decode_str(raw)
             case ["bytes"]:
                 return self._bytes()
             case ["ndarray", str(dtype), list(shape), bool(fortran)]:
@@ -331,13 +331,15 @@ class _Decoder:
                 return self._ndarray(dtype, [], False)[()]
             case ["tensor", str(dtype), list(shape)]:
                 return self._tensor(dtype, shape)
-            case ["same", int(buffer)] if buffer in self._arrays:
-                return self._arrays[buffer]
+            case ["same", int(buffer)] if buffer in self._arrays_by_index:
+                return self._arrays_by_index[buffer]
         raise _malformed("unknown tag in the structure")
 
     def finish(self) -> None:
-        if self._used != len(self._lengths):
-            raise _malformed(f"{len(self._lengths) - self._used} buffers that the structure does not name")
+        if self._buffers_read != len(self._lengths):
+            raise _malformed(
+                f"{len(self._lengths) - self._buffers_read} buffers that the structure does not name"
+            )
 
     def _pairs(self, nodes: list[Any], depth: int) -> Iterator[tuple[Any, Any]]:
         seen = set()
@@ -354,7 +356,7 @@ class _Decoder:
         if self._next_length():
             raise _malformed("it holds a buffer that was to be omitted")
         self._fill(memoryview(b""), zlib.crc32, _no_prepare)
-        placeholder = self._arrays[self._used - 1] = Omitted(self._used - 1)
+        placeholder = self._arrays_by_index[self._buffers_read - 1] = Omitted(self._buffers_read - 1)
         return placeholder
 
     def _bytes(self) -> bytes:
@@ -368,9 +370,9 @@ class _Decoder:
         return target.getvalue()
 
     def _ndarray(self, dtype_name: str, shape: list[Any], fortran: bool) -> Any:
-        if self._used in self._omitted:
+        if self._buffers_read in self._omitted:
             return self._omit()
-        numpy = _imported("numpy")
+        numpy = _import_module("numpy")
         length = self._next_length()
         try:
             dtype = numpy.dtype(dtype_name) if _NUMPY_DTYPE.fullmatch(dtype_name) else None
@@ -379,14 +381,14 @@ class _Decoder:
             array = numpy.ndarray(shape, dtype, order="F" if fortran else "C")
         except (TypeError, ValueError, OverflowError, MemoryError) as error:
             raise _malformed(f"numpy array that cannot be made: {error}") from error
-        self._fill(_ndarray_bytes(array), _sums_of_pages, self._prepare)
-        self._arrays[self._used - 1] = array
+        self._fill(_ndarray_bytes(array), _array_checksum, self._prepare)
+        self._arrays_by_index[self._buffers_read - 1] = array
         return array
 
     def _tensor(self, dtype_name: str, shape: list[Any]) -> Any:
-        if self._used in self._omitted:
+        if self._buffers_read in self._omitted:
             return self._omit()
-        torch = _imported("torch")
+        torch = _import_module("torch")
         length = self._next_length()
         try:
             dtype = vars(torch).get(dtype_name) if _TORCH_DTYPE.fullmatch(dtype_name) else None
@@ -396,28 +398,30 @@ class _Decoder:
             view = _tensor_bytes(tensor)
         except (TypeError, ValueError, OverflowError, MemoryError, RuntimeError) as error:
             raise _malformed(f"torch tensor that cannot be made: {error}") from error
-        self._fill(view, _sums_of_pages, self._prepare)
-        self._arrays[self._used - 1] = tensor
+        self._fill(view, _array_checksum, self._prepare)
+        self._arrays_by_index[self._buffers_read - 1] = tensor
         return tensor
 
     def _next_length(self) -> int:
-        if self._used == len(self._lengths):
+        if self._buffers_read == len(self._lengths):
             raise _malformed("the structure names more buffers than there are")
-        self._used += 1
-        return self._lengths[self._used - 1]
+        self._buffers_read += 1
+        return self._lengths[self._buffers_read - 1]
 
     def _fill(self, view: memoryview, checksum_of: Checksum, prepare: Prepare) -> None:
         if len(view) > READ_BYTES:
-            prepare(view[:AHEAD_BYTES])
+            prepare(view[:PREPARE_AHEAD_BYTES])
         checksum = 0
         for start in range(0, len(view), READ_BYTES):
-            if ahead := view[start + AHEAD_BYTES :][:READ_BYTES]:
+            if ahead := view[start + PREPARE_AHEAD_BYTES :][:READ_BYTES]:
                 prepare(ahead)
             piece = view[start : start + READ_BYTES]
             self._read_into(piece)
             checksum = checksum_of(piece, checksum)
         if _read(self._read_into, _CHECKSUM.size) != _CHECKSUM.pack(checksum):
-            raise CheckpointError(f"corrupted state: the checksum of buffer {self._used - 1} does not match")
+            raise CheckpointError(
+                f"corrupted state: the checksum of buffer {self._buffers_read - 1} does not match"
+            )
 
 
 def _read_header(read_into: ReadInto, length_bytes: int) -> tuple[Any, list[int]]:
@@ -453,7 +457,7 @@ def _chunks(view: memoryview, length: int) -> Iterator[memoryview]:
     return (view[start : start + length] for start in range(0, len(view), length))
 
 
-def _sums_of_pages(piece: memoryview, checksum: int) -> int:
+def _array_checksum(piece: memoryview, checksum: int) -> int:
     """Update an array's running checksum. Requires NumPy, which is why ``bytes`` objects use plain CRC-32."""
     pages, rest = divmod(len(piece), PAGE_BYTES)
     if pages:
@@ -495,23 +499,23 @@ def _element_count(shape: list[Any]) -> int:
     return count
 
 
-def _digits(value: int) -> bytes:
+def _int_to_bytes(value: int) -> bytes:
     return value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True)
 
 
-def _text(raw: bytes) -> str:
+def _decode_str(raw: bytes) -> str:
     try:
         return raw.decode("utf-8", "surrogatepass")
     except UnicodeDecodeError as error:
         raise _malformed("a text that is not UTF-8") from error
 
 
-def _loaded(module: str, name: str) -> Any:
+def _type_if_imported(module: str, name: str) -> Any:
     """Return a type without importing its module. The fallback, ``()``, never matches in ``isinstance``."""
     return getattr(sys.modules.get(module), name, ())
 
 
-def _imported(module: str) -> ModuleType:
+def _import_module(module: str) -> ModuleType:
     try:
         return importlib.import_module(module)
     except ImportError as error:

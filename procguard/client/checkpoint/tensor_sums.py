@@ -16,7 +16,7 @@ WORD_BYTES = 8
 def device_sums(tensors: Sequence[torch.Tensor], row_bytes: int) -> list[bytes]:
     """Return each tensor's row sums and column sums, followed by the bytes that do not fill a row."""
     with torch.no_grad():
-        parts = [_parts(tensor, row_bytes) for tensor in tensors]
+        parts = [_tensor_sums(tensor, row_bytes) for tensor in tensors]
         home = tensors[0].device  # the tensors may be on several devices
         together = torch.cat([part.to(home) for part in parts]).cpu().numpy().tobytes()
     sums = []
@@ -27,7 +27,7 @@ def device_sums(tensors: Sequence[torch.Tensor], row_bytes: int) -> list[bytes]:
     return sums
 
 
-def _parts(tensor: torch.Tensor, row_bytes: int) -> torch.Tensor:
+def _tensor_sums(tensor: torch.Tensor, row_bytes: int) -> torch.Tensor:
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8)
     rows = len(flat) // row_bytes
     tail = flat[rows * row_bytes :]

@@ -33,9 +33,9 @@ from procguard.client.checkpoint.server import (
     PATH_PREFIX,
     CheckpointSource,
     Publication,
-    omitting,
+    format_omit_query,
 )
-from procguard.client.checkpoint.sharing import Manifest, checked_manifest, fetchers, manifest_of
+from procguard.client.checkpoint.sharing import Manifest, assign_downloads, manifest_of, validate_manifest
 from procguard.client.checkpoint.state_tree import transform
 from procguard.client.checkpoint.stream import Omitted, encode
 from procguard.env import HEAL_IFNAME
@@ -141,9 +141,9 @@ class HTTPTransport:
     def await_transfers(self, count: int, timeout: timedelta) -> None:
         """Wait until ``count`` peers have fetched the state, or all transfers stall for ``timeout``."""
         active_at = time.monotonic()
-        while not self._source.await_ended(count, POLL_S):
-            if self._source.sent_at > active_at:
-                active_at = self._source.sent_at
+        while not self._source.wait_for_transfers(count, POLL_S):
+            if self._source.last_progress_at > active_at:
+                active_at = self._source.last_progress_at
                 self.on_progress()
             elif time.monotonic() - active_at > _seconds(timeout):
                 return
@@ -160,8 +160,8 @@ class HTTPTransport:
             _log.info(
                 "Received %.1f MB of state in %.2f s (%.1f MB/s) on interface %s (%s)",
                 megabytes,
-                fetch.seconds,
-                megabytes / max(fetch.seconds, 1e-9),
+                fetch.transfer_time_s,
+                megabytes / max(fetch.transfer_time_s, 1e-9),
                 interface_of(fetch.local_address, local_interfaces()) or "unknown",
                 fetch.local_address,
             )
@@ -188,12 +188,12 @@ class HTTPTransport:
             self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest))
 
         try:
-            manifest = checked_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
+            manifest = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
             offer(None, manifest)
-            manifests = [checked_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
-            fetcher, names = fetchers(manifests), [name for name, _ in manifest]
+            manifests = [validate_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
+            fetcher, names = assign_downloads(manifests), [name for name, _ in manifest]
             omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
-            state = self.recv_checkpoint(src_rank, f"{metadata}?{omitting(omitted)}", step, timeout)
+            state = self.recv_checkpoint(src_rank, f"{metadata}?{format_omit_query(omitted)}", step, timeout)
             arrays = zip(names, encode(state).buffers(), strict=False)
             offer({name: array for name, (array, _) in arrays if fetcher.get(name) == own}, manifest)
             shared: dict[str, Any] = {}
@@ -241,7 +241,7 @@ class HTTPTransport:
         if self._closed:
             raise CheckpointError("this checkpoint transport is shut down, or was inherited by a fork")
 
-    def _forked(self) -> None:
+    def _after_fork_in_child(self) -> None:
         # The lock is replaced, because another thread may have held it during the fork. Inherited sockets are
         # closed, because they would keep peers from detecting the parent's exit.
         self._lock = threading.Lock()
@@ -287,7 +287,7 @@ _transports: weakref.WeakSet[HTTPTransport] = weakref.WeakSet()
 
 def _close_inherited_transports() -> None:
     for transport in list(_transports):
-        transport._forked()
+        transport._after_fork_in_child()
 
 
 os.register_at_fork(after_in_child=_close_inherited_transports)

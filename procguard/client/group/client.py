@@ -21,10 +21,10 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple, Protocol, TypeVar
 
-from procguard.client.membership.requests import RETRY_LAST_S, describe_wait
-from procguard.client.membership.session import RETRY_FIRST_S, RetryTimer
+from procguard.client.membership.requests import RETRY_DELAY_MAX_S, describe_wait
+from procguard.client.membership.session import RETRY_DELAY_MIN_S, RetryTimer
 from procguard.errors import ProtocolError, QuorumForgone, QuorumTimeout, ReplicaGroupLost, UsageError
-from procguard.system.deadlines import Suspensions
+from procguard.system.deadlines import SuspensionDetector
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire.group_messages import (
@@ -43,9 +43,9 @@ from procguard.wire.messages import Cause, CauseKind, Incarnation, Participant
 
 _log = logging.getLogger(__name__)
 
-LOOKUP_AFTER = 2
+UNANSWERED_REQUESTS_BEFORE_LOOKUP = 2
 LOOKUP_TIMEOUT_S = 1.0
-LOOKUP_AGAIN_TIMEOUT_S = 0.2
+CONNECTED_LOOKUP_TIMEOUT_S = 0.2
 """Short, because replies from the server are not processed during an address lookup."""
 RECEIVE_MAX = 100
 
@@ -53,7 +53,7 @@ DECISION_GRACE_S = 2.0
 """How long ``vote`` keeps waiting for the commit decision after another rank has left."""
 REJOIN_WAIT_S = 60.0
 """How long to wait for the other ranks to rejoin after an eviction."""
-BLOCKED_S = 2.0
+BLOCKED_REPORT_S = 2.0
 """If a step fails on one rank, the other ranks may hang in a collective that it skipped.
 
 The failed rank waits for their votes for this many seconds plus one step time, and then asks the lighthouse
@@ -63,7 +63,7 @@ to evict the replica.
 # restarted. This happens only if the step time is known and another replica is ahead.
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
 
-A = TypeVar("A", GroupFormed, CommitDecision)
+ReplyT = TypeVar("ReplyT", GroupFormed, CommitDecision)
 
 
 class VotesMissing(ReplicaGroupLost):
@@ -73,7 +73,7 @@ class VotesMissing(ReplicaGroupLost):
 class VoteWait(NamedTuple):
     """Inputs that determine how long ``GroupClient.vote`` waits for the other ranks."""
 
-    limit_s: float = 0.0
+    extended_timeout_s: float = 0.0
     """A longer vote timeout, used if no other replica is ahead, because a restart could lose progress."""
     error: str = ""
     """The error with which the step failed on this rank, or empty."""
@@ -106,13 +106,13 @@ class _Stopwatch:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._began_at = clock()
-        self._suspensions = Suspensions(self._began_at)
+        self._suspensions = SuspensionDetector(self._began_at)
         self.evicted_after_s = inf
         """The value of ``elapsed_s()`` when the eviction was first noticed."""
 
     def elapsed_s(self) -> float:
         now = self._clock()
-        self._began_at += self._suspensions.since_last(now)
+        self._began_at += self._suspensions.tick(now)
         return now - self._began_at
 
 
@@ -136,7 +136,7 @@ class GroupClient:
         member: Member | None = None,
     ) -> None:
         self._member = member
-        self.left_behind_s = 0.0
+        self.stall_rejoin_wait_s = 0.0
         """Extends ``REJOIN_WAIT_S`` if the replica was evicted for making no progress.
 
         A rank that seems hung may just be slow, and may still rejoin.
@@ -153,12 +153,12 @@ class GroupClient:
         self._lock = threading.Lock()
         self._address: tuple[str, int] | None = None
         self._transport: MemberTransport | None = None
-        self._last: CommitDecision | None = None
-        self._formed: GroupFormed | None = None
+        self._last_decision: CommitDecision | None = None
+        self._last_quorum: GroupFormed | None = None
         self._waiting: GroupWaiting | None = None
-        self._loss: Exception | None = None
-        self._departure: Exception | None = None
-        self._departed_at = inf
+        self._abort_error: Exception | None = None
+        self._rank_left_error: Exception | None = None
+        self._rank_left_at = inf
         self._wakeup = Wakeup()
 
     def quorum(
@@ -187,19 +187,21 @@ class GroupClient:
             self._waiting, self._step = None, participant.step
             if self._member is not None:
                 self._member.begin_round(participant.round)
-            known = self._formed if can_reuse else None
+            known = self._last_quorum if can_reuse else None
             stands = StandingId(known.quorum.quorum_id, known.quorum.formation) if known else None
 
             def request() -> RankRequest:
                 ttl_s = max(0.0, timeout_s - wait.elapsed_s())
                 if self._member is None or self._member.incarnation == participant.incarnation:
-                    return RankRequest(self._group_rank, ttl_s, epoch, participant, self._last, stands)
+                    return RankRequest(
+                        self._group_rank, ttl_s, epoch, participant, self._last_decision, stands
+                    )
                 rejoined = participant._replace(incarnation=self._member.incarnation)
-                return RankRequest(self._group_rank, ttl_s, epoch, rejoined, self._last, None)
+                return RankRequest(self._group_rank, ttl_s, epoch, rejoined, self._last_decision, None)
 
-            def left_s() -> float:
-                if self._departure is not None:
-                    raise self._departure
+            def remaining_s() -> float:
+                if self._rank_left_error is not None:
+                    raise self._rank_left_error
                 if self._waiting is None or self._waiting.ranks:
                     self._check_rejoin(wait)
                 return timeout_s - wait.elapsed_s()
@@ -217,7 +219,7 @@ class GroupClient:
                     return known
                 return message if message.epoch >= epoch else None
 
-            formed = self._formed = self._run_request(request, match_reply, left_s)
+            formed = self._last_quorum = self._run_request(request, match_reply, remaining_s)
         if formed is None:
             raise QuorumTimeout(f"no quorum within {timeout_s + waited_s:g} s: {self._describe_wait()}")
         if self._eviction is not None and self._member is not None:
@@ -241,13 +243,13 @@ class GroupClient:
             ReplicaGroupLost: another rank has exited.
             VotesMissing: there was no decision in time.
         """
-        wait, (limit_s, error, step_s) = _Stopwatch(self._clock), limits or VoteWait()
+        wait, (extended_timeout_s, error, step_s) = _Stopwatch(self._clock), limits or VoteWait()
         blocked = f"failed with {error}, and the other ranks of the replica did not end the step"
         is_blocked = False
 
         def request() -> Vote:
             nonlocal is_blocked
-            if error and self._member is not None and wait.elapsed_s() > BLOCKED_S + step_s:
+            if error and self._member is not None and wait.elapsed_s() > BLOCKED_REPORT_S + step_s:
                 if not is_blocked:
                     _log.warning(
                         "Rank %d %s; they may be waiting for it in a collective", self._group_rank, blocked
@@ -261,12 +263,12 @@ class GroupClient:
         def match_reply(message: GroupMessage) -> CommitDecision | None:
             return message if isinstance(message, CommitDecision) and message.round == round else None
 
-        def left_s() -> float:
-            if self._departure is not None and self._clock() > self._departed_at + DECISION_GRACE_S:
-                raise self._departure
+        def remaining_s() -> float:
+            if self._rank_left_error is not None and self._clock() > self._rank_left_at + DECISION_GRACE_S:
+                raise self._rank_left_error
             self._check_rejoin(wait)
-            if not self._is_replaceable():
-                return max(timeout_s, limit_s) - wait.elapsed_s()
+            if not self._is_peer_ahead():
+                return max(timeout_s, extended_timeout_s) - wait.elapsed_s()
             if (
                 is_blocked
                 and step_s
@@ -278,42 +280,42 @@ class GroupClient:
             return timeout_s - wait.elapsed_s()
 
         with self._lock:
-            verdict = self._run_request(request, match_reply, left_s)
+            verdict = self._run_request(request, match_reply, remaining_s)
             if verdict is None:
                 raise VotesMissing(
                     f"the ranks of replica {self._name} did not all vote on a step within "
                     f"{wait.elapsed_s():.0f} s: restart the group"
                 )
-            self._last = verdict
+            self._last_decision = verdict
         return verdict.commits
 
-    def evicted(self, incarnation: Incarnation, cause: Cause) -> None:
+    def on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
         """Record that the lighthouse evicted this replica, so that the next call rejoins. Thread-safe."""
         self._eviction = _Eviction(incarnation, cause)
 
-    def left(self, error: Exception) -> None:
+    def on_rank_left(self, error: Exception) -> None:
         """Handle another rank's graceful exit. Pending and later ``quorum`` calls raise ``error``.
 
         ``vote`` raises only after ``DECISION_GRACE_S``: if the other rank exited because training is
         complete, the final commit decision may still be in flight to this rank.
         """
-        self._departure, self._departed_at = error, self._clock()
+        self._rank_left_error, self._rank_left_at = error, self._clock()
         self._wakeup.wake()
 
-    def lost(self, error: Exception) -> None:
+    def abort(self, error: Exception) -> None:
         """Make pending and later calls raise ``error``."""
-        if self._loss is None:
-            self._loss = error
+        if self._abort_error is None:
+            self._abort_error = error
             self._wakeup.wake()
 
     def close(self) -> None:
-        self.lost(UsageError("this Manager is shut down"))
+        self.abort(UsageError("this Manager is shut down"))
         with self._lock:
             if self._transport is not None:
                 self._transport.close()
             self._wakeup.close()
 
-    def _is_replaceable(self) -> bool:
+    def _is_peer_ahead(self) -> bool:
         return self._member is not None and (self._member.peer_step or 0) > self._step
 
     def _check_rejoin(self, wait: _Stopwatch) -> None:
@@ -321,8 +323,10 @@ class GroupClient:
         if (eviction := self._eviction) is None:
             return
         wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())
-        limit_s = max(REJOIN_WAIT_S, self.left_behind_s if eviction.cause.kind is CauseKind.STALLED else 0.0)
-        if wait.elapsed_s() > wait.evicted_after_s + limit_s and self._is_replaceable():
+        limit_s = max(
+            REJOIN_WAIT_S, self.stall_rejoin_wait_s if eviction.cause.kind is CauseKind.STALLED else 0.0
+        )
+        if wait.elapsed_s() > wait.evicted_after_s + limit_s and self._is_peer_ahead():
             raise ReplicaGroupLost(
                 f"replica group {self._name} has failed ({eviction.cause}), and some ranks did not return "
                 f"within {limit_s:g} s; restart all of its ranks"
@@ -331,27 +335,27 @@ class GroupClient:
     def _run_request(
         self,
         request: Callable[[], GroupMessage],
-        match_reply: Callable[[GroupMessage], A | None],
-        left_s: Callable[[], float],
-    ) -> A | None:
+        match_reply: Callable[[GroupMessage], ReplyT | None],
+        remaining_s: Callable[[], float],
+    ) -> ReplyT | None:
         """Retry a request until ``match_reply`` accepts a reply. Return None on a timeout."""
-        retry, unanswered = RetryTimer(RETRY_LAST_S), 0
+        retry, unanswered = RetryTimer(RETRY_DELAY_MAX_S), 0
         retry.due_at = self._clock()
         while True:
-            if self._loss is not None:
-                raise self._loss
+            if self._abort_error is not None:
+                raise self._abort_error
             now = self._clock()
-            deadline = now + left_s()
+            deadline = now + remaining_s()
             if now >= deadline:
                 return None
-            if self._transport is None or unanswered >= LOOKUP_AFTER:
-                limit_s = LOOKUP_TIMEOUT_S if self._transport is None else LOOKUP_AGAIN_TIMEOUT_S
-                self._find(min(limit_s, deadline - now))
+            if self._transport is None or unanswered >= UNANSWERED_REQUESTS_BEFORE_LOOKUP:
+                limit_s = LOOKUP_TIMEOUT_S if self._transport is None else CONNECTED_LOOKUP_TIMEOUT_S
+                self._lookup_and_connect(min(limit_s, deadline - now))
                 unanswered = 0
             elif self._eviction is not None and now >= retry.due_at:
-                self._find(min(LOOKUP_AGAIN_TIMEOUT_S, deadline - now), reconnect=False)
+                self._lookup_and_connect(min(CONNECTED_LOOKUP_TIMEOUT_S, deadline - now), reconnect=False)
             if self._transport is None:
-                self._pause(RETRY_FIRST_S)
+                self._pause(RETRY_DELAY_MIN_S)
                 continue
             if now >= retry.due_at:
                 self._transport.send(GROUP.encode(request()))
@@ -365,7 +369,7 @@ class GroupClient:
                 if answer is not None:
                     return answer
 
-    def _find(self, timeout_s: float, *, reconnect: bool = True) -> None:
+    def _lookup_and_connect(self, timeout_s: float, *, reconnect: bool = True) -> None:
         address = self._lookup(timeout_s)
         if address is None or (address == self._address and not reconnect):
             return

@@ -24,9 +24,9 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-from procguard.client.membership.requests import RETRY_LAST_S, WITHDRAWAL_TIMEOUT_S
+from procguard.client.membership.requests import RETRY_DELAY_MAX_S, WITHDRAWAL_TIMEOUT_S
 from procguard.client.membership.session import RetryTimer
-from procguard.wire.divergence import of_group, split_checksum, with_sum
+from procguard.wire.divergence import append_checksum, combine_checksums, split_checksum
 from procguard.wire.group_messages import (
     CommitDecision,
     FromRank,
@@ -66,7 +66,7 @@ class Request(NamedTuple):
 
 
 Effect = Answer | Request
-_Decision = GroupFormed | GroupReusesQuorum | GroupWithdrew
+_QuorumReply = GroupFormed | GroupReusesQuorum | GroupWithdrew
 
 
 class _PendingRequest(NamedTuple):
@@ -88,21 +88,21 @@ class GroupCore:
         self._first_incarnation = self._incarnation = incarnation
         self._size = size
         self._pending: dict[int, _PendingRequest] = {}
-        self._formed: _Decision | None = None
+        self._last_reply: _QuorumReply | None = None
         self._votes: dict[int, tuple[bytes, bool]] = {}
         self._vote_round = 0
-        self._verdict: CommitDecision | None = None
-        self._waiting: QuorumWaiting | None = None
-        self._drain = StopScope.NONE, ""
+        self._commit_decision: CommitDecision | None = None
+        self._wait_reason: QuorumWaiting | None = None
+        self._stop_request = StopScope.NONE, ""
         """The scope and reason of a graceful stop that an operator requested during the wait for a quorum."""
         self._withdraw_at = inf
-        self._retry = RetryTimer(RETRY_LAST_S)
+        self._retry = RetryTimer(RETRY_DELAY_MAX_S)
         self._effects: list[Effect] = []
 
     def rejoined(self, incarnation: Incarnation) -> None:
         """Record the incarnation with which rank 0 has rejoined the lighthouse."""
         if incarnation != self._incarnation:
-            self._incarnation, self._waiting = incarnation, None
+            self._incarnation, self._wait_reason = incarnation, None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
         """Handle a rank's message, which arrived on the connection ``peer``.
@@ -123,20 +123,24 @@ class GroupCore:
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
         """Handle a message from the lighthouse."""
         if isinstance(message, QuorumFormed):
-            self._form(message)
-        elif isinstance(message, QuorumWaiting) and self._is_complete():
-            self._waiting = message
-            self._send_reason()
-        elif isinstance(message, Drain) and message.incarnation == self._incarnation and self._is_complete():
-            self._drain = message.scope, message.reason
+            self._forward_quorum(message)
+        elif isinstance(message, QuorumWaiting) and self._all_ranks_waiting():
+            self._wait_reason = message
+            self._send_wait_reason()
+        elif (
+            isinstance(message, Drain)
+            and message.incarnation == self._incarnation
+            and self._all_ranks_waiting()
+        ):
+            self._stop_request = message.scope, message.reason
         return self._flush()
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
         """Retry unanswered requests to the lighthouse, and tell waiting ranks why there is no quorum yet."""
         if now >= self._retry.due_at:
             self._pending = {rank: entry for rank, entry in self._pending.items() if entry.expires_at > now}
-            self._request(now)
-            self._send_reason()
+            self._request_quorum(now)
+            self._send_wait_reason()
         return self._flush()
 
     def next_deadline(self) -> float:
@@ -149,7 +153,7 @@ class GroupCore:
         round_number = request.participant.round
         self._adopt_decision(request.last)
         self._fail_undecided_round(round_number)
-        formed = self._formed
+        formed = self._last_reply
         if formed is not None and round_number <= formed.round:
             if round_number == formed.round and (
                 not isinstance(formed, GroupFormed) or formed.epoch >= request.epoch
@@ -161,7 +165,7 @@ class GroupCore:
         self._pending[request.group_rank] = _PendingRequest(peer, request, now + request.ttl_s)
         if not repeated:
             self._retry.reset_delay()
-            self._request(now)
+            self._request_quorum(now)
 
     def _newest_requests(self) -> dict[int, _PendingRequest]:
         newest = max([entry.request.participant.round for entry in self._pending.values()], default=0)
@@ -169,21 +173,21 @@ class GroupCore:
             rank: entry for rank, entry in self._pending.items() if entry.request.participant.round == newest
         }
 
-    def _is_complete(self) -> bool:
+    def _all_ranks_waiting(self) -> bool:
         return len(self._newest_requests()) == self._size
 
-    def _request(self, now: float) -> None:
+    def _request_quorum(self, now: float) -> None:
         """Request a quorum once all ranks are waiting for one.
 
         Until then, a new server asks the lighthouse to resend any quorum that its predecessor received.
         """
-        if not self._is_complete():
+        if not self._all_ranks_waiting():
             self._withdraw_at = inf
         if not self._pending:
             self._retry.due_at = inf
             return
         waiting = self._newest_requests()
-        if self._is_complete():
+        if self._all_ranks_waiting():
             last_quorums = {entry.request.goes_on for entry in waiting.values()}
             if len(last_quorums) == 1 and None not in last_quorums:
                 self._answer(GroupReusesQuorum(self._round_of(waiting)), waiting)
@@ -191,7 +195,7 @@ class GroupCore:
             ttl_s = max(entry.expires_at for entry in waiting.values()) - now
             ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
             merged = merge_requests(ranks)
-            stops, reason = max((merged.stops, merged.stop_reason), self._drain)
+            stops, reason = max((merged.stops, merged.stop_reason), self._stop_request)
             # Withdraw the request only if all ranks are at the same step. Otherwise they have no consistent
             # state to checkpoint, and first need a quorum to recover it from another replica.
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
@@ -204,13 +208,13 @@ class GroupCore:
                 ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):
                 self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), merged)))
-        elif self._formed is None:
+        elif self._last_reply is None:
             rounds = {entry.request.participant.round for entry in self._pending.values()}
             for round_number in sorted(rounds):
                 self._effects.append(Request(AnswerWanted(self._token, self._incarnation, round_number)))
         self._retry.schedule(now)
 
-    def _form(self, formed: QuorumFormed) -> None:
+    def _forward_quorum(self, formed: QuorumFormed) -> None:
         """Forward a quorum to the ranks that requested it. Other ranks may already be in a later round."""
         participants = formed.quorum.participants
         rounds = {p.round for p in participants if p.incarnation == self._incarnation}
@@ -224,20 +228,20 @@ class GroupCore:
     def _round_of(self, waiting: dict[int, _PendingRequest]) -> int:
         return next(iter(waiting.values())).request.participant.round
 
-    def _answer(self, formed: _Decision, answered: dict[int, _PendingRequest]) -> None:
+    def _answer(self, formed: _QuorumReply, answered: dict[int, _PendingRequest]) -> None:
         round_number = formed.round
-        self._formed = formed
+        self._last_reply = formed
         self._effects.append(Answer(tuple([entry.peer for entry in answered.values()]), formed))
         self._pending = {
             rank: entry
             for rank, entry in self._pending.items()
             if entry.request.participant.round > round_number
         }
-        self._waiting, self._drain, self._withdraw_at = None, (StopScope.NONE, ""), inf
+        self._wait_reason, self._stop_request, self._withdraw_at = None, (StopScope.NONE, ""), inf
         if not self._pending:
             self._retry.due_at = inf
 
-    def _send_reason(self) -> None:
+    def _send_wait_reason(self) -> None:
         waiting = self._newest_requests()
         if not waiting:
             return
@@ -251,15 +255,15 @@ class GroupCore:
             rank: entry for rank, entry in waiting.items() if entry.request.participant.incarnation == newest
         }
         missing = tuple([rank for rank in range(self._size) if rank not in waiting])
-        why = GroupWaiting(round_number, missing, None if missing else self._waiting)
+        why = GroupWaiting(round_number, missing, None if missing else self._wait_reason)
         self._effects.append(Answer(tuple([entry.peer for entry in waiting.values()]), why))
 
     # --- commit
 
     def _vote(self, peer: bytes, vote: Vote) -> None:
-        if self._verdict is not None and vote.round <= self._verdict.round:
-            if vote.round == self._verdict.round:
-                self._effects.append(Answer((peer,), self._verdict))
+        if self._commit_decision is not None and vote.round <= self._commit_decision.round:
+            if vote.round == self._commit_decision.round:
+                self._effects.append(Answer((peer,), self._commit_decision))
             return
         if vote.round < self._vote_round:
             return
@@ -274,20 +278,20 @@ class GroupCore:
         """Adopt a commit decision that a rank received from the previous server."""
         if known is None:
             return
-        if self._verdict is None or known.round > self._verdict.round:
+        if self._commit_decision is None or known.round > self._commit_decision.round:
             if known.round == self._vote_round:
                 self._decide(known.commits)
-            self._verdict = known
+            self._commit_decision = known
 
     def _fail_undecided_round(self, round_number: int) -> None:
         """Fail an undecided earlier round. A rank that has started a later round will never vote in it."""
-        decided = self._verdict.round if self._verdict else 0
+        decided = self._commit_decision.round if self._commit_decision else 0
         if decided < self._vote_round < round_number:
             self._decide(False)
 
     def _decide(self, commits: bool) -> None:
-        self._verdict = CommitDecision(self._incarnation, self._vote_round, commits)
-        self._effects.append(Answer(tuple([peer for peer, _ in self._votes.values()]), self._verdict))
+        self._commit_decision = CommitDecision(self._incarnation, self._vote_round, commits)
+        self._effects.append(Answer(tuple([peer for peer, _ in self._votes.values()]), self._commit_decision))
         self._votes.clear()
 
     def _flush(self) -> tuple[Effect, ...]:
@@ -311,7 +315,7 @@ def merge_requests(ranks: list[Participant]) -> Participant:
         world_size=len(ranks),
         shrink_only=any(rank.shrink_only for rank in ranks),
         commit_failures=max(rank.commit_failures for rank in ranks),
-        data=with_sum(split_checksum(first.data)[0], of_group(ranks)),
+        data=append_checksum(split_checksum(first.data)[0], combine_checksums(ranks)),
         ranks=tuple([rank.ranks[0] for rank in ranks]),
         can_stand=all(rank.can_stand for rank in ranks),
         stops=stops,

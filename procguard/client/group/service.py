@@ -20,7 +20,7 @@ from procguard.wire.protocol import Message
 
 _log = logging.getLogger(__name__)
 
-DRAIN_MAX = 1_000
+MESSAGES_PER_POLL_MAX = 1_000
 
 
 class GroupService:
@@ -66,7 +66,7 @@ class GroupService:
         if self._server is None or self._group is None:
             return []
         effects: list[Effect] = []
-        for peer, payload in self._server.drain(DRAIN_MAX):
+        for peer, payload in self._server.drain(MESSAGES_PER_POLL_MAX):
             try:
                 message = GROUP.decode(payload)
             except ProtocolError as error:

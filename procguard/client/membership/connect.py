@@ -11,7 +11,7 @@ from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
 from procguard.client.membership.process_watch import WatchedProcess
 from procguard.env import Address
-from procguard.system.promptness import run_promptly
+from procguard.system.promptness import request_short_time_slice
 from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.rank_server import ZmqRankServer
@@ -33,7 +33,7 @@ class Endpoint(NamedTuple):
 def become_member(
     endpoint: Endpoint,
     identity: Identity,
-    advertised: str,
+    advertised_host: str,
     observer: FailureObserver,
     *,
     connect_timeout_s: float,
@@ -61,14 +61,14 @@ def become_member(
 
     return Membership(
         identity,
-        where=endpoint.where,
-        host=advertised,
+        lighthouse_label=endpoint.where,
+        host=advertised_host,
         connect=endpoint.connect,
-        connect_rank=partial(ZmqMemberTransport, keys=within_group, is_lighthouse=False),
+        connect_group_server=partial(ZmqMemberTransport, keys=within_group, is_lighthouse=False),
         open_server=partial(ZmqRankServer, keys=keys),
         start_process=start_process if proactive else None,
         observer=observer,
-        run_promptly=run_promptly,
+        run_promptly=request_short_time_slice,
         connect_timeout_s=connect_timeout_s,
         notice_port=port + 1,
     )

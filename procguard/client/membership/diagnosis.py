@@ -16,10 +16,10 @@ from procguard.system import stacks
 from procguard.wire.diagnosis_messages import Diagnose, Diagnosis
 from procguard.wire.messages import TEXT_MAX, clipped
 
-ATTEMPTS = 5
+CONNECT_ATTEMPTS = 5
 ATTEMPT_INTERVAL_S = 0.25
-FRAMES_MAX = 25
-ANSWERS_KEPT = 32
+STACK_FRAMES_MAX = 25
+CACHED_ANSWERS_MAX = 32
 
 
 def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
@@ -28,14 +28,14 @@ def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
     The kernel completes TCP handshakes, so a busy or paused process on either side does not cause a false
     positive. Addresses that do not resolve are skipped.
     """
-    targets = {address: found for address in addresses if (found := _resolved(address))}
+    targets = {address: found for address in addresses if (found := _resolve(address))}
     with selectors.PollSelector() as selector:
         try:
-            for _ in range(ATTEMPTS):
+            for _ in range(CONNECT_ATTEMPTS):
                 for address, candidates in targets.items():
                     for family, sockaddr in candidates:
                         _connect(selector, address, family, sockaddr)
-                _collect(selector, targets)
+                _drop_reachable(selector, targets)
         except OSError:  # out of file descriptors, which says nothing about the network
             return ()
         finally:
@@ -44,7 +44,7 @@ def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
     return tuple(targets)
 
 
-def _resolved(address: str) -> list[tuple[int, Any]]:
+def _resolve(address: str) -> list[tuple[int, Any]]:
     host, _, port = address.rpartition(":")
     try:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
@@ -60,7 +60,7 @@ def _connect(selector: selectors.BaseSelector, address: str, family: int, sockad
     selector.register(sock, selectors.EVENT_WRITE, (address, sock))
 
 
-def _collect(selector: selectors.BaseSelector, targets: dict[str, Any]) -> None:
+def _drop_reachable(selector: selectors.BaseSelector, targets: dict[str, Any]) -> None:
     """Wait up to ``ATTEMPT_INTERVAL_S`` for pending connections, and drop connected ones from ``targets``."""
     deadline = time.monotonic() + ATTEMPT_INTERVAL_S
     is_last = False
@@ -79,11 +79,11 @@ def stack_of(thread_id: int | None) -> str:
     """Return the Python stack of a thread, by default of the main thread."""
     frames = sys._current_frames()
     frame = frames.get(thread_id or 0) or frames.get(threading.main_thread().ident or 0)
-    stack = stacks.stack_of(stacks.walk(frame))[-FRAMES_MAX:]
+    stack = stacks.stack_of(stacks.walk(frame))[-STACK_FRAMES_MAX:]
     return clipped("".join(traceback.format_list([(*each, None) for each in stack]))[-TEXT_MAX:])
 
 
-def in_thread(work: Callable[[], None]) -> None:
+def run_in_thread(work: Callable[[], None]) -> None:
     with suppress(RuntimeError):  # out of threads; the lighthouse treats a missing reply as inconclusive
         threading.Thread(target=work, name="procguard-diagnosis", daemon=True).start()
 
@@ -99,7 +99,7 @@ class Diagnostics:
         token: bytes,
         send: Callable[[Diagnosis], None],
         probe: Callable[[Sequence[str]], tuple[str, ...]] = unreachable,
-        run: Callable[[Callable[[], None]], None] = in_thread,
+        run: Callable[[Callable[[], None]], None] = run_in_thread,
     ) -> None:
         self._token, self._send, self._probe, self._run = token, send, probe, run
         self._answers: dict[int, list[Diagnosis]] = {}
@@ -116,7 +116,7 @@ class Diagnostics:
                 self._send(known)
             return
         answer = self._answers[request.number] = []
-        if len(self._answers) > ANSWERS_KEPT:
+        if len(self._answers) > CACHED_ANSWERS_MAX:
             del self._answers[next(iter(self._answers))]
 
         def probe() -> None:

@@ -38,7 +38,7 @@ from procguard.errors import (
     ReplicaGroupLost,
     UsageError,
 )
-from procguard.system.deadlines import Suspensions
+from procguard.system.deadlines import SuspensionDetector
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire import codec
@@ -57,10 +57,10 @@ from procguard.wire.messages import (
 
 _log = logging.getLogger(__name__)
 
-RECEIVE_MAX = 1
+MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
-HELLO_ROUNDS_MAX = 2
+REPORTED_REQUEST_COUNT_MAX = 2
 """Stop counting quorum requests at 2, because the lighthouse treats all higher counts identically."""
 WAIT_LOG_AFTER_S = 10.0
 """Log a warning after waiting this long for a quorum, and again each time the total wait doubles."""
@@ -123,7 +123,7 @@ class LighthouseClient:
 
         This is needed in a multi-rank group, whose requests go through rank 0 and bypass this client.
         """
-        if self._requests.hello.rounds < HELLO_ROUNDS_MAX:
+        if self._requests.hello.rounds < REPORTED_REQUEST_COUNT_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)
 
     def report_blocked(self, incarnation: Incarnation, text: str) -> None:
@@ -148,17 +148,17 @@ class LighthouseClient:
             if not self._run_request(self._requests.join(self._clock(), topic), timeout_s):
                 self._raise_if_rejected()
                 self._transport.reconnect()  # drops unsent messages, which would delay close()
-                keys = self._transport.explain()
-                raise LighthouseUnreachable(explain_unreachable(self._where, timeout_s, keys))
+                auth_error = self._transport.explain()
+                raise LighthouseUnreachable(explain_unreachable(self._where, timeout_s, auth_error))
             return self.welcome
 
     def quorum(
         self,
         participant: Participant,
         timeout_s: float,
-        get_end: Callable[[], IncarnationEnded | None] = lambda: None,
+        get_incarnation_end: Callable[[], IncarnationEnded | None] = lambda: None,
         waited_s: float = 0.0,
-        stops: Callable[[], StopScope] = lambda: StopScope.NONE,
+        get_stop_scope: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> Quorum:
         """Request the next quorum and wait for it.
 
@@ -175,15 +175,18 @@ class LighthouseClient:
         """
         requests = self._requests
 
-        def wanted() -> StopScope:
-            return max(stops(), requests.drain.scope if requests.drain else StopScope.NONE)
+        def effective_stop_scope() -> StopScope:
+            return max(get_stop_scope(), requests.drain.scope if requests.drain else StopScope.NONE)
 
         with self._lock:
             if self._leaving:
                 self._raise_shut_down()
-            self._check_incarnation_end(get_end)
+            self._check_incarnation_end(get_incarnation_end)
             if not self._run_request(
-                requests.ask(participant, timeout_s, self._clock()), timeout_s, get_end, wanted
+                requests.request_quorum(participant, timeout_s, self._clock()),
+                timeout_s,
+                get_incarnation_end,
+                effective_stop_scope,
             ):
                 self._raise_if_rejected()
                 why = (requests.is_silent and self._transport.explain()) or describe_wait(requests.waiting)
@@ -194,7 +197,9 @@ class LighthouseClient:
             assert requests.quorum is not None
             return requests.quorum
 
-    def lookup(self, timeout_s: float, get_end: Callable[[], IncarnationEnded | None] = lambda: None) -> str:
+    def lookup(
+        self, timeout_s: float, get_incarnation_end: Callable[[], IncarnationEnded | None] = lambda: None
+    ) -> str:
         """Return the address of the server on this replica group's rank 0, or "" on a timeout.
 
         If the replica was evicted, it rejoins first.
@@ -205,19 +210,19 @@ class LighthouseClient:
         requests = self._requests
 
         def eviction() -> IncarnationEnded | None:
-            end = get_end()
+            end = get_incarnation_end()
             return end if end is not None and end.cause.is_suspicion else None
 
         with self._lock:
             if self._leaving:
                 self._raise_shut_down()
-            if requests.group_end is not None:
+            if requests.group_loss_cause is not None:
                 return ""
             self._check_incarnation_end(eviction)
             self._run_request(requests.lookup(self._clock()), timeout_s, eviction)
-            if requests.refusal is not None:
+            if requests.rejection is not None:
                 raise ReplicaGroupLost(
-                    f"replica group {requests.hello.replica_id} cannot rejoin ({requests.refusal.text}); "
+                    f"replica group {requests.hello.replica_id} cannot rejoin ({requests.rejection.text}); "
                     "restart all of its ranks"
                 )
             return requests.group_address
@@ -241,8 +246,8 @@ class LighthouseClient:
         self,
         effects: tuple[Effect, ...],
         timeout_s: float,
-        get_end: Callable[[], IncarnationEnded | None] = lambda: None,
-        stops: Callable[[], StopScope] = lambda: StopScope.NONE,
+        get_incarnation_end: Callable[[], IncarnationEnded | None] = lambda: None,
+        get_stop_scope: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> bool:
         """Run a request to completion. Return False on a timeout or a permanent rejection."""
         requests = self._requests
@@ -250,18 +255,18 @@ class LighthouseClient:
         deadline = began_at + timeout_s
         stop_at = inf
         log_at = began_at + WAIT_LOG_AFTER_S if requests.pending is RequestKind.QUORUM else inf
-        suspensions = Suspensions(began_at)
+        suspensions = SuspensionDetector(began_at)
         self._perform(effects)
         while not requests.done:
             if self._leaving and requests.pending is not RequestKind.LEAVE:
                 self._raise_shut_down()
             now = self._clock()
-            if wanted := stops():
+            if wanted := get_stop_scope():
                 stop_at = min(stop_at, requests.stop_deadline(now))
                 if requests.quorum_may_never_form or now >= stop_at:
                     self._withdraw_request(wanted, now)
                     return True
-            if now >= deadline or requests.refused:
+            if now >= deadline or requests.is_permanently_rejected:
                 requests.clear_pending()
                 return False
             if now >= log_at:
@@ -271,31 +276,31 @@ class LighthouseClient:
             wait_s = min(requests.next_deadline(), deadline, log_at) - now
             if self._transport.wait(max(0.0, wait_s), (self._wakeup.fileno(),)):
                 self._wakeup.clear()
-            if suspended_s := suspensions.since_last(self._clock()):
+            if suspended_s := suspensions.tick(self._clock()):
                 deadline += suspended_s
-                requests.extend(suspended_s)
-            self._check_incarnation_end(get_end)
-            for frame in self._transport.receive(RECEIVE_MAX):
+                requests.extend_deadline(suspended_s)
+            self._check_incarnation_end(get_incarnation_end)
+            for frame in self._transport.receive(MESSAGES_PER_READ):
                 self._receive(frame)
             if requests.done:
                 break
             self._perform(requests.time_passed(self._clock()))
         return True
 
-    def _withdraw_request(self, stops: StopScope, now: float) -> None:
+    def _withdraw_request(self, scope: StopScope, now: float) -> None:
         """Withdraw the quorum request and raise ``QuorumForgone``, unless a quorum has formed meanwhile."""
         requests = self._requests
         all_wait = requests.quorum_may_never_form and not requests.is_silent
-        is_answered = self._run_request(requests.withdraw(stops, now), WITHDRAWAL_TIMEOUT_S)
+        is_answered = self._run_request(requests.withdraw(scope, now), WITHDRAWAL_TIMEOUT_S)
         if requests.quorum is None:
             why = describe_wait(requests.waiting)
             all_wait = all_wait and is_answered and not requests.has_incarnation_ended
             text = f"stop requested while waiting for a quorum: {why}"
             reason = requests.drain.reason if requests.drain else ""
-            raise QuorumForgone(text, stops, reason, all_wait=all_wait)
+            raise QuorumForgone(text, scope, reason, all_wait=all_wait)
 
-    def _check_incarnation_end(self, get_end: Callable[[], IncarnationEnded | None]) -> None:
-        end = get_end()
+    def _check_incarnation_end(self, get_incarnation_end: Callable[[], IncarnationEnded | None]) -> None:
+        end = get_incarnation_end()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))
 
@@ -304,11 +309,11 @@ class LighthouseClient:
             message = self._codec.decode(frame)
         except ProtocolError:
             return  # probably a protocol version mismatch; the request will time out
-        earlier = self._requests.refusal
+        earlier = self._requests.rejection
         self._perform(self._requests.receive(message, self._clock()))
-        refusal = self._requests.refusal
-        if refusal is not None and earlier is None and not self._requests.refused:
-            text = describe_rejection(refusal, self._requests.hello.replica_id)
+        rejection = self._requests.rejection
+        if rejection is not None and earlier is None and not self._requests.is_permanently_rejected:
+            text = describe_rejection(rejection, self._requests.hello.replica_id)
             _log.warning("The lighthouse at %s rejected the request, retrying: %s", self._where, text)
 
     def _perform(self, effects: tuple[Effect, ...]) -> None:
@@ -330,23 +335,23 @@ class LighthouseClient:
         raise UsageError("this Manager is shut down")
 
     def _raise_if_rejected(self) -> None:
-        refusal = self._requests.refusal
-        if refusal is not None:
-            text = describe_rejection(refusal, self._requests.hello.replica_id)
+        rejection = self._requests.rejection
+        if rejection is not None:
+            text = describe_rejection(rejection, self._requests.hello.replica_id)
             raise LighthouseRejected(f"the lighthouse at {self._where} rejected the request: {text}")
 
 
-def explain_unreachable(where: str, timeout_s: float, keys: str = "") -> str:
+def explain_unreachable(where: str, timeout_s: float, auth_error: str = "") -> str:
     """Return an error message that gives the likely reason why the lighthouse does not respond.
 
     The reason is ``auth_error`` if there is one. Otherwise it is found by probing the address.
     """
-    return f"no lighthouse answered at {where} within {timeout_s:g} s: {_diagnose_silence(where, keys)}"
+    return f"no lighthouse answered at {where} within {timeout_s:g} s: {_diagnose_silence(where, auth_error)}"
 
 
-def _diagnose_silence(where: str, keys: str) -> str:
+def _diagnose_silence(where: str, auth_error: str) -> str:
     host, _, port = where.split(" ", 1)[0].rpartition(":")
-    return keys or _probe(host.strip("[]"), int(port))
+    return auth_error or _probe(host.strip("[]"), int(port))
 
 
 def _probe(host: str, port: int) -> str:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from procguard.errors import ProtocolError
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 from procguard.wire.listener_messages import LINK, LinkMessage
 
 RECEIVE_BYTES = 1 << 16
@@ -47,7 +47,7 @@ class Link:
     def __init__(self, end: socket.socket, send_timeout_s: float = SEND_TIMEOUT_S) -> None:
         self._end = end
         self._end.settimeout(send_timeout_s)
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._received = bytearray()
 
     def fileno(self) -> int:
@@ -55,7 +55,7 @@ class Link:
 
     def send(self, message: LinkMessage) -> bool:
         frame = LINK.encode(message)
-        with self._sending:
+        with self._send_lock:
             try:
                 self._end.sendall(LENGTH.pack(len(frame)) + frame)
             except OSError:
@@ -75,11 +75,11 @@ class Link:
             return None
         self._received += chunk
         try:
-            return [LINK.decode(frame) for frame in self._whole_frames()]
+            return [LINK.decode(frame) for frame in self._pop_complete_frames()]
         except ProtocolError:
             return None
 
-    def _whole_frames(self) -> Iterator[bytes]:
+    def _pop_complete_frames(self) -> Iterator[bytes]:
         while len(self._received) >= LENGTH.size:
             (length,) = LENGTH.unpack_from(self._received)
             if length > FRAME_BYTES_MAX:
@@ -108,7 +108,7 @@ class ListenerLink(Link):
     def send(self, message: LinkMessage) -> bool:
         frame = LINK.encode(message)
         data = LENGTH.pack(len(frame)) + frame
-        with self._sending:
+        with self._send_lock:
             if self._backlog:
                 # The lighthouse retries its requests to the trainer, so avoid queueing duplicates.
                 if data != self._backlog[-1]:
@@ -128,7 +128,7 @@ class ListenerLink(Link):
         while True:
             with suppress(OSError):  # ``receive`` reports the closed link
                 self._end.sendall(self._backlog[0])
-            with self._sending:
+            with self._send_lock:
                 self._backlog.popleft()
                 if not self._backlog:
                     return
@@ -137,4 +137,4 @@ class ListenerLink(Link):
 def link_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected sockets, which child processes inherit only if they are passed explicitly."""
     local, remote = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-    return own(local), own(remote)
+    return close_in_children(local), close_in_children(remote)

@@ -29,7 +29,7 @@ from procguard.client.membership.process_watch import Death, ProcessWatcher
 from procguard.client.membership.session import Session, TrainerStatus
 from procguard.client.membership.spawn import NO_FD, inherited_fds
 from procguard.system.kernel_calls import pidfd_from_parent
-from procguard.system.promptness import run_promptly, stay_in_memory
+from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
 from procguard.system.signals import SENT_TO_ALL
 from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.keys import MemberKeys
@@ -63,16 +63,16 @@ class ProcessWatch:
     def fds(self) -> Sequence[int]:
         return self._watcher.fds()
 
-    def look(self) -> tuple[TrainerStatus, Cause | None]:
-        seen = self._watcher.look()
-        trainer = TrainerStatus(stopped=seen.death is None and seen.letter == "T")
+    def poll(self) -> tuple[TrainerStatus, Cause | None]:
+        seen = self._watcher.poll()
+        trainer = TrainerStatus(is_suspended=seen.death is None and seen.state_code == "T")
         if self._watcher.status is not None:
             phase, progress, step, stops = self._watcher.status.read()
             trainer = TrainerStatus(
                 _PHASES.get(phase, Phase.STARTING),
                 progress,
                 step,
-                trainer.stopped,
+                trainer.is_suspended,
                 StopScope(stops),
                 *self._watcher.status.read_vitals(),
             )
@@ -110,7 +110,7 @@ def inherited_keys(fd: int) -> MemberKeys:
 def main(host: str, port: int, topic: bytes) -> None:
     for number in SENT_TO_ALL:
         signal.signal(number, signal.SIG_IGN)
-    run_promptly()
+    request_short_time_slice()
     link_fd, memfd, pidfd, keys_fd = inherited_fds()
     link = ListenerLink(socket.socket(fileno=link_fd))
     logging.getLogger("procguard").addHandler(LinkLog(link))
@@ -120,7 +120,7 @@ def main(host: str, port: int, topic: bytes) -> None:
     keys = None if keys_fd == NO_FD else inherited_keys(keys_fd)
     transport = ZmqMemberTransport(host, port, keys)
     group_service = GroupService(partial(ZmqRankServer, keys=keys))
-    stay_in_memory()
+    lock_mapped_pages()
     try:
         session = Session(threaded=False, topic=topic)
         ListenerLoop(session, transport, link, watch, group_service).run()

@@ -26,7 +26,7 @@ from procguard.client.membership.session import Session, TrainerStatus
 from procguard.client.membership.spawn import spawn_python
 from procguard.env import Variable
 from procguard.transport.base import MemberTransport, RankServer
-from procguard.wire.guard_messages import LISTENER, START_VARIABLE
+from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
 from procguard.wire.listener_messages import LINK, PeerNotices, StopListener
 from procguard.wire.messages import Cause, Phase, StopScope, listener_topic
 
@@ -45,7 +45,7 @@ class Listener(Protocol):
     """The listener's process ID, or None if it runs in a thread."""
 
     @property
-    def end_fd(self) -> int | None:
+    def pidfd(self) -> int | None:
         """Becomes readable when the listener process exits. If None, watch the link for EOF instead."""
         ...
 
@@ -99,18 +99,18 @@ class ListenerProcess:
         LINK.prepare(PeerNotices)  # build the message decoder while the listener is starting
 
     @property
-    def end_fd(self) -> int | None:
-        return self._process.end_fd
+    def pidfd(self) -> int | None:
+        return self._process.pidfd
 
     def close(self) -> None:
         self.link.send(StopListener())
         self.link.close()
         threading.Thread(
-            target=self._end, args=(EXIT_TIMEOUT_S,), name="procguard-reaper", daemon=True
+            target=self._reap, args=(EXIT_TIMEOUT_S,), name="procguard-reaper", daemon=True
         ).start()
 
     def describe_exit(self) -> str:
-        if not self._end(EXIT_STATUS_TIMEOUT_S):
+        if not self._reap(EXIT_STATUS_TIMEOUT_S):
             return "it stopped reading from its connection"
         status = self._process.status
         if status is None:
@@ -118,7 +118,7 @@ class ListenerProcess:
         code = os.waitstatus_to_exitcode(status)
         return f"signal {-code}" if code < 0 else f"exit code {code}"
 
-    def _end(self, timeout_s: float) -> bool:
+    def _reap(self, timeout_s: float) -> bool:
         """Reap the process, killing it after ``timeout_s``. Return False if it had to be killed."""
         has_exited = self._process.wait(timeout_s)
         if not has_exited:
@@ -131,11 +131,11 @@ class ListenerProcess:
 class ListenerThread:
     """A listener in a daemon thread, used while the listener process is not ready or is disabled.
 
-    If ``pass_notices`` is False, the trainer is not notified of peer failures.
+    If ``forward_notices`` is False, the trainer is not notified of peer failures.
     """
 
     pid: int | None = None
-    end_fd: int | None = None
+    pidfd: int | None = None
 
     def __init__(
         self,
@@ -144,15 +144,17 @@ class ListenerThread:
         open_server: Callable[[str], RankServer],
         topic: bytes,
         *,
-        pass_notices: bool,
+        forward_notices: bool,
     ) -> None:
         local, remote = link_pair()
         self.link = Link(local)
-        session = Session(threaded=True, topic=topic, pass_notices=pass_notices)
-        self._inner = Link(remote)
+        session = Session(threaded=True, topic=topic, forward_notices=forward_notices)
+        self._listener_link = Link(remote)
         self._transport = transport
         self._group_service = GroupService(open_server)
-        self._loop = ListenerLoop(session, transport, self._inner, ThreadWatch(status), self._group_service)
+        self._loop = ListenerLoop(
+            session, transport, self._listener_link, ThreadWatch(status), self._group_service
+        )
         threading.Thread(target=self._run, name="procguard-session", daemon=True).start()
 
     def close(self) -> None:
@@ -168,7 +170,7 @@ class ListenerThread:
         finally:
             self._group_service.close()
             self._transport.close()
-            self._inner.close()
+            self._listener_link.close()
 
 
 class ThreadWatch:
@@ -180,7 +182,7 @@ class ThreadWatch:
     def fds(self) -> Sequence[int]:
         return ()
 
-    def look(self) -> tuple[TrainerStatus, Cause | None]:
+    def poll(self) -> tuple[TrainerStatus, Cause | None]:
         phase, progress, step, stops = self._status.read()
         vitals = self._status.read_vitals()
         return TrainerStatus(Phase(phase), progress, step, False, StopScope(stops), *vitals), None
@@ -206,5 +208,5 @@ def _environ() -> dict[str, str]:
     """Return the listener's environment, which exempts it from the supervisor's orphan cleanup."""
     environ = dict(os.environ)
     if tags := Variable(START_VARIABLE, str).read(environ):
-        environ[START_VARIABLE] = f"{tags}:{LISTENER}"
+        environ[START_VARIABLE] = f"{tags}:{LISTENER_TAG}"
     return environ

@@ -36,7 +36,7 @@ from procguard.wire.protocol import Message
 
 _log = logging.getLogger(__name__)
 
-FRAMES_MAX = 1
+MESSAGES_PER_READ = 1
 """Read one message at a time, because polling for a second would delay a failure notification by 0.05 ms."""
 YIELD_CPU_S = 0.005
 """How long to sleep after reporting the trainer's exit, so that surviving trainers get the CPU to react."""
@@ -51,7 +51,7 @@ class TrainerWatch(Protocol):
         """Return descriptors that become readable when the trainer may have exited."""
         ...
 
-    def look(self) -> tuple[TrainerStatus, Cause | None]:
+    def poll(self) -> tuple[TrainerStatus, Cause | None]:
         """Return the trainer's current status and, if it has exited, the cause."""
         ...
 
@@ -72,7 +72,7 @@ class ListenerLoop:
         watch: TrainerWatch | None,
         group_service: GroupService,
         clock: Callable[[], float] = time.monotonic,
-        pause: Callable[[float], None] = time.sleep,
+        sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         self._session = session
         self._transport = transport
@@ -81,7 +81,7 @@ class ListenerLoop:
         self._watch = watch
         self._group_service = group_service
         self._clock = clock
-        self._pause = pause
+        self._sleep = sleep
         self._link_open = True
         self._quit_at = inf
 
@@ -112,9 +112,9 @@ class ListenerLoop:
         if any(fd in ready for fd in watched):
             self._poll_trainer(now)
         self._send(self._group_service.run_once(now))
-        for frame in self._transport.receive(FRAMES_MAX):
+        for frame in self._transport.receive(MESSAGES_PER_READ):
             self._receive(frame, now)
-        for frame in self._transport.notices(FRAMES_MAX):
+        for frame in self._transport.notices(MESSAGES_PER_READ):
             if (message := self._decode(frame[frame.find(b"\0") + 1 :])) is not None:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
@@ -128,12 +128,12 @@ class ListenerLoop:
         """Return the trainer's status. If the trainer has exited, report that to the session immediately."""
         if self._watch is None:
             return TrainerStatus()
-        trainer, cause = self._watch.look()
+        trainer, cause = self._watch.poll()
         if cause is not None:
             self._watch = None
             self._quit_at = inf
             self._perform(self._session.trainer_died(cause, trainer.step, now))
-            self._pause(YIELD_CPU_S)
+            self._sleep(YIELD_CPU_S)
         return trainer
 
     def _receive_from_trainer(self, now: float) -> None:

@@ -25,7 +25,7 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from procguard.client.membership.listener_hosts import Listener
-from procguard.system.threads import RunsJobs
+from procguard.system.threads import JobRunner
 from procguard.system.wakeup import Wakeup
 from procguard.wire.diagnosis_messages import Abort, Diagnose
 from procguard.wire.listener_messages import (
@@ -48,8 +48,8 @@ from procguard.wire.messages import Cause, Incarnation, Notice, QuorumId, Regrou
 _log = logging.getLogger(__name__)
 
 RESPAWN_FIRST_S = 0.0
-RESPAWN_NEXT_S = 1.0
-RESPAWN_LAST_S = 30.0
+RESPAWN_BACKOFF_MIN_S = 1.0
+RESPAWN_BACKOFF_MAX_S = 30.0
 STABLE_S = 60.0
 """A listener that stays up for this long resets the restart backoff."""
 CLOSE_TIMEOUT_S = 5.0
@@ -77,23 +77,23 @@ class ListenerSlot:
         self.description = description
         self.start = start
         self.listener: Listener | None = None
-        self.watched: tuple[int, ...] = ()
+        self.registered_fds: tuple[int, ...] = ()
         self.is_starting = False
         self.is_ready = False
-        self.due_at = -inf
-        self.problem = ""
+        self.restart_at = -inf
+        self.last_start_error = ""
         self._delay_s = RESPAWN_FIRST_S
-        self._since = -inf
+        self._started_at = -inf
 
     def starting(self, now: float) -> None:
-        self.is_starting, self._since = True, now
+        self.is_starting, self._started_at = True, now
 
     def back_off(self, now: float) -> None:
         """Schedule a restart: immediately the first time, then with exponential backoff."""
-        if now - self._since > STABLE_S:
+        if now - self._started_at > STABLE_S:
             self._delay_s = RESPAWN_FIRST_S
-        self.due_at = now + self._delay_s
-        self._delay_s = min(max(RESPAWN_NEXT_S, 2 * self._delay_s), RESPAWN_LAST_S)
+        self.restart_at = now + self._delay_s
+        self._delay_s = min(max(RESPAWN_BACKOFF_MIN_S, 2 * self._delay_s), RESPAWN_BACKOFF_MAX_S)
 
 
 class WatchedFd(NamedTuple):
@@ -101,12 +101,12 @@ class WatchedFd(NamedTuple):
 
     slot: ListenerSlot
     listener: Listener
-    is_end: bool
+    is_pidfd: bool
 
 
 def _exits_last(ready: tuple[selectors.SelectorKey, int]) -> bool:
     """A sort key that puts pidfds last, so that a listener's link is read before its exit is handled."""
-    return ready[0].data is not None and ready[0].data.is_end
+    return ready[0].data is not None and ready[0].data.is_pidfd
 
 
 class ListenerSupervisor:
@@ -124,7 +124,7 @@ class ListenerSupervisor:
         start_thread: Callable[[], Listener],
         start_process: Callable[[], Listener] | None,
         observer: FailureObserver,
-        worker: RunsJobs,
+        worker: JobRunner,
         clock: Callable[[], float] = time.monotonic,
         run_promptly: Callable[[], object] = lambda: None,
         selector: selectors.BaseSelector | None = None,
@@ -141,7 +141,7 @@ class ListenerSupervisor:
         """The trainer's identity, which each new listener is sent first."""
         self._in_quorum: InQuorum | None = None
         self._incarnation_end: IncarnationEnded | None = None
-        self._heard_at = -inf
+        self._synced_at = -inf
         """Every notification that the lighthouse published before this time has been received."""
         self.is_lighthouse_unreachable = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
@@ -152,7 +152,7 @@ class ListenerSupervisor:
         ``diagnose`` and ``abort`` are called only if this trainer sends step reports to the lighthouse.
         """
         self._closing = False
-        self._settled = threading.Event()
+        self._startup_finished = threading.Event()
         """Set once the listener process is ready or known to be unavailable."""
         self._delayed: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
@@ -178,7 +178,7 @@ class ListenerSupervisor:
         """Start the failure thread, once the trainer has joined."""
         self._thread.start()
 
-    def in_quorum(self, message: InQuorum, asked_at: float = -inf) -> None:
+    def in_quorum(self, message: InQuorum, requested_at: float = -inf) -> None:
         """Tell the listeners which quorum the trainer is using, and start the lease from ``requested_at``.
 
         A repeated call for the same quorum is a no-op and does not renew the lease.
@@ -187,7 +187,7 @@ class ListenerSupervisor:
             if message == self._in_quorum:
                 return
             self._in_quorum = message
-            self._heard_at = max(self._heard_at, asked_at)
+            self._synced_at = max(self._synced_at, requested_at)
         self.send(message)
 
     def is_lease_valid(self) -> bool:
@@ -196,7 +196,7 @@ class ListenerSupervisor:
         The lease is renewed each time the lighthouse confirms that this trainer has missed no notification.
         """
         last = self._in_quorum
-        return last is not None and self._clock() < self._heard_at + last.quorum.lease_s
+        return last is not None and self._clock() < self._synced_at + last.quorum.lease_s
 
     def send(self, message: FromTrainer) -> None:
         """Send a message to all listeners. Thread-safe."""
@@ -219,9 +219,9 @@ class ListenerSupervisor:
         Once the first startup has succeeded, failed or timed out, this returns immediately.
         """
         began = self._clock()
-        if self._process_slot is None or self._settled.wait(timeout_s):
+        if self._process_slot is None or self._startup_finished.wait(timeout_s):
             return self._clock() - began
-        self._settled.set()
+        self._startup_finished.set()
         _log.warning(
             "The listener process is not ready after %g s; sending heartbeats from a thread", timeout_s
         )
@@ -238,7 +238,7 @@ class ListenerSupervisor:
 
     def close(self) -> None:
         self._closing = True
-        self._settled.set()
+        self._startup_finished.set()
         self._wake()
         if self._thread.ident is None:
             self._finish()
@@ -277,9 +277,9 @@ class ListenerSupervisor:
         self._run_due()
 
     def _read(self, watched: WatchedFd) -> None:
-        messages = None if watched.is_end else watched.listener.link.receive()
+        messages = None if watched.is_pidfd else watched.listener.link.receive()
         if messages is None:
-            self._restart(watched.slot, partial(_report_end, watched.slot.description))
+            self._restart(watched.slot, partial(_log_exit, watched.slot.description))
             return
         for message in messages:
             self._receive(watched.slot, message)
@@ -294,18 +294,20 @@ class ListenerSupervisor:
         now = self._clock()
         wanted = self._wanted_slots()
         for slot in self._slots:
-            if slot.listener is not None and not slot.watched:
+            if slot.listener is not None and not slot.registered_fds:
                 self._watch(slot, slot.listener)
             if slot not in wanted:
                 self._stop(slot)
-            elif slot.listener is None and not slot.is_starting and slot.due_at <= now:
+            elif slot.listener is None and not slot.is_starting and slot.restart_at <= now:
                 slot.starting(now)
                 self._worker.submit(partial(self._start, slot))
 
     def _watch(self, slot: ListenerSlot, listener: Listener) -> None:
-        slot.watched = (listener.link.fileno(),) + (() if listener.end_fd is None else (listener.end_fd,))
-        for fd, is_end in zip(slot.watched, (False, True), strict=False):
-            self._selector.register(fd, selectors.EVENT_READ, WatchedFd(slot, listener, is_end))
+        slot.registered_fds = (listener.link.fileno(),) + (
+            () if listener.pidfd is None else (listener.pidfd,)
+        )
+        for fd, is_pidfd in zip(slot.registered_fds, (False, True), strict=False):
+            self._selector.register(fd, selectors.EVENT_READ, WatchedFd(slot, listener, is_pidfd))
 
     def _start(self, slot: ListenerSlot) -> None:
         """Start a listener and send it the trainer's identity. Never runs on the failure thread."""
@@ -314,15 +316,15 @@ class ListenerSupervisor:
         except Exception as error:  # noqa: BLE001 - resource limits raise various exception types
             self._back_off(slot)
             slot.is_starting = False
-            if str(error) != slot.problem:  # do not repeat the warning on every retry
-                slot.problem = str(error)
+            if str(error) != slot.last_start_error:  # do not repeat the warning on every retry
+                slot.last_start_error = str(error)
                 _log.warning("The %s could not be started, retrying: %s", slot.description, error)
         else:
             self._started(slot, listener)
         self._wake()
 
     def _started(self, slot: ListenerSlot, listener: Listener) -> None:
-        slot.problem = ""
+        slot.last_start_error = ""
         with self._lock:
             for message in (self._first_message, self._in_quorum):
                 if message is not None:
@@ -337,7 +339,7 @@ class ListenerSupervisor:
     def next_deadline(self) -> float:
         """Return the time of the next scheduled call or listener restart."""
         times = [
-            slot.due_at for slot in self._wanted_slots() if slot.listener is None and not slot.is_starting
+            slot.restart_at for slot in self._wanted_slots() if slot.listener is None and not slot.is_starting
         ]
         with self._lock:
             times += [when for when, _, _ in self._delayed[:1]]
@@ -372,13 +374,13 @@ class ListenerSupervisor:
         elif isinstance(message, LighthouseUnavailable):
             self.is_lighthouse_unreachable = message.is_away
         elif isinstance(message, LighthouseContact):
-            self._heard_at = max(self._heard_at, message.at)
+            self._synced_at = max(self._synced_at, message.at)
         elif isinstance(message, LogLine):
             _log.log(message.level, "%s", message.text)
         elif isinstance(message, Ready):
             slot.is_ready = True
             if slot is self._process_slot:
-                self._settled.set()
+                self._startup_finished.set()
 
     def _stop(self, slot: ListenerSlot) -> None:
         listener = self._release(slot)
@@ -395,7 +397,7 @@ class ListenerSupervisor:
     def _back_off(self, slot: ListenerSlot) -> None:
         slot.back_off(self._clock())
         if slot is self._process_slot:
-            self._settled.set()
+            self._startup_finished.set()
 
     def _replace(self) -> None:
         slot = self._process_slot
@@ -408,12 +410,12 @@ class ListenerSupervisor:
         with self._lock:
             listener = slot.listener
             slot.listener, slot.is_ready = None, False
-        watched, slot.watched = slot.watched, ()
+        watched, slot.registered_fds = slot.registered_fds, ()
         for fd in watched:
             self._selector.unregister(fd)
         return listener
 
 
-def _report_end(description: str, listener: Listener) -> None:
+def _log_exit(description: str, listener: Listener) -> None:
     listener.link.close()
     _log.warning("The %s exited (%s); restarting it", description, listener.describe_exit())

@@ -106,10 +106,10 @@ class Membership:
         self,
         identity: Identity,
         *,
-        where: str,
+        lighthouse_label: str,
         host: str,
         connect: Callable[[], MemberTransport],
-        connect_rank: Callable[[str, int], MemberTransport],
+        connect_group_server: Callable[[str, int], MemberTransport],
         open_server: Callable[[str], RankServer],
         start_process: Callable[[WatchedProcess], Listener] | None,
         observer: FailureObserver,
@@ -156,7 +156,7 @@ class Membership:
             self._client = LighthouseClient(
                 connect(),
                 self._hello,
-                where,
+                lighthouse_label,
                 self._new_incarnation,
                 on_heartbeats_lost=self._supervisor.replace_listener,
             )
@@ -166,9 +166,11 @@ class Membership:
             on_failure.pop_all()
         if self.group_world_size > 1:
             self._group = GroupClient(
-                self.replica_id, self.group_rank, self._find_group, connect_rank, member=self._client
+                self.replica_id, self.group_rank, self._find_group, connect_group_server, member=self._client
             )
-            self._group.left_behind_s = identity.progress_timeout_s if identity.has_auto_timeout else 0.0
+            self._group.stall_rejoin_wait_s = (
+                identity.progress_timeout_s if identity.has_auto_timeout else 0.0
+            )
         self.training_thread: int | None = None
         """The thread whose stack is reported during a stall."""
         diagnostics = Diagnostics(self._hello.token, self._supervisor.send)
@@ -220,7 +222,7 @@ class Membership:
         else:
             supervisor = self._supervisor
             quorum = self._client.quorum(
-                participant, timeout_s, lambda: supervisor.incarnation_end, waited_s, self._wanted_stop
+                participant, timeout_s, lambda: supervisor.incarnation_end, waited_s, self._get_stop_scope
             )
             epoch = self._client.epoch
         if quorum.directive is not None and quorum.directive.is_late and not quorum.directive.loss:
@@ -230,7 +232,7 @@ class Membership:
         return quorum
 
     @property
-    def can_stand(self) -> bool:
+    def can_reuse_quorum(self) -> bool:
         """Whether this replica may reuse a quorum across steps instead of requesting one per step.
 
         This requires proactive recovery, because only a notification can invalidate a cached quorum.
@@ -276,11 +278,11 @@ class Membership:
         phase: Phase | None = None,
         progress: int | None = None,
         step: int | None = None,
-        stops: StopScope | None = None,
+        stop_scope: StopScope | None = None,
     ) -> None:
         """Set the status for the next heartbeat. Safe in any thread or signal handler."""
         if not self._detached:
-            self.status.write(phase=phase, progress=progress, step=step, stops=stops)
+            self.status.write(phase=phase, progress=progress, step=step, stop_scope=stop_scope)
 
     def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
         """Set the health metrics that the listener sends with its heartbeats."""
@@ -295,13 +297,13 @@ class Membership:
         text = text.encode(errors="replace").decode()  # file names may contain invalid UTF-8
         self._supervisor.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
 
-    def announce(self, reason: LeaveReason, step: int) -> None:
-        self._departure.state(reason, step)
+    def record_leave_reason(self, reason: LeaveReason, step: int) -> None:
+        self._departure.record(reason, step)
 
     def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
         """Leave gracefully and close everything. Pending and later ``quorum`` calls raise."""
         _memberships.discard(self)
-        reason = self._departure.state(reason, step)
+        reason = self._departure.record(reason, step)
         if self._group is not None:
             self._group.close()
         if not self._client.leave(step, LEAVE_TIMEOUT_S, reason):
@@ -327,16 +329,16 @@ class Membership:
         gracefully, the current step is not aborted, because this rank may still have to save the final step.
         """
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
-            self._group.evicted(incarnation, cause)
+            self._group.on_evicted(incarnation, cause)
         elif self._group is not None and incarnation == self.incarnation:
             loss = ReplicaGroupLost(
                 f"replica group {self.replica_id} has failed ({cause}); restart all of its ranks"
             )
             if cause.kind is CauseKind.LEFT and cause.signal is None:
-                self._group.left(loss)
+                self._group.on_rank_left(loss)
                 return
             self._group_loss = loss
-            self._group.lost(loss)
+            self._group.abort(loss)
         self._observer.on_evicted(epoch, incarnation, cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
@@ -349,14 +351,14 @@ class Membership:
 
     # --- helpers ------------------------------------------------------------------------------------
 
-    def _wanted_stop(self) -> StopScope:
-        return StopScope(self.status.read().stops)
+    def _get_stop_scope(self) -> StopScope:
+        return StopScope(self.status.read().stop_scope)
 
     def _new_incarnation(self, welcome: Welcome) -> None:
         _log.info("Replica %s joined as incarnation %s", self.replica_id, welcome.incarnation)
-        self._supervisor.joined(self._joined_as(welcome))
+        self._supervisor.joined(self._make_joined_message(welcome))
 
-    def _joined_as(self, welcome: Welcome) -> Joined:
+    def _make_joined_message(self, welcome: Welcome) -> Joined:
         hello = self._hello._replace(claim=Claim(welcome.incarnation, None), epoch=welcome.epoch)
         serves = self.group_world_size > 1 and self.group_rank == 0
         serve_at = self._host if serves else ""
@@ -375,7 +377,9 @@ class Membership:
         if not self._topic:
             transport.listen(self._notice_port, (topic,))
             self._topic = topic
-        return ListenerThread(transport, self.status, self._open_server, topic, pass_notices=self._proactive)
+        return ListenerThread(
+            transport, self.status, self._open_server, topic, forward_notices=self._proactive
+        )
 
 
 def this_process() -> Process:

@@ -34,31 +34,31 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from procguard.client.membership.robust_mutex import MUTEX_BYTES, RobustMutex, map_shared
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 from procguard.system.kernel_calls import memfd_create, pidfd_open
 from procguard.system.proc import ProcEntry, ProcStat, reaped_exit_status
 
 _log = logging.getLogger(__name__)
 
 PAGE_BYTES = mmap.PAGESIZE
-LEADER_POLLS_MAX = 20
-LEADER_POLL_INTERVAL_S = 0.001
-HANDOVER_PAUSE_S = 0.01
+MAIN_THREAD_POLLS_MAX = 20
+MAIN_THREAD_POLL_INTERVAL_S = 0.001
+THREAD_EXIT_DELAY_S = 0.01
 
 # Page layout: the mutex, then 64-bit words that start on a separate cache line.
-_OWNER, _PHASE, _PROGRESS, _STEP, _STOPS, _COMPUTE_US, _NONFINITE_STEPS = range(7)
-_SAVING, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP = range(7, 11)
+_OWNER, _PHASE, _PROGRESS, _STEP, _STOP_SCOPE, _COMPUTE_US, _NONFINITE_STEPS = range(7)
+_SAVE_STATUS, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP = range(7, 11)
 _Words = ctypes.c_uint64 * 11
 
-_UNSAVED, _SAVES, _FAILS_TO_SAVE = range(3)
+_SAVE_UNKNOWN, _SAVE_OK, _SAVE_FAILING = range(3)
 
-_NO_OWNER, _OWNED_BY_LEADER, _OWNED_BY_THREAD = range(3)
+_NO_OWNER, _OWNED_BY_MAIN_THREAD, _OWNED_BY_OTHER_THREAD = range(3)
 
-Saved = tuple[float | None, float | None, int | None, bool]
+CheckpointInfo = tuple[float | None, float | None, int | None, bool]
 """``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing)``"""
 
-_LETTER_GONE = "X"
-_LETTER_UNKNOWN = "?"
+_STATE_DEAD = "X"
+_STATE_UNKNOWN = "?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class Death:
     exec: bool = False
 
     @classmethod
-    def of_exit_status(cls, status: int | None) -> Death:
+    def from_wait_status(cls, status: int | None) -> Death:
         if status is None:
             return cls()
         if status & 0x7F:
@@ -91,7 +91,7 @@ class ProcessState:
     ``death`` is None while the trainer is alive.
     """
 
-    letter: str
+    state_code: str
     core_dumping: bool = False
     death: Death | None = None
 
@@ -106,7 +106,7 @@ class Status(NamedTuple):
     phase: int
     progress: int
     step: int
-    stops: int
+    stop_scope: int
 
 
 class SharedStatus:
@@ -128,11 +128,11 @@ class SharedStatus:
         phase: int | None = None,
         progress: int | None = None,
         step: int | None = None,
-        stops: int | None = None,
+        stop_scope: int | None = None,
     ) -> None:
         """Store the given fields. Safe in any thread or signal handler, and makes no system call."""
-        if stops is not None:
-            self._words[_STOPS] = stops
+        if stop_scope is not None:
+            self._words[_STOP_SCOPE] = stop_scope
         if progress is not None:
             self._words[_PROGRESS] = progress
         if step is not None:
@@ -142,13 +142,13 @@ class SharedStatus:
 
     def read(self) -> Status:
         words = self._words
-        return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOPS])
+        return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOP_SCOPE])
 
     def write_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
         """Store the median compute time and the count of steps with non-finite gradients."""
         self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
 
-    def write_saved(
+    def write_checkpoint_info(
         self, snapshot_age_s: float | None, checkpoint_age_s: float | None, step: int | None, is_failing: bool
     ) -> None:
         """Record when the newest snapshot and checkpoint were saved.
@@ -158,18 +158,18 @@ class SharedStatus:
         words, now = self._words, time.time()
         for index, age_s in (_SNAPSHOT_MS, snapshot_age_s), (_CHECKPOINT_MS, checkpoint_age_s):
             words[index] = 0 if age_s is None else int(1000 * (now - age_s))
-        words[_CHECKPOINT_STEP], words[_SAVING] = step or 0, _FAILS_TO_SAVE if is_failing else _SAVES
+        words[_CHECKPOINT_STEP], words[_SAVE_STATUS] = step or 0, _SAVE_FAILING if is_failing else _SAVE_OK
 
-    def read_vitals(self) -> tuple[int, int, Saved | None]:
+    def read_vitals(self) -> tuple[int, int, CheckpointInfo | None]:
         words, saved = self._words, None
-        if words[_SAVING] != _UNSAVED:
+        if words[_SAVE_STATUS] != _SAVE_UNKNOWN:
             times, now = (words[_SNAPSHOT_MS], words[_CHECKPOINT_MS]), time.time()
             snapshot_s, checkpoint_s = (max(0.0, now - ms / 1000) if ms else None for ms in times)
             saved = (
                 snapshot_s,
                 checkpoint_s,
                 words[_CHECKPOINT_STEP] or None,
-                words[_SAVING] == _FAILS_TO_SAVE,
+                words[_SAVE_STATUS] == _SAVE_FAILING,
             )
         return words[_COMPUTE_US], words[_NONFINITE_STEPS], saved
 
@@ -189,7 +189,7 @@ class WatchedProcess:
     def __init__(self) -> None:
         self.memfd: int | None = None
         self.pidfd: int | None = None
-        own(self)
+        close_in_children(self)
         try:
             self.pidfd = pidfd_open(os.getpid())
             self.memfd, address = _create_page()
@@ -229,13 +229,13 @@ def _create_page() -> tuple[int, int]:
 
 
 def _hold_mutex(address: int) -> int:
-    """Create and lock the mutex. Return ``_OWNED_BY_LEADER``, ``_OWNED_BY_THREAD`` or ``_NO_OWNER``."""
+    """Create and lock the mutex. Return a constant for its owner: the main thread, another one, or none."""
     try:
         mutex = RobustMutex.create(address)
     except OSError:  # libc or the kernel lacks robust mutexes
         return _NO_OWNER
     mutex.hold()
-    return _OWNED_BY_LEADER if threading.get_native_id() == os.getpid() else _OWNED_BY_THREAD
+    return _OWNED_BY_MAIN_THREAD if threading.get_native_id() == os.getpid() else _OWNED_BY_OTHER_THREAD
 
 
 class ProcessWatcher:
@@ -261,7 +261,7 @@ class ProcessWatcher:
         """Return the descriptors to wait on: an eventfd that signals the mutex's release, and the pidfd."""
         return (self._pidfd,) if self._wake_fd is None else (self._wake_fd, self._pidfd)
 
-    def look(self) -> ProcessState:
+    def poll(self) -> ProcessState:
         """Return the trainer's current state (about 16 us). Once set, ``death`` never changes."""
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
@@ -270,7 +270,7 @@ class ProcessWatcher:
         state = self._examine(released)
         if self._death is None:
             self._death = state.death
-        return ProcessState(state.letter, state.core_dumping, self._death)
+        return ProcessState(state.state_code, state.core_dumping, self._death)
 
     def _examine(self, released: bool) -> ProcessState:
         if self._entry is None:
@@ -279,18 +279,20 @@ class ProcessWatcher:
             stat = self._entry.stat()
             self._exit_status_hidden |= stat.exit_status is None
             if stat.exiting:
-                return ProcessState(stat.letter, death=Death.of_exit_status(self._exit_status_of(stat)))
+                return ProcessState(stat.state_code, death=Death.from_wait_status(self._exit_status_of(stat)))
             if self._entry.core_dumping():
                 # Read the exit status again, because the first read may have preceded the fatal signal.
                 status = self._exit_status_of(self._entry.stat())
-                return ProcessState(stat.letter, True, _death_of_dump(status, self._entry.may_leave_core()))
+                return ProcessState(
+                    stat.state_code, True, _death_from_core_dump(status, self._entry.core_dumps_enabled())
+                )
         except ProcessLookupError:
             return self._reaped_state()
-        if released and self._owner == _OWNED_BY_LEADER:
-            return ProcessState(stat.letter, death=Death(exec=True))
+        if released and self._owner == _OWNED_BY_MAIN_THREAD:
+            return ProcessState(stat.state_code, death=Death(exec=True))
         if released:
             self._forget_mutex()
-        return ProcessState(stat.letter)
+        return ProcessState(stat.state_code)
 
     def _exit_status_of(self, stat: ProcStat) -> int | None:
         return None if self._exit_status_hidden else stat.exit_status
@@ -298,10 +300,10 @@ class ProcessWatcher:
     def _poll_pidfd(self) -> ProcessState:
         poller = select.poll()
         poller.register(self._pidfd, select.POLLIN)
-        return self._reaped_state() if poller.poll(0) else ProcessState(_LETTER_UNKNOWN)
+        return self._reaped_state() if poller.poll(0) else ProcessState(_STATE_UNKNOWN)
 
     def _reaped_state(self) -> ProcessState:
-        return ProcessState(_LETTER_GONE, death=Death.of_exit_status(reaped_exit_status(self._pidfd)))
+        return ProcessState(_STATE_DEAD, death=Death.from_wait_status(reaped_exit_status(self._pidfd)))
 
     def _forget_mutex(self) -> None:
         self._released = False
@@ -325,25 +327,23 @@ class ProcessWatcher:
             return
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         waiting = (RobustMutex(address), self._wake_fd, self._entry)
-        threading.Thread(
-            target=self._wait_for_owner, args=waiting, name="procguard-watch", daemon=True
-        ).start()
+        threading.Thread(target=self._watch_mutex, args=waiting, name="procguard-watch", daemon=True).start()
 
-    def _wait_for_owner(self, mutex: RobustMutex, wake_fd: int, entry: ProcEntry) -> None:
+    def _watch_mutex(self, mutex: RobustMutex, wake_fd: int, entry: ProcEntry) -> None:
         """Block a background thread until the mutex is released, then wake the event loop."""
         try:
-            mutex.wait_for_owner()
+            mutex.wait_for_owner_exit()
         except OSError as error:
             _log.warning(
                 "Cannot wait on the trainer's mutex (%s); using only the pidfd to detect crashes", error
             )
             return
-        if self._owner == _OWNED_BY_THREAD:
-            _await_leader(entry)
+        if self._owner == _OWNED_BY_OTHER_THREAD:
+            _await_main_thread_exit(entry)
         self._released = True
         os.eventfd_write(wake_fd, 1)
         # Delay this thread's exit, which holds the GIL for 0.1 ms, so that the event loop runs first.
-        time.sleep(HANDOVER_PAUSE_S)
+        time.sleep(THREAD_EXIT_DELAY_S)
 
 
 def _open_entry(pidfd: int) -> ProcEntry | None:
@@ -358,21 +358,21 @@ def _open_entry(pidfd: int) -> ProcEntry | None:
         return None
 
 
-def _await_leader(entry: ProcEntry) -> None:
+def _await_main_thread_exit(entry: ProcEntry) -> None:
     """Wait briefly for the trainer's main thread to start exiting.
 
     The threads of a killed process exit in any order, so another thread may release the mutex first.
     """
     try:
-        for _ in range(LEADER_POLLS_MAX):
+        for _ in range(MAIN_THREAD_POLLS_MAX):
             if entry.stat().exiting:
                 return
-            time.sleep(LEADER_POLL_INTERVAL_S)
+            time.sleep(MAIN_THREAD_POLL_INTERVAL_S)
     except ProcessLookupError:  # already reaped
         return
 
 
-def _death_of_dump(status: int | None, core: bool) -> Death:
+def _death_from_core_dump(status: int | None, core: bool) -> Death:
     """Build the ``Death`` of a process that is still dumping core.
 
     Its wait status does not have the core dump flag yet. On old kernels, the signal number is missing too.

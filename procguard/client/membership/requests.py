@@ -48,13 +48,13 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF, Message
 
-RETRY_LAST_S = 0.25
-SILENCE_FIRST_S = 2.0
+RETRY_DELAY_MAX_S = 0.25
+SILENCE_TIMEOUT_S = 2.0
 """How long to wait for any reply before reconnecting. The timeout doubles after each reconnect.
 
 The lighthouse normally responds to a pending request twice per second.
 """
-SILENCE_LAST_S = 10.0
+SILENCE_TIMEOUT_MAX_S = 10.0
 WITHDRAWAL_TIMEOUT_S = 0.5
 
 
@@ -69,7 +69,7 @@ class RequestKind(Enum):
 
 
 _QUORUM_KINDS = RequestKind.QUORUM, RequestKind.WITHDRAWAL
-_ACKNOWLEDGED = {RequestKind.WITHDRAWAL: KIND_OF[QuorumRequest], RequestKind.LEAVE: KIND_OF[Leave]}
+_EXPECTED_ACK = {RequestKind.WITHDRAWAL: KIND_OF[QuorumRequest], RequestKind.LEAVE: KIND_OF[Leave]}
 
 
 class NewIncarnation(Struct, frozen=True):
@@ -114,9 +114,9 @@ class Requests:
 
         Set by ``lookup``. None if unknown.
         """
-        self.group_end: Cause | None = None
+        self.group_loss_cause: Cause | None = None
         """Set if a rank has exited or left, in which case the replica group cannot rejoin."""
-        self.refusal: Rejected | None = None
+        self.rejection: Rejected | None = None
         """The last rejection. It is permanent unless its reason is ``ID_IN_USE``."""
         self._first_welcome = 0, 0
         """The epoch and the notification sequence number at the time this process first joined.
@@ -129,9 +129,9 @@ class Requests:
         self._participant: Participant | None = None
         self._expires_at = inf
         self._leave: Leave | None = None
-        self._retry = RetryTimer(RETRY_LAST_S)
-        self._silent_at = inf
-        self._silence_s = SILENCE_FIRST_S
+        self._retry = RetryTimer(RETRY_DELAY_MAX_S)
+        self._reconnect_at = inf
+        self._silence_timeout_s = SILENCE_TIMEOUT_S
         self._effects: list[Effect] = []
 
     @property
@@ -139,8 +139,8 @@ class Requests:
         return self.pending is RequestKind.NONE
 
     @property
-    def refused(self) -> bool:
-        return self.refusal is not None and self.refusal.reason is not Rejection.ID_IN_USE
+    def is_permanently_rejected(self) -> bool:
+        return self.rejection is not None and self.rejection.reason is not Rejection.ID_IN_USE
 
     @property
     def has_incarnation_ended(self) -> bool:
@@ -149,7 +149,7 @@ class Requests:
     @property
     def is_silent(self) -> bool:
         """Whether the lighthouse has not responded for at least ``SILENCE_TIMEOUT_S``."""
-        return self._silence_s > SILENCE_FIRST_S
+        return self._silence_timeout_s > SILENCE_TIMEOUT_S
 
     @property
     def quorum_may_never_form(self) -> bool:
@@ -176,7 +176,7 @@ class Requests:
         self._topic = topic
         return self._start(now)
 
-    def ask(self, participant: Participant, ttl_s: float, now: float) -> tuple[Effect, ...]:
+    def request_quorum(self, participant: Participant, ttl_s: float, now: float) -> tuple[Effect, ...]:
         """Request a quorum. The result is in ``self.quorum`` once ``done`` is true."""
         self.pending = RequestKind.QUORUM
         self.quorum = self.waiting = self.drain = None
@@ -184,7 +184,7 @@ class Requests:
         self._expires_at = now + ttl_s
         return self._start(now)
 
-    def withdraw(self, stops: StopScope, now: float) -> tuple[Effect, ...]:
+    def withdraw(self, stop_scope: StopScope, now: float) -> tuple[Effect, ...]:
         """Cancel the pending quorum request.
 
         If the quorum has already formed, this replica still joins it, because the peers expect it to.
@@ -200,7 +200,7 @@ class Requests:
         if self.is_silent:
             self._effects.append(Reconnect())  # drop queued requests that would precede the withdrawal
         self.pending = RequestKind.WITHDRAWAL
-        self._participant = self._participant._replace(stops=stops)
+        self._participant = self._participant._replace(stops=stop_scope)
         self._expires_at = now
         return self._start(now)
 
@@ -210,7 +210,7 @@ class Requests:
         self.group_address, self.peer_step = "", None
         return self._start(now)
 
-    def extend(self, seconds: float) -> None:
+    def extend_deadline(self, seconds: float) -> None:
         """Extend the quorum request's deadline by the time for which this process was suspended."""
         if self.pending is RequestKind.QUORUM:
             self._expires_at += seconds
@@ -229,7 +229,7 @@ class Requests:
 
     def clear_pending(self) -> None:
         self.pending = RequestKind.NONE
-        self._retry.due_at = self._silent_at = inf
+        self._retry.due_at = self._reconnect_at = inf
 
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
         """Handle the listener's report that ``incarnation`` ended during ``epoch``.
@@ -248,52 +248,52 @@ class Requests:
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
         if isinstance(message, Welcome):
-            self._welcome(message, now)
+            self._on_welcome(message, now)
         elif isinstance(message, QuorumFormed):
-            self._formed(message)
+            self._on_quorum_formed(message)
         elif isinstance(message, QuorumWaiting):
             self.waiting = message
         elif isinstance(message, Drain):
             self.drain = message
         elif isinstance(message, LookedUp):
-            self._looked_up(message)
+            self._on_lookup_reply(message)
         elif isinstance(message, Rejoin):
-            self._rejoin(message, now)
+            self._on_rejoin(message, now)
         elif isinstance(message, HelloWanted) and self._has_ended and self.pending is RequestKind.LEAVE:
             self.clear_pending()
         elif isinstance(message, HelloWanted):
             self._send_hello()
         elif isinstance(message, Rejected):
-            self.refusal = message
-        elif isinstance(message, Ack) and message.kind == _ACKNOWLEDGED.get(self.pending):
+            self.rejection = message
+        elif isinstance(message, Ack) and message.kind == _EXPECTED_ACK.get(self.pending):
             self.clear_pending()
         if self.pending is not RequestKind.NONE:
             self._reset_silence(now)
         return self._flush()
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
-        if now >= self._silent_at:
+        if now >= self._reconnect_at:
             self._effects.append(Reconnect())
-            self._silence_s = min(2 * self._silence_s, SILENCE_LAST_S)
-            self._silent_at = now + self._silence_s
+            self._silence_timeout_s = min(2 * self._silence_timeout_s, SILENCE_TIMEOUT_MAX_S)
+            self._reconnect_at = now + self._silence_timeout_s
             self._request(now)
         elif now >= self._retry.due_at:
             self._request(now)
         return self._flush()
 
     def next_deadline(self) -> float:
-        return min(self._retry.due_at, self._silent_at)
+        return min(self._retry.due_at, self._reconnect_at)
 
     def _start(self, now: float) -> tuple[Effect, ...]:
         self._retry.reset_delay()
-        self.refusal = None
+        self.rejection = None
         self._reset_silence(now)
         self._request(now)
         return self._flush()
 
     def _reset_silence(self, now: float) -> None:
-        self._silence_s = SILENCE_FIRST_S
-        self._silent_at = now + SILENCE_FIRST_S
+        self._silence_timeout_s = SILENCE_TIMEOUT_S
+        self._reconnect_at = now + SILENCE_TIMEOUT_S
 
     def _request(self, now: float) -> None:
         """Send the pending request, or a Hello if the trainer must register first. Schedule a retry."""
@@ -314,19 +314,19 @@ class Requests:
             self._effects.append(ToLighthouse(self._leave))
         self._retry.schedule(now)
 
-    def _send_hello(self, *, force_claim: bool = False) -> None:
+    def _send_hello(self, *, force_resume: bool = False) -> None:
         """Send a Hello that resumes the current incarnation, or requests a new one if it has ended.
 
         With ``force_resume``, try to resume the current incarnation even if it has ended.
         """
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""
-        if self.welcome is not None and (force_claim or not self._has_ended):
+        if self.welcome is not None and (force_resume or not self._has_ended):
             claim = self._last_quorum.claim if self._last_quorum else None
             hello = hello._replace(claim=Claim(self.welcome.incarnation, claim))
         self._effects.append(ToLighthouse(hello))
 
-    def _welcome(self, welcome: Welcome, now: float) -> None:
+    def _on_welcome(self, welcome: Welcome, now: float) -> None:
         known = self.welcome
         if welcome.epoch < self.epoch:
             return
@@ -334,7 +334,7 @@ class Requests:
             if welcome.epoch > max(known.epoch, self._ended_in_epoch):
                 # A delayed Hello registered an old incarnation with the restarted lighthouse. Register the
                 # current one instead.
-                self._send_hello(force_claim=True)
+                self._send_hello(force_resume=True)
             return
         is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation
         if is_revived and welcome.epoch <= self._ended_in_epoch:
@@ -347,7 +347,7 @@ class Requests:
         else:
             self._first_welcome = welcome.epoch, welcome.seq
         self.welcome = welcome
-        self.refusal = None
+        self.rejection = None
         self._has_ended = False
         if known is None or welcome.incarnation != known.incarnation or is_revived:
             self._last_quorum = None
@@ -357,7 +357,7 @@ class Requests:
         elif self.pending is not RequestKind.NONE:
             self._request(now)
 
-    def _rejoin(self, rejoin: Rejoin, now: float) -> None:
+    def _on_rejoin(self, rejoin: Rejoin, now: float) -> None:
         if self.welcome is None or rejoin.incarnation != self.welcome.incarnation or self._has_ended:
             return
         self._has_ended = True
@@ -365,15 +365,15 @@ class Requests:
         if rejoin.cause.kind is CauseKind.HEARTBEAT_TIMEOUT:
             self._effects.append(HeartbeatsLost())
         if self.hello.group_world_size > 1 and not rejoin.cause.is_suspicion:
-            self.group_end = rejoin.cause
+            self.group_loss_cause = rejoin.cause
         if self.pending is RequestKind.LEAVE and self._leave is not None and self._leave.reason:
             return
-        if self.pending in _ACKNOWLEDGED or self.group_end is not None:
+        if self.pending in _EXPECTED_ACK or self.group_loss_cause is not None:
             self.clear_pending()
         elif self.pending is not RequestKind.NONE:
             self._request(now)
 
-    def _looked_up(self, found: LookedUp) -> None:
+    def _on_lookup_reply(self, found: LookedUp) -> None:
         is_current = self.welcome is not None and found.incarnation == self.welcome.incarnation
         if self.pending is RequestKind.LOOKUP and is_current:
             self.peer_step = found.peer_step
@@ -381,7 +381,7 @@ class Requests:
             self.group_address = found.group_address
             self.clear_pending()
 
-    def _formed(self, formed: QuorumFormed) -> None:
+    def _on_quorum_formed(self, formed: QuorumFormed) -> None:
         if self.pending not in _QUORUM_KINDS or self.welcome is None:
             return
         if formed.epoch < self.epoch:

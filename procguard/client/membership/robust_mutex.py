@@ -79,7 +79,7 @@ class RobustMutex:
         """Lock the mutex for the rest of the calling thread's life."""
         _check(_libc.pthread_mutex_lock(self._pointer))
 
-    def wait_for_owner(self) -> None:
+    def wait_for_owner_exit(self) -> None:
         """Block, without the GIL, until the thread that holds the mutex exits. Call once per thread.
 
         On return, the calling thread owns the mutex and must exit soon without unlocking it. Its exit wakes

@@ -66,12 +66,12 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF, Message
 
-RETRY_FIRST_S = 0.1
+RETRY_DELAY_MIN_S = 0.1
 EXIT_REPORT_TIMEOUT_S = 10.0
 """How long the listener retries an unacknowledged exit report before it exits."""
-SILENCE_FIRST_S = 2.0
+SILENCE_TIMEOUT_S = 2.0
 """How long to wait for any message before reconnecting. The timeout doubles after each reconnect."""
-SILENCE_LAST_S = 10.0
+SILENCE_TIMEOUT_MAX_S = 10.0
 BEACON_TIMEOUT_S = 1.0
 """How long to wait for a beacon before sending a resync, which also checks that the lighthouse is alive."""
 ALIGNED_INTERVAL_S_MAX = 0.25
@@ -85,10 +85,10 @@ RENEWALS_PER_LEASE = 8
 
 While the lease is valid, the trainer may reuse its quorum without contacting the lighthouse.
 """
-NOTICES_TIMEOUT_S = 10.0
+BROADCAST_TIMEOUT_S = 10.0
 """Reconnect if no broadcast arrives for this long, even if the lighthouse still answers requests."""
 VITALS_INTERVAL_S = 3.0
-VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
+COMPUTE_CHANGE_RATIO, COMPUTE_CHANGE_US = 0.05, 500
 """A change in compute time that exceeds both thresholds is reported with the next heartbeat."""
 UNKNOWN_INCARNATION = Incarnation(0, 0)
 TERMINATION_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
@@ -102,8 +102,8 @@ class TrainerStatus(NamedTuple):
     phase: Phase = Phase.STARTING
     progress: int = 0
     step: int = 0
-    stopped: bool = False
-    stops: StopScope = StopScope.NONE
+    is_suspended: bool = False
+    stop_scope: StopScope = StopScope.NONE
     """Whether the trainer has requested a graceful stop of its replica or of the whole job."""
     compute_us: int = 0
     nonfinite_steps: int = 0
@@ -150,10 +150,10 @@ class RetryTimer:
 
     def __init__(self, max_s: float) -> None:
         self.due_at, self.max_s = inf, max_s
-        self._delay_s = RETRY_FIRST_S
+        self._delay_s = RETRY_DELAY_MIN_S
 
     def reset_delay(self) -> None:
-        self._delay_s = RETRY_FIRST_S
+        self._delay_s = RETRY_DELAY_MIN_S
 
     def schedule(self, now: float) -> None:
         self.due_at = now + self._delay_s
@@ -175,7 +175,7 @@ class HeartbeatSender:
         """Send a heartbeat. ``token`` is the random ID of the trainer process."""
         self._sent_at = now
         self.due_at = max(self.due_at + self.interval_s, now + self.interval_s / 2)
-        status = trainer.stopped, trainer.phase, trainer.progress, trainer.step, trainer.stops
+        status = trainer.is_suspended, trainer.phase, trainer.progress, trainer.step, trainer.stop_scope
         yield ToLighthouse(Heartbeat(token, incarnation, self._threaded, *status), self._one_way)
         # Alternate between the two connections, so that packet loss on one cannot stall all heartbeats.
         self._one_way = not self._one_way
@@ -201,7 +201,7 @@ class HeartbeatSender:
         if last is None or vitals.nonfinite_steps != last.nonfinite_steps:
             return True
         change_us = abs(vitals.compute_us - last.compute_us)
-        return change_us > max(VITALS_CHANGE_US, VITALS_CHANGE * last.compute_us)
+        return change_us > max(COMPUTE_CHANGE_US, COMPUTE_CHANGE_RATIO * last.compute_us)
 
 
 class ConnectionMonitor:
@@ -209,20 +209,20 @@ class ConnectionMonitor:
 
     def __init__(self) -> None:
         self._received_at = self._published_at = 0.0
-        self._timeout_s = SILENCE_FIRST_S
+        self._timeout_s = SILENCE_TIMEOUT_S
 
     @property
     def reconnect_at(self) -> float:
-        return min(self._received_at + self._timeout_s, self._published_at + NOTICES_TIMEOUT_S)
+        return min(self._received_at + self._timeout_s, self._published_at + BROADCAST_TIMEOUT_S)
 
     def start(self, now: float) -> None:
         self._received_at = self._published_at = now
 
     def on_message(self, now: float, *, is_broadcast: bool) -> Effects:
-        if self._timeout_s > SILENCE_FIRST_S:
+        if self._timeout_s > SILENCE_TIMEOUT_S:
             yield _log(logging.INFO, "The lighthouse is reachable again")
             yield ToTrainer(LighthouseUnavailable(is_away=False))
-        self._received_at, self._timeout_s = now, SILENCE_FIRST_S
+        self._received_at, self._timeout_s = now, SILENCE_TIMEOUT_S
         if is_broadcast:
             self._published_at = now
 
@@ -238,12 +238,12 @@ class ConnectionMonitor:
             )
         else:
             text = (
-                f"No broadcast from the lighthouse for {NOTICES_TIMEOUT_S:g} s although it responds to "
+                f"No broadcast from the lighthouse for {BROADCAST_TIMEOUT_S:g} s although it responds to "
                 "requests; reconnecting"
             )
-        yield _log(logging.WARNING if self._timeout_s == SILENCE_FIRST_S else logging.INFO, text)
+        yield _log(logging.WARNING if self._timeout_s == SILENCE_TIMEOUT_S else logging.INFO, text)
         self.start(now)
-        self._timeout_s = min(2 * self._timeout_s, SILENCE_LAST_S)
+        self._timeout_s = min(2 * self._timeout_s, SILENCE_TIMEOUT_MAX_S)
 
 
 class NoticeTracker:
@@ -281,7 +281,7 @@ class NoticeTracker:
         self.renew_at = now + lease_s / RENEWALS_PER_LEASE if lease_s else inf
 
 
-def _event(
+def _event_handler(
     handle: Callable[Concatenate[Session, P], Effects],
 ) -> Callable[Concatenate[Session, P], tuple[Effect, ...]]:
     """Make an event handler return its effects as a tuple, and do nothing once the session is done."""
@@ -303,11 +303,11 @@ class Session:
             subscribes to broadcasts, because it needs the beacons to detect a dead connection.
     """
 
-    def __init__(self, *, threaded: bool, topic: bytes, pass_notices: bool = True) -> None:
+    def __init__(self, *, threaded: bool, topic: bytes, forward_notices: bool = True) -> None:
         self.state = SessionState.NEW
         self.is_left_behind = False
         """True if this replica stalled and its peers continued without it. Reset when it rejoins."""
-        self._topic, self._pass_notices = topic, pass_notices
+        self._topic, self._should_forward_notices = topic, forward_notices
         self._hello: Hello | None = None
         self._claim = Claim(UNKNOWN_INCARNATION, None)
         """The trainer's incarnation and quorum.
@@ -317,13 +317,13 @@ class Session:
         self._heartbeats = HeartbeatSender(threaded)
         self._connection = ConnectionMonitor()
         self._notices = NoticeTracker()
-        self._retry = RetryTimer(RETRY_FIRST_S)
+        self._retry = RetryTimer(RETRY_DELAY_MIN_S)
         self._exit_report: Obituary | Leave | None = None
-        self._report_until = inf
+        self._exit_report_deadline = inf
         self._step = 0
         self._uncaught = self._rejection = ""
 
-    @_event
+    @_event_handler
     def receive(self, message: Message, now: float) -> Effects:
         """Handle a message that the lighthouse sent directly to this listener."""
         yield from self._connection.on_message(now, is_broadcast=False)
@@ -357,12 +357,12 @@ class Session:
                 self.is_left_behind = True
                 yield ToTrainer(ExcludedFromQuorum(message.quorum_id))
             case Ack() if report is not None and message.kind == KIND_OF[type(report)]:
-                self.state = SessionState.DONE if self._report_until < inf else SessionState.INACTIVE
+                self.state = SessionState.DONE if self._exit_report_deadline < inf else SessionState.INACTIVE
                 self._exit_report, self._retry.due_at = None, inf
             case Diagnose() | Abort():
                 yield ToTrainer(message)
 
-    @_event
+    @_event_handler
     def receive_published(self, message: Message, now: float) -> Effects:
         """Handle a message that the lighthouse broadcast to all listeners of the job."""
         yield from self._connection.on_message(now, is_broadcast=True)
@@ -384,7 +384,7 @@ class Session:
             self._heartbeats.align_with_beacon(now)
         yield from notices.check_for_gap(self._hello, message.epoch, message.seq)
 
-    @_event
+    @_event_handler
     def receive_from_trainer(self, message: FromTrainer, now: float) -> Effects:
         match message:
             case Joining() if self.state is SessionState.NEW:
@@ -394,7 +394,7 @@ class Session:
                 yield from self._start_incarnation(message, now)
             case InQuorum():
                 self._claim, self.is_left_behind = self._claim._replace(quorum=message.quorum), False
-                self._notices.schedule_renewal(self._standing_lease_s, now)
+                self._notices.schedule_renewal(self._quorum_lease_s, now)
                 self._notices.raise_epoch(message.epoch)
             case UncaughtError():
                 self._uncaught = message.text
@@ -402,13 +402,13 @@ class Session:
                     cause = Cause(CauseKind.PROCESS_EXIT, message.exit_code)
                     yield from self.trainer_died(cause, self._step, now)
                     # The trainer is still alive and would respawn a listener that exits, so keep running.
-                    self._report_until = inf
+                    self._exit_report_deadline = inf
             case Diagnosis():
                 yield ToLighthouse(message)
             case StopListener():
                 self.state = SessionState.DONE
 
-    @_event
+    @_event_handler
     def trainer_died(self, cause: Cause, step: int, now: float) -> Effects:
         """Report that the trainer has exited or called ``exec``.
 
@@ -418,32 +418,32 @@ class Session:
         if self._hello is None:
             self.state = SessionState.DONE
         elif self.state is SessionState.REPORTING_EXIT:
-            self._report_until = min(self._report_until, now + EXIT_REPORT_TIMEOUT_S)
+            self._exit_report_deadline = min(self._exit_report_deadline, now + EXIT_REPORT_TIMEOUT_S)
         else:
             if self.state is SessionState.NEW:
                 self._connection.start(now)
             self._exit_report = _exit_report(self._hello, self._claim, cause, step, self._uncaught)
-            self.state, self._report_until = SessionState.REPORTING_EXIT, now + EXIT_REPORT_TIMEOUT_S
+            self.state, self._exit_report_deadline = SessionState.REPORTING_EXIT, now + EXIT_REPORT_TIMEOUT_S
             self._heartbeats.due_at = inf
             self._retry.reset_delay()
             yield self._send_request(now)
 
-    @_event
+    @_event_handler
     def time_passed(self, trainer: TrainerStatus, now: float) -> Effects:
         self._step = trainer.step
         if self.state is SessionState.NEW or self._hello is None:
             return
-        if now >= self._report_until:
+        if now >= self._exit_report_deadline:
             self.state = SessionState.DONE
             return
         if now >= self._connection.reconnect_at:
-            yield from self._connection.reconnect(self._standing_lease_s, now)
+            yield from self._connection.reconnect(self._quorum_lease_s, now)
             self._notices.expect_beacon(now)
             if self.state in (SessionState.ACTIVE, SessionState.REGISTERING):
                 yield self._register(now)
         if now >= min(self._notices.resync_at, self._notices.renew_at):
             hello = self._hello if self.state is SessionState.ACTIVE else None
-            yield from self._notices.resync(hello, self._standing_lease_s, now)
+            yield from self._notices.resync(hello, self._quorum_lease_s, now)
         if now >= self._retry.due_at:
             yield self._send_request(now)
         if now >= self._heartbeats.due_at:
@@ -454,12 +454,16 @@ class Session:
             return inf
         renew_at = self._notices.renew_at if self.state is SessionState.ACTIVE else inf
         send_at = min(self._heartbeats.due_at, self._retry.due_at, self._notices.resync_at, renew_at)
-        return min(send_at, self._connection.reconnect_at, self._report_until)
+        return min(send_at, self._connection.reconnect_at, self._exit_report_deadline)
 
     @property
-    def _standing_lease_s(self) -> float:
+    def _quorum_lease_s(self) -> float:
         """The lease of the trainer's last quorum, or 0 if the trainer cannot reuse that quorum."""
-        return self._claim.quorum.lease_s if self._claim.quorum is not None and self._pass_notices else 0.0
+        return (
+            self._claim.quorum.lease_s
+            if self._claim.quorum is not None and self._should_forward_notices
+            else 0.0
+        )
 
     def _start_incarnation(self, joined: Joined, now: float) -> Effects:
         assert joined.hello.claim is not None
@@ -467,7 +471,7 @@ class Session:
         self._claim = joined.hello.claim
         self._hello = joined.hello._replace(topic=self._topic)
         self._heartbeats.due_at, self._heartbeats.interval_s = now, joined.settings.heartbeat_interval_s
-        self._retry.max_s = max(RETRY_FIRST_S, joined.settings.heartbeat_timeout_s / 4)
+        self._retry.max_s = max(RETRY_DELAY_MIN_S, joined.settings.heartbeat_timeout_s / 4)
         if self.state is SessionState.NEW:
             self._notices.epoch, self._notices.seq = joined.hello.epoch, joined.seq
             self._notices.expect_beacon(now)
@@ -509,9 +513,9 @@ class Session:
             return
         own = self._hello.replica_id
         peers = tuple([notice for notice in batch.notices if notice.replica_id != own])
-        if peers and self._pass_notices:
+        if peers and self._should_forward_notices:
             yield ToTrainer(PeerNotices(batch.epoch, peers))
-        if batch.regroup is not None and self._pass_notices:
+        if batch.regroup is not None and self._should_forward_notices:
             yield ToTrainer(RegroupPublished(batch.regroup))
         for notice in batch.notices:
             if (notice.replica_id, notice.incarnation) == (own, self._claim.incarnation):

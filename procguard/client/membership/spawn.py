@@ -17,7 +17,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal, pidfd_wait
 from procguard.system.proc import reaped_exit_status, wait_status
 from procguard.system.signals import SENT_TO_ALL
@@ -40,10 +40,10 @@ class Child:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.status: int | None = None
-        self.end_fd: int | None = None
+        self.pidfd: int | None = None
         with suppress(OSError):  # Linux before 5.3, or a sandbox forbids it
-            self.end_fd = pidfd_open(pid)
-        own(self)
+            self.pidfd = pidfd_open(pid)
+        close_in_children(self)
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for the process to exit and reap it. Return False on a timeout."""
@@ -52,24 +52,24 @@ class Child:
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 return False
-            self._await_end(left_s)
+            self._await_exit(left_s)
         return True
 
     def kill(self) -> None:
         """Send SIGKILL, through the pidfd if there is one, because the PID may have been reused."""
         with suppress(ProcessLookupError):
-            if self.end_fd is None:
+            if self.pidfd is None:
                 os.kill(self.pid, signal.SIGKILL)
             else:
-                pidfd_send_signal(self.end_fd, signal.SIGKILL)
+                pidfd_send_signal(self.pidfd, signal.SIGKILL)
 
     def close(self) -> None:
-        fd, self.end_fd = self.end_fd, None
+        fd, self.pidfd = self.pidfd, None
         if fd is not None:
             os.close(fd)
 
     def _is_reaped(self) -> bool:
-        fd = self.end_fd
+        fd = self.pidfd
         try:
             if fd is None:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -82,12 +82,12 @@ class Child:
             self.status = None if fd is None else reaped_exit_status(fd)
             return True
 
-    def _await_end(self, timeout_s: float) -> None:
-        if self.end_fd is None:
+    def _await_exit(self, timeout_s: float) -> None:
+        if self.pidfd is None:
             time.sleep(min(_POLL_INTERVAL_S, timeout_s))
             return
         poller = select.poll()
-        poller.register(self.end_fd, select.POLLIN)
+        poller.register(self.pidfd, select.POLLIN)
         poller.poll(timeout_s * 1000)
 
 

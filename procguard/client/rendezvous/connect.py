@@ -27,7 +27,7 @@ def connect(
     run_id: str,
     limits: RunLimits,
     *,
-    where_set: str,
+    lighthouse_source: str,
     local_world_size: int = 0,
     address: str | None = None,
     node_rank: int | None = None,
@@ -60,10 +60,10 @@ def connect(
         at = parse_address(lighthouse)
         job_id = parse_name(f"{JOB_PREFIX}{run_id}")
     except UsageError as error:
-        raise UsageError(f"{where_set}: {error}") from None
+        raise UsageError(f"{lighthouse_source}: {error}") from None
     name = process_name(os.getpid())
     settings = TrainerSettings.read(environ)
-    endpoint = Endpoint(at, f"{at} (from {where_set})", member_keys(settings.keys, name))
+    endpoint = Endpoint(at, f"{at} (from {lighthouse_source})", member_keys(settings.keys, name))
     address = address or local_address_toward(at.host, at.port, connect_timeout_s)
     identity = Identity(job_id, name, min_replicas=0, progress_timeout_s=0.0)
 

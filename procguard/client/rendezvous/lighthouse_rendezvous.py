@@ -15,8 +15,8 @@ from typing import NamedTuple
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
-from procguard.client.rendezvous.rounds import Node, Round, unreachable_master
-from procguard.client.rendezvous.session import SILENCE_FIRST_S, NodeSession, describe_wait
+from procguard.client.rendezvous.rounds import Node, Round, check_master_reachable
+from procguard.client.rendezvous.session import SILENCE_TIMEOUT_S, NodeSession, describe_wait
 from procguard.client.rendezvous.session_thread import EvictionObserver, SessionThread
 from procguard.errors import (
     LighthouseRejected,
@@ -24,7 +24,7 @@ from procguard.errors import (
     RendezvousClosed,
     RendezvousTimeout,
 )
-from procguard.system.servers import HeldPort
+from procguard.system.servers import ReservedPort
 from procguard.transport.base import MemberTransport
 from procguard.wire import rendezvous_messages
 from procguard.wire.messages import Cause, Incarnation
@@ -49,10 +49,10 @@ The requested node rank may belong to a crashed node that the lighthouse has not
 POLL_INTERVAL_S = 0.5
 CLOSE_TIMEOUT_S = 3.0
 """How long to wait for the lighthouse to acknowledge the end of a run."""
-NOTES_TIMEOUT_S = 3.0
+EXCHANGE_TIMEOUT_S = 3.0
 
 
-class RoundOver(Exception):
+class RoundCanceledError(Exception):
     """The round was canceled during an operation on its key-value store."""
 
 
@@ -91,7 +91,7 @@ class LighthouseRendezvous:
     def __init__(
         self,
         options: NodeOptions,
-        where: str,
+        lighthouse_label: str,
         become_member: Callable[[FailureObserver], Membership],
         connect: Callable[[], MemberTransport],
         worker_environment: Mapping[str, str],
@@ -100,14 +100,14 @@ class LighthouseRendezvous:
         self.name = options.name
         self.worker_environment = worker_environment
         self._options = options
-        self._where = where
+        self._lighthouse_label = lighthouse_label
         self._become_member = become_member
-        self._port: HeldPort | None = None
+        self._port: ReservedPort | None = None
         self._has_left = False
         self._is_ready = False
-        self._supports_notes: bool | None = None
+        self._supports_exchange: bool | None = None
         """Whether the lighthouse supports ``exchange_values``. None until it first replies."""
-        self._notes_lock = threading.Lock()
+        self._exchange_lock = threading.Lock()
         self._observer = EvictionObserver(self._on_evicted)
         self._membership = become_member(self._observer)
         membership = self._membership
@@ -120,40 +120,40 @@ class LighthouseRendezvous:
 
     def join(self) -> Round:
         began_at = time.monotonic()
-        offer = self._offer()
+        offer = self._make_join_request()
         while True:
-            self._renew_membership()
+            self._rejoin_if_evicted()
             self._membership.await_listener(LISTENER_TIMEOUT_S)
             with self._changed:
                 self._session.request_round(offer, time.monotonic())
-                self._session.heard_at = time.monotonic()
+                self._session.last_received_at = time.monotonic()
                 self._session_thread.wake()
-                while self._session.place is None and self._session.gone is None:
-                    self._check_waiting(began_at)
+                while self._session.assignment is None and self._session.eviction_cause is None:
+                    self._raise_if_join_failed(began_at)
                     self._changed.wait(POLL_INTERVAL_S)
-                if self._session.place is not None:
-                    joined = _round_for_node(self._options.name, self._session.place)
+                if self._session.assignment is not None:
+                    joined = _round_for_node(self._options.name, self._session.assignment)
                     if not (self._options.needs_node_0 and joined.nodes[0].node_rank):
                         break
-                while not self._session.called_off:
-                    self._check_waiting(began_at)
+                while not self._session.cancel_reason:
+                    self._raise_if_join_failed(began_at)
                     self._changed.wait(POLL_INTERVAL_S)
-        if problem := unreachable_master(joined.nodes):
+        if problem := check_master_reachable(joined.nodes):
             _log.warning("The workers will be unable to connect: %s", problem)
         return joined
 
-    def waits_for(self) -> str:
-        silent_s = time.monotonic() - self._session.heard_at
-        if silent_s > SILENCE_FIRST_S:
-            return f"the lighthouse at {self._where} has not answered for {silent_s:.0f} s"
-        if self._session.place is not None:
+    def wait_reason(self) -> str:
+        silent_s = time.monotonic() - self._session.last_received_at
+        if silent_s > SILENCE_TIMEOUT_S:
+            return f"the lighthouse at {self._lighthouse_label} has not answered for {silent_s:.0f} s"
+        if self._session.assignment is not None:
             return "node 0 is missing"
         return describe_wait(self._session.waiting)
 
-    def called_off(self) -> str:
-        return self._session_thread.called_off
+    def cancel_reason(self) -> str:
+        return self._session_thread.cancel_reason
 
-    def on_called_off(self, callback: Callable[[], None]) -> None:
+    def on_canceled(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` on a background thread when a round is canceled. It must return quickly."""
         self._session_thread.callbacks.append(callback)
 
@@ -164,11 +164,11 @@ class LighthouseRendezvous:
             self._await_answer(self._options.connect_timeout_s)
             return self._session.end is RunEnd.OPEN
 
-    def finished(self, *, for_good: bool = False) -> None:
+    def finished(self, *, is_final: bool = False) -> None:
         """Report that this node's workers succeeded. With ``is_final``, they cannot be restarted."""
         with self._changed:
-            self._session.finished(Finish.FOR_GOOD if for_good else Finish.FOR_NOW, time.monotonic())
-            self._session.heard_at = time.monotonic()
+            self._session.finished(Finish.FOR_GOOD if is_final else Finish.FOR_NOW, time.monotonic())
+            self._session.last_received_at = time.monotonic()
             self._session_thread.wake()
 
     def all_finished(self, timeout_s: float) -> bool:
@@ -176,21 +176,21 @@ class LighthouseRendezvous:
         with self._changed:
             while not self._session.has_succeeded:
                 now = time.monotonic()
-                silent_s = now - self._session.heard_at
+                silent_s = now - self._session.last_received_at
                 is_over = self._has_left or self._session.should_stop_waiting
                 if is_over or now >= deadline:
                     return False
                 if silent_s > self._options.connect_timeout_s:
                     raise LighthouseUnreachable(
                         "the workers on this node succeeded, but the result of the other nodes is unknown: "
-                        + explain_unreachable(self._where, silent_s)
+                        + explain_unreachable(self._lighthouse_label, silent_s)
                     )
                 self._changed.wait(min(deadline - now, POLL_INTERVAL_S))
             return True
 
     # --- key-value store
 
-    def ask_store(
+    def request_store(
         self,
         operation: StoreOperation,
         keys: tuple[str, ...],
@@ -209,46 +209,46 @@ class LighthouseRendezvous:
         """
         deadline = time.monotonic() + timeout_s
         with self._changed:
-            self._session.ask_store(operation, keys, values, amount, time.monotonic())
+            self._session.request_store(operation, keys, values, amount, time.monotonic())
             self._session_thread.wake()
             while (answer := self._session.store_answer) is None:
                 wait_s = deadline - time.monotonic()
-                if self._has_left or self._session.gone:
-                    raise RoundOver("this node is no longer part of the job")
+                if self._has_left or self._session.eviction_cause:
+                    raise RoundCanceledError("this node is no longer part of the job")
                 if wait_s <= 0:
                     raise TimeoutError(f"no value for {', '.join(keys)} within {timeout_s:g} s")
                 self._changed.wait(wait_s)
         if answer.round_over:
-            raise RoundOver(self._session_thread.called_off or answer.problem)
+            raise RoundCanceledError(self._session_thread.cancel_reason or answer.problem)
         if answer.problem:
             raise LighthouseRejected(f"the rendezvous store rejected the request: {answer.problem}")
         return answer.values, answer.amount
 
-    def share(self, topic: str, note: bytes) -> tuple[bytes, ...] | None:
+    def exchange_values(self, topic: str, value: bytes) -> tuple[bytes, ...] | None:
         """Publish this node's ``value`` under ``topic``, and return the nonempty values of all nodes.
 
         This also works after a round has ended. Returns None if the lighthouse is unreachable or too old.
         """
         session = self._session
-        with self._notes_lock, self._changed:
+        with self._exchange_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
             # After a restart, an older lighthouse cancels the round on any store request. Send to a restarted
             # lighthouse only if it is known to support ``exchange_values``.
             if (
                 self._has_left
-                or self._supports_notes is False
-                or (has_restarted and not self._supports_notes)
+                or self._supports_exchange is False
+                or (has_restarted and not self._supports_exchange)
             ):
                 return None
-            session.ask_store(StoreOperation.SET, (NOTES_PREFIX + topic,), (note,), 0, time.monotonic())
+            session.request_store(StoreOperation.SET, (NOTES_PREFIX + topic,), (value,), 0, time.monotonic())
             self._session_thread.wake()
             self._changed.wait_for(
-                lambda: session.store_answer or self._has_left or session.gone, NOTES_TIMEOUT_S
+                lambda: session.store_answer or self._has_left or session.eviction_cause, EXCHANGE_TIMEOUT_S
             )
             if (answer := session.store_answer) is None:
                 return None
-            self._supports_notes = bool(answer.amount)
-            return answer.values if self._supports_notes else None
+            self._supports_exchange = bool(answer.amount)
+            return answer.values if self._supports_exchange else None
 
     def attend(self) -> None:
         """Register with the run without joining a round, so that ``exchange_values`` can be used."""
@@ -259,7 +259,7 @@ class LighthouseRendezvous:
     # --- shutdown
 
     @property
-    def is_over(self) -> bool:
+    def has_run_ended(self) -> bool:
         return self._session.end is not RunEnd.OPEN
 
     def close(self, reason: str) -> None:
@@ -287,15 +287,15 @@ class LighthouseRendezvous:
         # An eviction during __init__ can be ignored, because the lighthouse repeats it in its first reply.
         if self._is_ready:
             with self._changed:
-                self._session.is_over(incarnation, cause)
+                self._session.record_eviction(incarnation, cause)
             self._session_thread.wake()
 
-    def _offer(self) -> NodeOffer:
+    def _make_join_request(self) -> NodeOffer:
         """Build this node's request to join the next round, reserving a master port if none is configured."""
         options = self._options
         if self._port is not None:
             self._port.close()
-        self._port = None if options.master_port else HeldPort()
+        self._port = None if options.master_port else ReservedPort()
         port = self._port.port if self._port else options.master_port
         return NodeOffer(
             options.address,
@@ -307,10 +307,10 @@ class LighthouseRendezvous:
             options.replica,
         )
 
-    def _renew_membership(self) -> None:
-        if self._session.gone is None or self._has_left:
+    def _rejoin_if_evicted(self) -> None:
+        if self._session.eviction_cause is None or self._has_left:
             return
-        _log.warning("Rejoining the job: %s", self._session.called_off)
+        _log.warning("Rejoining the job: %s", self._session.cancel_reason)
         self._membership.leave(step=0)
         self._membership = self._become_member(self._observer)
         with self._changed:
@@ -318,7 +318,7 @@ class LighthouseRendezvous:
         if self._has_left:  # another thread called leave() during the rejoin
             self._membership.leave(step=0)
 
-    def _check_waiting(self, began_at: float) -> None:
+    def _raise_if_join_failed(self, began_at: float) -> None:
         session, options, now = self._session, self._options, time.monotonic()
         if self._has_left:
             raise RendezvousClosed(f"this node has left run {self.run_id!r}")
@@ -326,17 +326,17 @@ class LighthouseRendezvous:
             text = f"run {self.run_id!r} has {session.end.name.lower()}: {session.end_reason}"
             raise RendezvousClosed(text, succeeded=session.end is RunEnd.SUCCEEDED)
         if (
-            session.refusal is not None
-            and now - session.refused_at > REJECTION_RETRY_S + options.keep_alive_s
+            session.rejection is not None
+            and now - session.first_rejected_at > REJECTION_RETRY_S + options.keep_alive_s
         ):
             raise LighthouseRejected(
-                f"the lighthouse at {self._where} rejected this node: {session.refusal.text}"
+                f"the lighthouse at {self._lighthouse_label} rejected this node: {session.rejection.text}"
             )
-        silent_s = now - session.heard_at
+        silent_s = now - session.last_received_at
         if silent_s > options.connect_timeout_s:
-            raise LighthouseUnreachable(explain_unreachable(self._where, silent_s))
+            raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
         if now - began_at > options.join_timeout_s and session.is_answered:
-            why = self.waits_for()
+            why = self.wait_reason()
             session.request_round(None, now)
             raise RendezvousTimeout(
                 f"rendezvous {self.run_id!r} timed out after {now - began_at:.0f} s: {why}"
@@ -346,7 +346,7 @@ class LighthouseRendezvous:
         """Wait up to ``timeout_s`` for the lighthouse to acknowledge this node's latest state."""
         self._session_thread.wake()
         deadline = time.monotonic() + timeout_s
-        while not (self._session.is_answered or self._session.gone or self._has_left):
+        while not (self._session.is_answered or self._session.eviction_cause or self._has_left):
             wait_s = deadline - time.monotonic()
             if wait_s <= 0:
                 return

@@ -38,7 +38,7 @@ def is_loopback(address: str) -> bool:
     return address in ("localhost", "::1") or address.startswith("127.")
 
 
-def unreachable_master(nodes: tuple[Node, ...]) -> str:
+def check_master_reachable(nodes: tuple[Node, ...]) -> str:
     """Return an error message if remote nodes cannot reach the master address, or else ""."""
     master = nodes[0]
     others = [node.name for node in nodes if not is_loopback(node.address)]
@@ -72,15 +72,15 @@ class Rendezvous(Protocol):
         """
         ...
 
-    def waits_for(self) -> str:
+    def wait_reason(self) -> str:
         """Describe why ``join`` is still waiting. Never blocks or raises."""
         ...
 
-    def called_off(self) -> str:
+    def cancel_reason(self) -> str:
         """Return why the current round was canceled, or "" if it is valid. Never blocks or raises."""
         ...
 
-    def on_called_off(self, callback: Callable[[], None]) -> None:
+    def on_canceled(self, callback: Callable[[], None]) -> None:
         """Register a callback for the cancellation of a round. It may run on any thread."""
         ...
 

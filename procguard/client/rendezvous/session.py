@@ -12,7 +12,7 @@ from __future__ import annotations
 from math import inf
 from typing import Any
 
-from procguard.client.membership.session import RETRY_FIRST_S, Reconnect, RetryTimer, ToLighthouse
+from procguard.client.membership.session import RETRY_DELAY_MIN_S, Reconnect, RetryTimer, ToLighthouse
 from procguard.wire.messages import Cause, HelloWanted, Incarnation, Rejected, Rejoin
 from procguard.wire.protocol import Message
 from procguard.wire.rendezvous_messages import (
@@ -30,11 +30,11 @@ from procguard.wire.rendezvous_messages import (
     StoreRequest,
 )
 
-RETRY_LAST_S = 1.0
+RETRY_DELAY_MAX_S = 1.0
 """The cap on the retry backoff. Also the interval at which an acknowledged report is resent."""
-SILENCE_FIRST_S = 2.5
+SILENCE_TIMEOUT_S = 2.5
 """Reconnect if the lighthouse sends nothing for this long."""
-SILENCE_LAST_S = 10.0
+SILENCE_TIMEOUT_MAX_S = 10.0
 """The silence timeout doubles with each reconnect, up to this limit."""
 _REASONS = {
     RoundReason.LAST_CALL: "minimum reached, waiting for additional nodes",
@@ -54,31 +54,31 @@ class NodeSession:
         self.round: RoundAssignment | None = None
         """The last round that this node was in."""
         self.status: RunStatus | None = None
-        self.refusal: Rejected | None = None
+        self.rejection: Rejected | None = None
         """Set if the lighthouse rejected the current report."""
-        self.refused_at = inf
-        self.gone: Cause | None = None
-        self.heard_at = now
+        self.first_rejected_at = inf
+        self.eviction_cause: Cause | None = None
+        self.last_received_at = now
         self.store_answer: StoreAnswer | None = None
         self._report = NodeReport(token, incarnation, 1, 0, None, Finish.NOT_YET, "", RunEnd.OPEN, "", None)
         self._store_request: StoreRequest | None = None
         self._store_serial = 0
-        self._store_at = inf
-        self._report_timer = RetryTimer(RETRY_LAST_S)
-        self._silence_s = SILENCE_FIRST_S
-        self._silent_at = inf
+        self._store_send_at = inf
+        self._report_timer = RetryTimer(RETRY_DELAY_MAX_S)
+        self._silence_timeout_s = SILENCE_TIMEOUT_S
+        self._reconnect_at = inf
 
     # --- updates from the node
 
     def rejoined(self, token: bytes, incarnation: Incarnation) -> None:
-        self.gone = None
+        self.eviction_cause = None
         self.round = None
         self._report = self._report._replace(token=token, incarnation=incarnation, claim=None)
 
-    def is_over(self, incarnation: Incarnation, cause: Cause) -> None:
-        if incarnation == self._report.incarnation and self.gone is None:
-            self.gone = cause
-            self._report_timer.due_at = self._silent_at = inf
+    def record_eviction(self, incarnation: Incarnation, cause: Cause) -> None:
+        if incarnation == self._report.incarnation and self.eviction_cause is None:
+            self.eviction_cause = cause
+            self._report_timer.due_at = self._reconnect_at = inf
 
     def request_round(self, offer: NodeOffer | None, now: float) -> None:
         """Request to join the next round, or withdraw the request if ``offer`` is None."""
@@ -94,7 +94,7 @@ class NodeSession:
         """End the run for all nodes."""
         self._change(now, offer=None, end=end, end_reason=reason)
 
-    def ask_store(
+    def request_store(
         self,
         operation: StoreOperation,
         keys: tuple[str, ...],
@@ -109,14 +109,14 @@ class NodeSession:
             self._report.token, number, self._store_serial, operation, keys, values, amount
         )
         self.store_answer = None
-        self._store_at = now
+        self._store_send_at = now
 
     def _change(self, now: float, **fields: Any) -> None:
         self._report = self._report._replace(serial=self._report.serial + 1, **fields)
-        self.refusal, self.refused_at = None, inf
+        self.rejection, self.first_rejected_at = None, inf
         self._report_timer.due_at = now
         self._report_timer.reset_delay()
-        self._silent_at = min(self._silent_at, now + self._silence_s)
+        self._reconnect_at = min(self._reconnect_at, now + self._silence_timeout_s)
 
     # --- queries
 
@@ -126,7 +126,7 @@ class NodeSession:
         return self.status is not None and self.status.answers >= self._report.serial
 
     @property
-    def place(self) -> RoundAssignment | None:
+    def assignment(self) -> RoundAssignment | None:
         """The round that this node is assigned to. None while it waits to join the next one."""
         return self.round if self._report.offer is None else None
 
@@ -152,14 +152,14 @@ class NodeSession:
     @property
     def should_stop_waiting(self) -> bool:
         """Whether a restart, an eviction or a failed run makes it pointless to wait for the other nodes."""
-        runs_again = bool(self.called_off) and self._report.finish is not Finish.FOR_GOOD
-        return runs_again or self.gone is not None or self.end is RunEnd.FAILED
+        runs_again = bool(self.cancel_reason) and self._report.finish is not Finish.FOR_GOOD
+        return runs_again or self.eviction_cause is not None or self.end is RunEnd.FAILED
 
     @property
-    def called_off(self) -> str:
+    def cancel_reason(self) -> str:
         """Why the current round was canceled, or "" if it is still valid."""
-        if self.gone is not None:
-            return f"the lighthouse evicted this node: {self.gone}"
+        if self.eviction_cause is not None:
+            return f"the lighthouse evicted this node: {self.eviction_cause}"
         if self.round is None or self.status is None or self.status.round < self.round.id:
             return ""
         if self.status.end is RunEnd.FAILED:
@@ -171,33 +171,33 @@ class NodeSession:
     # --- messages from the lighthouse
 
     def receive(self, message: Message, now: float) -> None:
-        self.heard_at = now
-        self._silence_s = SILENCE_FIRST_S
-        self._silent_at = now + SILENCE_FIRST_S
+        self.last_received_at = now
+        self._silence_timeout_s = SILENCE_TIMEOUT_S
+        self._reconnect_at = now + SILENCE_TIMEOUT_S
         if isinstance(message, RoundFormed):
-            self._formed(message)
+            self._on_round_formed(message)
         elif isinstance(message, RunStatus):
-            self._status(message, now)
+            self._on_run_status(message, now)
         elif isinstance(message, StoreAnswer):
             request = self._store_request
             if request is not None and (message.round, message.serial) == (request.round, request.serial):
-                self.store_answer, self._store_request, self._store_at = message, None, inf
+                self.store_answer, self._store_request, self._store_send_at = message, None, inf
         elif isinstance(message, Rejected):
-            self.refusal = message
-            self.refused_at = min(self.refused_at, now)
+            self.rejection = message
+            self.first_rejected_at = min(self.first_rejected_at, now)
         elif isinstance(message, Rejoin):
-            self.is_over(message.incarnation, message.cause)
+            self.record_eviction(message.incarnation, message.cause)
         # The lighthouse does not know this node yet. Retry soon, because registration is in progress.
         elif isinstance(message, HelloWanted):
-            self._report_timer.due_at = min(self._report_timer.due_at, now + RETRY_FIRST_S)
+            self._report_timer.due_at = min(self._report_timer.due_at, now + RETRY_DELAY_MIN_S)
 
-    def _formed(self, formed: RoundFormed) -> None:
+    def _on_round_formed(self, formed: RoundFormed) -> None:
         own_entry = self.name, self._report.incarnation, self._report.serial
         if any((node.name, node.incarnation, node.serial) == own_entry for node in formed.round.nodes):
             self.round = formed.round
             self._report = self._report._replace(round=formed.round.id.number, offer=None)
 
-    def _status(self, status: RunStatus, now: float) -> None:
+    def _on_run_status(self, status: RunStatus, now: float) -> None:
         if self.status is not None and status.epoch < self.status.epoch:
             return
         answers = max(status.answers, self.status.answers if self.status else 0)
@@ -207,8 +207,8 @@ class NodeSession:
         if claim is not None and self._report.claim is None:
             self._report_timer.due_at = now
         elif self.is_answered:
-            self.refusal, self.refused_at = None, inf
-            self._report_timer.due_at = now + RETRY_LAST_S
+            self.rejection, self.first_rejected_at = None, inf
+            self._report_timer.due_at = now + RETRY_DELAY_MAX_S
         self._report = self._report._replace(claim=claim)
 
     # --- time
@@ -216,23 +216,23 @@ class NodeSession:
     def time_passed(self, now: float) -> tuple[ToLighthouse | Reconnect, ...]:
         """Return the messages to send at ``now``, and a ``Reconnect`` if the lighthouse has timed out."""
         effects: list[ToLighthouse | Reconnect] = []
-        if now >= self._silent_at:
+        if now >= self._reconnect_at:
             effects.append(Reconnect())
-            self._silence_s = min(2 * self._silence_s, SILENCE_LAST_S)
-            self._silent_at = now + self._silence_s
+            self._silence_timeout_s = min(2 * self._silence_timeout_s, SILENCE_TIMEOUT_MAX_S)
+            self._reconnect_at = now + self._silence_timeout_s
             self._report_timer.due_at = now
-            self._store_at = now if self._store_request else inf
+            self._store_send_at = now if self._store_request else inf
         if now >= self._report_timer.due_at:
             effects.append(ToLighthouse(self._report))
             self._report_timer.schedule(now)
-        if now >= self._store_at and self._store_request is not None:
+        if now >= self._store_send_at and self._store_request is not None:
             effects.append(ToLighthouse(self._store_request))
-            self._store_at = now + RETRY_LAST_S
+            self._store_send_at = now + RETRY_DELAY_MAX_S
         return tuple(effects)
 
     def next_deadline(self) -> float:
         """Return when to call ``time_passed`` next."""
-        return min(self._report_timer.due_at, self._store_at, self._silent_at)
+        return min(self._report_timer.due_at, self._store_send_at, self._reconnect_at)
 
 
 def describe_wait(waiting: RoundWaiting | None) -> str:

@@ -38,7 +38,7 @@ class SessionThread:
     def __init__(self, session: NodeSession, transport: MemberTransport) -> None:
         self.session = session
         self.changed = threading.Condition()
-        self.called_off = ""
+        self.cancel_reason = ""
         self.callbacks: list[Callable[[], None]] = []
         """Called when a round is canceled."""
         self._last_canceled_round: RoundAssignment | None = None
@@ -67,8 +67,8 @@ class SessionThread:
             frames = self._transport.receive(RECEIVE_MAX)
             with self.changed:
                 effects = self._handle_frames(frames, time.monotonic())
-                self.called_off = self.session.called_off
-                is_new = bool(self.called_off) and self.session.round is not self._last_canceled_round
+                self.cancel_reason = self.session.cancel_reason
+                is_new = bool(self.cancel_reason) and self.session.round is not self._last_canceled_round
                 if is_new:
                     self._last_canceled_round = self.session.round
                 self.changed.notify_all()

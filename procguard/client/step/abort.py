@@ -47,14 +47,14 @@ class FencedAbort:
         replica_id: str,
         pg: Abortable,
         transport: CheckpointTransport | None,
-        own_step: Callable[[], int],
+        get_committed_step: Callable[[], int],
         call_later: Callable[[float, Callable[[], None]], None],
         request_replacement: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replica_id = replica_id
         self._pg = pg
         self._transport = transport
-        self._own_step = own_step
+        self._get_committed_step = get_committed_step
         self._call_later = call_later
         self._request_replacement = request_replacement
         self._aborted_id = -1
@@ -84,7 +84,7 @@ class FencedAbort:
         """Make ``quorum`` current. Return False if it was already invalidated or has lost a member."""
         with self._lock:
             self._was_left_out = False
-            return self._fence.install(quorum, self._own_step())
+            return self._fence.install(quorum, self._get_committed_step())
 
     def can_reuse(self, step: int) -> bool:
         """Return whether the current quorum is a standing quorum that is still valid."""
@@ -96,17 +96,17 @@ class FencedAbort:
         with self._lock:
             return self._was_left_out or self._fence.expects_joiner(min_size)
 
-    def has_ended(self, quorum_id: int) -> bool:
+    def was_aborted(self, quorum_id: int) -> bool:
         with self._lock:
             return self._aborted_id == quorum_id
 
-    def end(self, quorum_id: QuorumId, reason: str, *, keep_transfers: bool = False) -> None:
+    def abort_quorum(self, quorum_id: QuorumId, reason: str, *, keep_transfers: bool = False) -> None:
         """Abort the collectives and state transfers of ``quorum_id``, unless it is no longer current."""
         with self._lock:
             current = self._fence.current
             if current is None or current.quorum_id != quorum_id:
                 return
-            self._fence.end()
+            self._fence.prevent_reuse()
             self._aborted_id = quorum_id.packed
             if self._transport is not None and not keep_transfers:
                 self._transport.abort()
@@ -133,12 +133,12 @@ class FencedAbort:
             kind = "Peer departure" if notice.left else "Peer failure"
             reason = f"replica {notice.replica_id}, {notice.cause}"
             outcome = self._receive(notice, epoch)
-            is_replaced = outcome.abort is not None and self._asks_instead_of(outcome.abort)
-            if outcome.news:
+            is_replaced = outcome.abort is not None and self._try_replace_quorum(outcome.abort)
+            if outcome.is_new:
                 self._notify(notice)
             if not is_replaced:
                 self._apply(outcome, reason)
-            if outcome.news:
+            if outcome.is_new:
                 _log.warning("%s received: %s (incarnation %s)", kind, reason, notice.incarnation)
 
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
@@ -148,9 +148,11 @@ class FencedAbort:
         """
         reason = f"this replica's incarnation {incarnation} has ended: {cause}"
         self._was_left_out = True
-        outcome = self._receive(Notice(self._replica_id, incarnation, cause, self._own_step()), epoch)
+        outcome = self._receive(
+            Notice(self._replica_id, incarnation, cause, self._get_committed_step()), epoch
+        )
         self._apply(outcome, reason)
-        if outcome.news:
+        if outcome.is_new:
             _log.warning("This replica was marked as failed: %s", cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
@@ -159,13 +161,13 @@ class FencedAbort:
         with self._lock:
             current, self._was_left_out = self._fence.current, True
         if current is not None and current.quorum_id < quorum_id:
-            self.end(current.quorum_id, "a quorum formed without this replica")
+            self.abort_quorum(current.quorum_id, "a quorum formed without this replica")
 
     def aborted(self, abort: Abort) -> None:
         """Abort a quorum because the lighthouse has determined that its step cannot complete."""
-        if not self.has_ended(abort.quorum_id.packed):
+        if not self.was_aborted(abort.quorum_id.packed):
             _log.warning("The lighthouse aborted quorum %s: %s", abort.quorum_id, abort.reason)
-        self.end(abort.quorum_id, abort.reason)
+        self.abort_quorum(abort.quorum_id, abort.reason)
 
     def regroup(self, regroup: Regroup) -> None:
         """Handle the invalidation of a standing quorum.
@@ -174,33 +176,35 @@ class FencedAbort:
         step, but only after a grace period, in case the collective is about to complete.
         """
         with self._lock:
-            quorum = self._fence.regroup(regroup, self._own_step())
-        if quorum is not None and not self._asks_instead_of(quorum.quorum_id):
-            self._call_later(DEPARTURE_GRACE_S, partial(self._end_if_unfinished, quorum, self._own_step()))
+            quorum = self._fence.regroup(regroup, self._get_committed_step())
+        if quorum is not None and not self._try_replace_quorum(quorum.quorum_id):
+            self._call_later(
+                DEPARTURE_GRACE_S, partial(self._abort_if_unfinished, quorum, self._get_committed_step())
+            )
 
-    def _asks_instead_of(self, quorum_id: QuorumId) -> bool:
+    def _try_replace_quorum(self, quorum_id: QuorumId) -> bool:
         """Try to switch the current step to a new quorum, and return whether a request was sent.
 
         An aborted quorum is never replaced: if this replica was evicted for hanging, a new request would
         block its peers again.
         """
-        return not self.has_ended(quorum_id.packed) and self._request_replacement()
+        return not self.was_aborted(quorum_id.packed) and self._request_replacement()
 
-    def _end_if_unfinished(self, quorum: Quorum, step: int) -> None:
+    def _abort_if_unfinished(self, quorum: Quorum, step: int) -> None:
         with self._lock:
-            is_unfinished = self._fence.current is quorum and self._own_step() == step
+            is_unfinished = self._fence.current is quorum and self._get_committed_step() == step
         if is_unfinished:
-            self.end(quorum.quorum_id, "its other members requested a new quorum")
+            self.abort_quorum(quorum.quorum_id, "its other members requested a new quorum")
 
     def _receive(self, notice: Notice, epoch: int) -> Outcome:
         with self._lock:
-            return self._fence.receive(notice, epoch, self._own_step())
+            return self._fence.receive(notice, epoch, self._get_committed_step())
 
     def _apply(self, outcome: Outcome, reason: str) -> None:
         if outcome.abort is not None and outcome.after_s:
-            self._call_later(outcome.after_s, partial(self.end, outcome.abort, reason))
+            self._call_later(outcome.after_s, partial(self.abort_quorum, outcome.abort, reason))
         elif outcome.abort is not None:
-            self.end(outcome.abort, reason)
+            self.abort_quorum(outcome.abort, reason)
 
     def _notify(self, notice: Notice) -> None:
         with self._lock:

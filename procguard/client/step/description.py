@@ -39,7 +39,7 @@ class Description(NamedTuple):
         return lines + nonce + (_CHECKS_STEPS if self.checks_steps else b"")
 
     @classmethod
-    def of(cls, participant: Participant) -> Description:
+    def from_participant(cls, participant: Participant) -> Description:
         text = split_checksum(participant.data)[0]
         lines, _, nonce = text.removesuffix(_CHECKS_STEPS).partition(_NONCE)
         checks_steps = text.endswith(_CHECKS_STEPS)
@@ -49,7 +49,9 @@ class Description(NamedTuple):
 
 def difference(one: Participant, other: Participant) -> str:
     """Describe the first mismatch between two replicas' ``lines``, or return "". Extra lines are ignored."""
-    for ours, theirs in zip(Description.of(one).lines, Description.of(other).lines, strict=False):
+    for ours, theirs in zip(
+        Description.from_participant(one).lines, Description.from_participant(other).lines, strict=False
+    ):
         if ours and theirs and ours != theirs:
             return f"replica {one.replica_id} trains {ours}, replica {other.replica_id} {theirs}"
     return ""
@@ -61,12 +63,12 @@ def abstains(participant: Participant) -> bool:
 
 
 def all_check_steps(quorum: Quorum) -> bool:
-    return all(Description.of(each).checks_steps for each in quorum.participants)
+    return all(Description.from_participant(each).checks_steps for each in quorum.participants)
 
 
-def secret_of(quorum: Quorum, group_rank: int) -> bytes:
+def quorum_secret(quorum: Quorum, group_rank: int) -> bytes:
     """Derive the key that authenticates the quorum's collectives. Empty if any member sent no nonce."""
-    nonces = [Description.of(each).nonce for each in quorum.participants]
+    nonces = [Description.from_participant(each).nonce for each in quorum.participants]
     if not all(nonces):
         return b""
     return hashlib.sha256(f"{quorum.quorum_id.packed} {group_rank} {' '.join(nonces)}".encode()).digest()

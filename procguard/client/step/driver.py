@@ -33,13 +33,13 @@ from procguard.client.step.catch_up import peers_of, plan_rehearsal
 from procguard.client.step.formation import Formation
 from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.heal_plan import RecoveryPlan
-from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
+from procguard.client.step.machine import QuorumTerms, Round, StepMachine, StepOptions
 from procguard.client.step.process_group import ProcessGroup, as_process_group
-from procguard.client.step.recorder import StepRecorder, failure_of
+from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
 from procguard.client.step.train_state import DEFAULT_PART, Phases, TrainState
-from procguard.client.step.work import ManagedWork, positive_or
+from procguard.client.step.work import ManagedWork, timeout_or_default
 from procguard.errors import (
     CheckpointError,
     CollectiveAborted,
@@ -49,15 +49,15 @@ from procguard.errors import (
     UsageError,
     without_frames,
 )
-from procguard.system.threads import JobThread, RunsJobs
-from procguard.wire.divergence import StateSum
+from procguard.system.threads import JobRunner, JobThread
+from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import Failure, Phase, Quorum, StopScope
 
 _log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
 STOP_POLL_S = 0.25
-VOTE_TIMEOUTS = 2
+VOTE_TIMEOUT_FACTOR = 2
 """The timeout of the commit vote among a replica's ranks, as a multiple of the collective timeout.
 
 It must exceed 1, because a rank may enter a collective late and then wait for the full collective timeout.
@@ -84,7 +84,7 @@ class StepDriver:
         load_state_dict: Callable[[Any], None] | None,
         state_dict: Callable[[], Any] | None,
         join: Callable[[FailureObserver], Membership],
-        start_worker: Callable[[str], RunsJobs] = JobThread,
+        start_worker: Callable[[str], JobRunner] = JobThread,
         state_check: StateCheck | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -100,16 +100,18 @@ class StepDriver:
         self.abstains = False
         """Whether to exclude this replica's gradients, provided that enough other replicas contribute."""
         self._heal_check: HealCheck | None = None
-        self._observed: Quorum | None = None
+        self._catch_up_quorum: Quorum | None = None
         """The quorum from which ``catch_up`` fetched the state. Cleared when training begins."""
-        self._rehearses_for: Quorum | None = None
+        self._rehearsal_quorum: Quorum | None = None
         """If set, the next step is a local warm-up, which takes its world size and rank from this quorum."""
         self._commit_checks: list[Callable[[], None]] = []
-        self._alike: list[str] = []  # must match on all replicas, e.g. parameter shapes
+        self._required_settings: list[str] = []  # must match on all replicas, e.g. parameter shapes
         self._closed = self._has_voted = False
         pg.advertise(pg.given_host or host)
         transport.advertise(host)
-        abort = FencedAbort(replica_id, pg, transport, self._committed_step, self._call_later, self._reopen)
+        abort = FencedAbort(
+            replica_id, pg, transport, self._committed_step, self._call_later, self._replace_standing_quorum
+        )
         self._abort, self._membership = abort, join(abort)
         member = self._membership
         self._machine = StepMachine(options, replica_id, member.group_rank, member.group_world_size)
@@ -152,20 +154,20 @@ class StepDriver:
         """
         self._check_owner()
         machine, member = self._machine, self._membership
-        is_first = not machine.steps_begun and self._observed is None
+        is_first = not machine.steps_begun and self._catch_up_quorum is None
         if not (is_first and self._formation.supports_observers and member.can_observe):
             return False
-        current = Round(Terms(settings=tuple(self._alike)), self._options.quorum_timeout)
+        current = Round(QuorumTerms(settings=tuple(self._required_settings)), self._options.quorum_timeout)
         with self._phases.during(Phase.QUORUM):
             self._quorum_thread.submit(partial(self._formation.observe, current)).result()
-            quorum = self._observed = current.quorum
+            quorum = self._catch_up_quorum = current.quorum
             if quorum is None or not peers_of(quorum):
                 return False
             has_state = member.vote(
                 current.number, current.state is not None, current.timeout.total_seconds()
             )
         if not has_state or len(peers_of(quorum)) >= self._options.min_replica_size:
-            self._rehearses_for = quorum
+            self._rehearsal_quorum = quorum
         if has_state:
             with self._phases.during(Phase.HEAL):
                 self._load_early(current.state)
@@ -190,46 +192,50 @@ class StepDriver:
             timeout: for this quorum. Default: the Manager's ``quorum_timeout``.
         """
         self._check_owner()
-        limit = positive_or(self._options.quorum_timeout, "timeout", timeout)
+        limit = timeout_or_default(self._options.quorum_timeout, "timeout", timeout)
         machine, last = self._machine, self._machine.round
-        terms = Terms(allow_heal, shrink_only, tuple(self._alike), self.abstains)
-        if last is not None and last.is_held:
-            last.is_held = False
+        terms = QuorumTerms(allow_heal, shrink_only, tuple(self._required_settings), self.abstains)
+        if last is not None and last.is_prestarted:
+            last.is_prestarted = False
             self._reload(last)
-            self._state.keep(None)
+            self._state.cache_peer_state(None)
             return
         if last is not None and not last.concluded:
             self._discard(last)
-        if self._rehearses_for is None:
+        if self._rehearsal_quorum is None:
             self._begin(terms, limit)
-            self._state.keep(None)
+            self._state.cache_peer_state(None)
             return
-        stand_in = plan_rehearsal(self._rehearses_for, self._replica_id, self._committed_step())
+        stand_in = plan_rehearsal(self._rehearsal_quorum, self._replica_id, self._committed_step())
         self._recorder.begin()
-        machine.begin(machine.rehearsal(terms, limit, *stand_in), self._clock())
-        self._phases.progressed()
+        machine.begin(machine.rehearsal_round(terms, limit, *stand_in), self._clock())
+        self._phases.record_progress()
 
-    def _begin(self, terms: Terms, limit: timedelta, *, holds: bool = False) -> None:
+    def _begin(self, terms: QuorumTerms, limit: timedelta, *, is_early: bool = False) -> None:
         """Begin a round.
 
         With ``is_early``, the round begins before the training loop calls ``start_quorum``, and this method
         blocks until the replica has healed. The next ``start_quorum`` call then resumes this round.
         """
-        self._observed = None
+        self._catch_up_quorum = None
         self._reload(None)
         machine, step, allow_heal = self._machine, self._committed_step(), terms.allow_heal
         if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
             # Fail early if the state is not serializable, rather than when a peer needs it. This check waits
             # for the second step, because optimizers create their state lazily.
             check({"user": self._state.parts()})
-        state_sum = self._state_sum(step)
+        state_sum = self._state_checksum(step)
         is_valid = self._membership.is_lease_valid() and self._abort.can_reuse(step)
         current = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
-        current.blocks = current.blocks or holds
-        current.may_read_state = current.blocks or self._state.is_guarded
-        if allow_heal and not (current.may_read_state or current.reuses) and self._expects_healing(current):
+        current.waits_for_quorum = current.waits_for_quorum or is_early
+        current.may_read_state = current.waits_for_quorum or self._state.is_read_disallowed
+        if (
+            allow_heal
+            and not (current.may_read_state or current.can_reuse)
+            and self._expects_healing(current)
+        ):
             current.snapshot = self._state.snapshot()
-        current.queued = QueuedWork()
+        current.queued_cuda_work = QueuedWork()
         self._recorder.begin()
         self._membership.training_thread = threading.get_ident()
         if not current.standing:
@@ -237,27 +243,29 @@ class StepDriver:
         machine.begin(current, self._clock())
         # Check the standing quorum again: its invalidation may have raced with the start of this round.
         if current.standing and not self._abort.can_reuse(step):
-            self._reopen()
+            self._replace_standing_quorum()
         self._phases.expect_steps(True)
-        self._phases.progressed()
-        if holds:
+        self._phases.record_progress()
+        if is_early:
             self.wait_quorum()
             if current.behind:
-                self._state.keep(current.state)
-        if current.blocks:
+                self._state.cache_peer_state(current.state)
+        if current.waits_for_quorum:
             self.finish_healing()
-        current.is_held = holds
+        current.is_prestarted = is_early
 
-    def _state_sum(self, step: int) -> StateSum | None:
+    def _state_checksum(self, step: int) -> StateChecksum | None:
         """Return a checksum of the state for the divergence check, or None if this step has no such check."""
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
         if (comparison is None and not self._state_check.is_due(step)) or self._is_alone():
             return None
         last = self._machine.round
         if comparison is None or (last and last.has_committed and self._plan().replica_world_size == 1):
-            return self._state_check.sum_at(step, self._state.parts)
-        return StateSum(
-            comparison.heals, (self._state_check.digest(self._state.parts()),), comparison.healed_at
+            return self._state_check.checksum_if_due(step, self._state.parts)
+        return StateChecksum(
+            comparison.heal_on_mismatch,
+            (self._state_check.digest(self._state.parts()),),
+            comparison.healed_at,
         )
 
     def finish_healing(self) -> None:
@@ -278,15 +286,15 @@ class StepDriver:
             UsageError: another thread shut down this Manager.
         """
         current = self._last_round("wait_quorum")
-        if current.is_known:
+        if current.has_awaited_quorum:
             return
-        formed = current.use()
+        formed = current.pin_quorum()
         if not current.standing:
             if not formed.done():
                 with self._phases.during(Phase.QUORUM):
                     formed.result()
             formed.result()
-        current.is_known = True
+        current.has_awaited_quorum = True
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """End the step and return whether to apply the optimizer.
@@ -309,21 +317,21 @@ class StepDriver:
             ReplicaQuarantined: this replica kept failing in quarantine. Exit, and replace its node.
         """
         current, self._has_voted = self._current_round("should_commit"), True
-        limit = positive_or(self._options.timeout, "timeout", timeout)
+        limit = timeout_or_default(self._options.timeout, "timeout", timeout)
         for work in tuple(current.pending):
             work.wait(timeout)
-        if not current.is_known:
+        if not current.has_awaited_quorum:
             self.wait_quorum()
         if current.is_rehearsal:
             current.conclude()
-            self._rehearses_for = None
+            self._rehearsal_quorum = None
             self._record(current)
-            self._begin(current.terms._replace(abstains=self.abstains), current.timeout, holds=True)
+            self._begin(current.terms._replace(abstains=self.abstains), current.timeout, is_early=True)
             return False
         self._verify(current)
         if not current.standing:  # healing happens only in a newly formed quorum
             self._load(current)
-            self._note_heals(current)
+            self._record_heals(current)
             with self._phases.during(Phase.HEAL):
                 self._transport.disallow_checkpoint()
         assert current.quorum is not None
@@ -334,7 +342,7 @@ class StepDriver:
         machine = self._machine
         commits = machine.vote(current)
         if machine.is_grouped:
-            vote_s = VOTE_TIMEOUTS * max(limit, self._options.timeout).total_seconds()
+            vote_s = VOTE_TIMEOUT_FACTOR * max(limit, self._options.timeout).total_seconds()
             wait = VoteWait(current.timeout.total_seconds(), self._recorder.local_error, machine.step_s)
             with self._phases.during(Phase.COLLECTIVE):
                 commits = self._membership.vote(current.number, commits, vote_s, wait)
@@ -344,7 +352,7 @@ class StepDriver:
             self._progress.step(self._committed_step())
         else:
             self._state.fail()
-        is_last = self._end_step(current.quorum)
+        is_last = self._apply_stop_request(current.quorum)
         self._record(current)
         if not (commits or is_last):
             machine.check_retries(current, self._state.progress.commit_failures)
@@ -357,7 +365,7 @@ class StepDriver:
         the step's quorum, for example in ``wait_quorum``.
         """
         current = self._round
-        if current is not None and current.behind and current.is_known and not current.concluded:
+        if current is not None and current.behind and current.has_awaited_quorum and not current.concluded:
             return self._plan().step
         return self._committed_step()
 
@@ -401,7 +409,7 @@ class StepDriver:
             wait: let transfers that heal other replicas finish first.
             finished: whether training is complete. See ``Manager.shutdown``.
         """
-        if self._closed or self._is_inherited():
+        if self._closed or self._in_forked_child():
             return
         self._closed = True
         self._progress.close()
@@ -435,19 +443,19 @@ class StepDriver:
         self._abort.begin_round()
         return self._quorum_thread.submit(partial(self._formation.run, current))
 
-    def _reopen(self) -> bool:
+    def _replace_standing_quorum(self) -> bool:
         """Request a new quorum in place of the standing quorum. Return False if the step already used it."""
         current = self._round
-        return current is not None and current.reopen(self._request)
+        return current is not None and current.replace_quorum(self._request)
 
     def _fail(self, current: Round, error: Exception, *, is_reported: bool = False) -> None:
         """Prevent the round from committing, and abort its quorum so that peers stop waiting.
 
         ``is_reported`` is True if the error came through ``report_error``.
         """
-        if self._is_inherited() or current.concluded:
+        if self._in_forked_child() or current.concluded:
             return
-        self._recorder.fail(failure_of(error, is_reported=is_reported), error)
+        self._recorder.fail(classify_error(error, is_reported=is_reported), error)
         if not current.fail(error):
             return
         _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
@@ -456,24 +464,27 @@ class StepDriver:
             # longer than the collective timeout could never finish.
             serves = (
                 isinstance(error, CollectiveError)
-                and current.is_known
+                and current.has_awaited_quorum
                 and bool(current.plan and current.plan.healers)
             )
-            self._abort.end(
+            self._abort.abort_quorum(
                 current.quorum.quorum_id, f"error in step {self._committed_step()}", keep_transfers=serves
             )
 
     def _record(self, current: Round) -> None:
         """Record the finished step's outcome and health metrics, which are reported to the lighthouse."""
         quorum, recorder = current.quorum, self._recorder
-        batch, counts = None, False
+        batch, update_stats = None, False
         if current.has_committed:
-            counts = self._plan().replica_rank in self._machine.contributors(current)
+            update_stats = self._plan().replica_rank in self._machine.contributors(current)
         elif quorum is not None and (index := self._machine.batch_index(current)) is not None:
-            batch, counts = self._state.progress.batches + index, current.is_trial
-        self._phases.progressed()
+            batch, update_stats = self._state.progress.batches + index, current.is_trial
+        self._phases.record_progress()
         recorder.end(
-            quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=current.has_healed
+            quorum.quorum_id.packed if quorum else 0,
+            batch,
+            update_stats=update_stats,
+            has_healed=current.has_healed,
         )
         # Skip the health metrics if the lighthouse is too old to use them.
         if quorum is not None and quorum.directive is not None:
@@ -502,26 +513,26 @@ class StepDriver:
         state, current.state = current.state, None
         if state is None:
             return
-        if name := self._state.assigned_since(current.snapshot):
+        if name := self._state.find_assigned_scalar(current.snapshot):
             _log.info("The training loop assigned %r during the step; healing before the next step", name)
-            self._machine.heal_first()
+            self._machine.require_blocking_heal()
             return
         try:
             with self._phases.during(Phase.HEAL):
                 self._state.load(state)
         except CheckpointError as error:
-            if not self._machine.loaded(current, succeeded=False):
+            if not self._machine.record_load(current, succeeded=False):
                 raise
             _log.warning("%s; trying again, from another source if there is one", error, exc_info=True)
         else:
-            self._machine.loaded(current, succeeded=True)
+            self._machine.record_load(current, succeeded=True)
             _log.info("Healed: this replica is at step %d", self._committed_step())
 
     def _load_early(self, state: dict[str, Any]) -> None:
         self._state.load_early(state)
         self._state_replaced()
 
-    def _reload(self, held: Round | None) -> None:
+    def _reload(self, early_round: Round | None) -> None:
         """Reload the state that a joining replica fetched, to undo changes made during setup or warm-up.
 
         If reloading fails, ``early_round`` is marked as failed.
@@ -530,19 +541,19 @@ class StepDriver:
             self._state.reload()
         except CheckpointError as error:
             _log.warning("%s; healing in the next quorum", error)
-            self._state.keep(None)
-            if held is not None:
-                held.behind = True
-                self._fail(held, without_frames(error))
+            self._state.cache_peer_state(None)
+            if early_round is not None:
+                early_round.behind = True
+                self._fail(early_round, without_frames(error))
 
     def _state_replaced(self) -> None:
         """Record that the state was loaded outside a step, for example from a checkpoint."""
         self._machine.state_replaced()
-        self._phases.progressed()
+        self._phases.record_progress()
         if self._heal_check is not None:
             self._heal_check.state_loaded()
 
-    def _note_heals(self, current: Round) -> None:
+    def _record_heals(self, current: Round) -> None:
         check, quorum = self._heal_check, current.quorum
         if check and quorum and current.plan and not (quorum.formation or quorum.is_trial):
             check.observe(quorum, current.plan, has_healed=current.has_healed)
@@ -557,18 +568,18 @@ class StepDriver:
         if error is None and last.error is None:
             self._recorder.fail(Failure.LOCAL, ProcGuardError("a step that never reached should_commit"))
         if last.quorum is not None:  # abort, because peers may be blocked in the discarded step's collectives
-            self._abort.end(last.quorum.quorum_id, "the training loop started another step")
+            self._abort.abort_quorum(last.quorum.quorum_id, "the training loop started another step")
             for work in last.pending:
                 # Waiting on aborted work does not block, and runs its buffer cleanup callback.
                 if isinstance(work, ManagedWork):
                     work.wait()
         if error is None:
             self._transport.disallow_checkpoint()
-            self._note_heals(last)
+            self._record_heals(last)
         last.conclude()
         self._state.fail()
         if last.quorum is not None:
-            self._end_step(last.quorum)
+            self._apply_stop_request(last.quorum)
         self._record(last)
 
     def _request_stop(self, scope: StopScope, reason: str) -> None:
@@ -577,41 +588,41 @@ class StepDriver:
         if not stop.requested[0]:
             self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
         stop.request(scope, reason)
-        self._membership.update_status(stops=stop.requested[0])
+        self._membership.update_status(stop_scope=stop.requested[0])
 
-    def _watch_stop(self, seen: Round | None, waited_s: float) -> None:
+    def _watch_stop(self, blocked_round: Round | None, waited_s: float) -> None:
         """Fail the current step if a blocked collective delays a requested stop for too long.
 
         Reschedules itself on the failure thread until the stop takes effect. ``waited_s`` is how long
         ``blocked_round`` had been blocked at the previous poll.
         """
         current = self._round if self._round is not None and self._round.pending else None
-        waited_s = waited_s + STOP_POLL_S if current is seen else 0.0
-        if current is not None and self._machine.abandons(current, waited_s):
+        waited_s = waited_s + STOP_POLL_S if current is blocked_round else 0.0
+        if current is not None and self._machine.should_abandon(current, waited_s):
             self._fail(current, QuorumForgone("stop requested while waiting for a peer to reach the step"))
         if not self._machine.stop.is_agreed:
             self._call_later(STOP_POLL_S, partial(self._watch_stop, current, waited_s))
 
-    def _end_step(self, quorum: Quorum) -> bool:
+    def _apply_stop_request(self, quorum: Quorum) -> bool:
         """Apply any stop request at the end of a step. Return True if this was the final step."""
         stop = self._machine.stop
-        if is_last := stop.step_over(quorum, self._is_alone()):
+        if is_last := stop.on_step_end(quorum, self._is_alone()):
             _log.info(
                 "Step %d was the last one: %s", self._committed_step(), stop.reason or "a stop was requested"
             )
-            self._membership.update_status(stops=StopScope.NONE)
-            self._membership.announce(stop_reason(stop.scope), self._committed_step())
+            self._membership.update_status(stop_scope=StopScope.NONE)
+            self._membership.record_leave_reason(stop_reason(stop.scope), self._committed_step())
             self._phases.expect_steps(False)
         return is_last
 
     def _is_alone(self) -> bool:
         return self._membership.group_world_size == 1 and self._membership.is_lighthouse_unreachable
 
-    def _is_inherited(self) -> bool:
+    def _in_forked_child(self) -> bool:
         return os.getpid() != self._pid
 
     def _check_owner(self) -> None:
-        if self._is_inherited():
+        if self._in_forked_child():
             raise UsageError(
                 f"this Manager belongs to process {self._pid}; a forked child, such as a data loader, "
                 "cannot use it"
@@ -620,17 +631,17 @@ class StepDriver:
             raise UsageError("this Manager is shut down")
         self._membership.check_group()
 
-    def _last_round(self, what: str) -> Round:
+    def _last_round(self, caller: str) -> Round:
         """Return the most recent round, which may have ended. ``caller`` is for the error message."""
         self._check_owner()
         if (current := self._machine.round) is None:
-            raise UsageError(f"{what} needs a quorum: call start_quorum first")
+            raise UsageError(f"{caller} needs a quorum: call start_quorum first")
         return current
 
-    def _current_round(self, what: str) -> Round:
-        current = self._last_round(what)
-        if current.concluded or current.is_held:
-            raise UsageError(f"{what} was called outside a step: call start_quorum first")
+    def _current_round(self, caller: str) -> Round:
+        current = self._last_round(caller)
+        if current.concluded or current.is_prestarted:
+            raise UsageError(f"{caller} was called outside a step: call start_quorum first")
         return current
 
     def _call_later(self, delay_s: float, call: Callable[[], None]) -> None:
@@ -639,5 +650,5 @@ class StepDriver:
     def _update_status(self, phase: Phase, progress: int) -> None:
         step = self._state.progress.step
         self._membership.update_status(phase=phase, progress=progress, step=step)
-        self._recorder.enter(phase, self._clock())
+        self._recorder.enter_phase(phase, self._clock())
         self._progress.enter(phase)

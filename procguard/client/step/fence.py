@@ -36,7 +36,7 @@ class EndedIncarnation(NamedTuple):
 class Outcome(NamedTuple):
     """The effect of a notification on this replica."""
 
-    news: bool
+    is_new: bool
     abort: QuorumId | None = None
     """The quorum to abort after ``after_s`` seconds, if any."""
     after_s: float = 0.0
@@ -50,11 +50,11 @@ class Fence:
         """The quorum in use, or None while this replica waits for the next one."""
         self._is_invalidated = False
         """If set, the current quorum may finish its step but must not be reused."""
-        self._regroup: Regroup | None = None
-        self._reformed: tuple[int, int] | None = None
+        self._last_regroup: Regroup | None = None
+        self._scheduled_to_end: tuple[int, int] | None = None
         """The last standing quorum that the lighthouse scheduled to end, usually to admit a replica."""
-        self._ends: dict[str, EndedIncarnation] = {}
-        self._told: dict[tuple[str, Incarnation], None] = {}
+        self._last_ended: dict[str, EndedIncarnation] = {}
+        self._seen_notices: dict[tuple[str, Incarnation], None] = {}
 
     def receive(self, notice: Notice, epoch: int, own_step: int) -> Outcome:
         """Record a notification that the lighthouse sent during ``epoch``, and return its effect.
@@ -62,11 +62,11 @@ class Fence:
         ``own_step`` is the number of steps that this replica has committed. A peer that left gracefully at a
         later step has already done its part of the current step, so its departure aborts nothing.
         """
-        news = (notice.replica_id, notice.incarnation) not in self._told
-        _put_last(self._told, (notice.replica_id, notice.incarnation), None)
+        news = (notice.replica_id, notice.incarnation) not in self._seen_notices
+        _lru_put(self._seen_notices, (notice.replica_id, notice.incarnation), None)
         end = EndedIncarnation(epoch, notice.incarnation)
-        _put_last(self._ends, notice.replica_id, max(end, self._ends.get(notice.replica_id, end)))
-        if self.current is None or not _ends_quorum(notice, epoch, self.current):
+        _lru_put(self._last_ended, notice.replica_id, max(end, self._last_ended.get(notice.replica_id, end)))
+        if self.current is None or not _affects_quorum(notice, epoch, self.current):
             return Outcome(news)
         self._is_invalidated = True
         if notice.left_in_good_order and notice.step > own_step:
@@ -78,12 +78,14 @@ class Fence:
 
         The current quorum must be aborted if the peers have requested a new one for the step in progress.
         """
-        known = self._regroup
+        known = self._last_regroup
         if not regroup.is_over:
-            self._reformed = regroup.order
+            self._scheduled_to_end = regroup.order
         if known is None or (regroup.order, -regroup.at_step) >= (known.order, -known.at_step):
-            self._regroup = regroup
-        is_abandoned = regroup.is_over and self.current is not None and _ends(regroup, self.current, own_step)
+            self._last_regroup = regroup
+        is_abandoned = (
+            regroup.is_over and self.current is not None and _invalidates(regroup, self.current, own_step)
+        )
         return self.current if is_abandoned else None
 
     def can_reuse(self, step: int) -> bool:
@@ -91,18 +93,18 @@ class Fence:
         current = self.current
         if current is None or not current.formation or self._is_invalidated:
             return False
-        return self._regroup is None or not _ends(self._regroup, current, step)
+        return self._last_regroup is None or not _invalidates(self._last_regroup, current, step)
 
     def expects_joiner(self, min_size: int) -> bool:
         """Whether a new replica is likely to join the next quorum, which needs ``min_size`` replicas."""
         current = self.current
         if current is None:
             return False
-        survivors = sum((p.replica_id, p.incarnation) not in self._told for p in current.participants)
+        survivors = sum((p.replica_id, p.incarnation) not in self._seen_notices for p in current.participants)
         has_too_few = survivors < min(min_size, len(current.participants))
-        return has_too_few or self._reformed == (current.quorum_id.epoch, current.formation)
+        return has_too_few or self._scheduled_to_end == (current.quorum_id.epoch, current.formation)
 
-    def end(self) -> None:
+    def prevent_reuse(self) -> None:
         self._is_invalidated = True
 
     def begin_round(self) -> None:
@@ -111,10 +113,14 @@ class Fence:
 
     def install(self, quorum: Quorum, own_step: int = 0) -> bool:
         """Make a quorum the current one. Return False if it was invalidated or has lost a member."""
-        if self._regroup is not None and self._regroup.is_over and _ends(self._regroup, quorum, own_step):
+        if (
+            self._last_regroup is not None
+            and self._last_regroup.is_over
+            and _invalidates(self._last_regroup, quorum, own_step)
+        ):
             return False
         for member in quorum.participants:
-            end = self._ends.get(member.replica_id)
+            end = self._last_ended.get(member.replica_id)
             if end and end.incarnation >= member.incarnation and end.epoch >= quorum.quorum_id.epoch:
                 return False
         self.current = quorum
@@ -122,14 +128,14 @@ class Fence:
         return True
 
 
-def _ends(regroup: Regroup, quorum: Quorum, step: int) -> bool:
+def _invalidates(regroup: Regroup, quorum: Quorum, step: int) -> bool:
     """Whether ``regroup`` invalidates ``quorum`` once ``step`` steps are committed."""
     order = quorum.quorum_id.epoch, quorum.formation
     is_same = order == regroup.order and step >= regroup.at_step
     return quorum.formation > 0 and (order < regroup.order or is_same)
 
 
-def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
+def _affects_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
     """Whether the notification shows that a member of ``quorum`` has failed or left.
 
     If the notification names a newer incarnation of a member, the one in the quorum has ended too.
@@ -139,7 +145,7 @@ def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
     )
 
 
-def _put_last(table: dict[Any, Any], key: Any, value: Any) -> None:
+def _lru_put(table: dict[Any, Any], key: Any, value: Any) -> None:
     table.pop(key, None)
     table[key] = value
     if len(table) > ENDED_INCARNATIONS_MAX:

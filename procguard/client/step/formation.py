@@ -19,12 +19,12 @@ from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.catch_up import observers_of, plan_transfer
-from procguard.client.step.description import Description, all_check_steps, difference, secret_of
+from procguard.client.step.description import Description, all_check_steps, difference, quorum_secret
 from procguard.client.step.heal_plan import DEFERRED, RecoveryPlan
 from procguard.client.step.heal_transfer import fetch_state
 from procguard.client.step.machine import Round, StepMachine
 from procguard.client.step.process_group import ProcessGroup
-from procguard.client.step.recorder import StepRecorder, failure_of
+from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.restart import check_restart
 from procguard.client.step.train_state import Phases, TrainState
 from procguard.errors import (
@@ -38,7 +38,7 @@ from procguard.errors import (
     UnsupportedState,
     UsageError,
 )
-from procguard.wire.divergence import with_sum
+from procguard.wire.divergence import append_checksum
 from procguard.wire.messages import (
     BROKEN_QUORUM,
     Divergence,
@@ -58,7 +58,7 @@ STALL_FRACTION = 0.5
 While a replica heals, its peers wait for it in a collective. A stalled transfer must fail well before that
 collective times out, so that the step can still finish without the healing replica's gradients.
 """
-OBSERVER_STALL = timedelta(seconds=10)
+OBSERVER_STALL_TIMEOUT = timedelta(seconds=10)
 """How long a transfer to an observer may stall. It is short because training pauses during the transfer."""
 
 
@@ -80,14 +80,14 @@ class Formation:
         phases: Phases,
         state: TrainState,
         host: str,
-        diverged: Callable[[Divergence | None], None] = lambda divergence: None,
+        on_divergence: Callable[[Divergence | None], None] = lambda divergence: None,
         recorder: StepRecorder | None = None,
     ) -> None:
         self._recorder = recorder or StepRecorder(0.0, 0.0, accepts_probes=False)
-        self._quarantine = ""
+        self._quarantine_reason = ""
         """Why this replica is quarantined as faulty, or "" if it is not."""
         if hasattr(transport, "on_progress"):
-            transport.on_progress = phases.progressed
+            transport.on_progress = phases.record_progress
         self._machine = machine
         self._options = machine.options
         self._membership = membership
@@ -97,14 +97,14 @@ class Formation:
         self._phases = phases
         self._state = state
         self._host = host
-        self._diverged = diverged
+        self._on_divergence = on_divergence
         self._authenticates = self._options.authenticates and pg.supports_authentication
         self._nonce = ""
         self.checks_steps = False
         """Whether every member's backend can detect a collective that is called from different steps."""
-        self._rounds = 0
-        self._checked: Quorum | None = None
-        self._configured = 0
+        self._request_count = 0
+        self._last_checked_quorum: Quorum | None = None
+        self._configured_quorum_id = 0
         self._rank = membership.group_rank
         self.supports_observers = hasattr(transport, "await_transfers")
         self._is_in_transfer = False
@@ -122,39 +122,39 @@ class Formation:
 
     def run(self, current: Round) -> None:
         """Form the quorum of this round. Raises if the request times out or the job is misconfigured."""
-        if self._abort.has_ended(self._configured) and not self._state.progress.commit_failures:
-            current.broken = 1  # an aborted process group needs a new quorum ID
+        if self._abort.was_aborted(self._configured_quorum_id) and not self._state.progress.commit_failures:
+            current.broken_quorums = 1  # an aborted process group needs a new quorum ID
         while True:
             try:
                 quorum = self._request_for_step(current)
             except QuorumForgone as error:
-                self._forgo(current, error)
+                self._stop_without_quorum(current, error)
                 return
             if self._is_quarantined(quorum):
                 self._machine.adopt_trial(current, quorum)
                 return
-            if quorum is not self._checked:  # validate a standing quorum once, not in every round
+            if quorum is not self._last_checked_quorum:  # validate a standing quorum once, not in every round
                 check_restart(quorum)
-                self._checked = quorum
+                self._last_checked_quorum = quorum
             if not self._abort.install(quorum):
                 _log.info("A member of quorum %s failed or left; requesting a new quorum", quorum.quorum_id)
             elif self._configure(current, quorum, plan := self._plan(current, quorum)):
                 break
             self._abort.begin_round()
-            if not self._machine.replaces(current, quorum):
+            if not self._machine.on_broken_quorum(current, quorum):
                 self._machine.adopt(current, quorum, self._plan(current, quorum))
                 return
         self._machine.adopt(current, quorum, plan)
-        self._diverged(plan.divergence)
+        self._on_divergence(plan.divergence)
         # If the round failed while its quorum was still forming, abort that quorum now.
         if current.error is not None:
-            self._abort.end(quorum.quorum_id, str(current.error))
+            self._abort.abort_quorum(quorum.quorum_id, str(current.error))
         elif current.terms.allow_heal:
             try:
                 self._serve_state(current, plan)
                 self._heal(current, quorum, plan)
             except Exception as error:  # a failing state_dict() must not leave the peers waiting
-                self._abort.end(quorum.quorum_id, f"its state cannot be shared: {error}")
+                self._abort.abort_quorum(quorum.quorum_id, f"its state cannot be shared: {error}")
                 raise
         if not current.behind:
             current.snapshot = None  # the snapshot may hold copies of tensors
@@ -173,7 +173,7 @@ class Formation:
     def _request_for_step(self, current: Round) -> Quorum:
         """Request a quorum for this step, first serving any transfer quorums that the lighthouse returns."""
         while observers_of(quorum := self._request(current)):
-            current.reuses = False
+            current.can_reuse = False
             self._transfer(current, quorum)
         return quorum
 
@@ -183,7 +183,7 @@ class Formation:
         if transfer is None:
             return
         transport: Any = self._transport
-        plan, stall = transfer.plan, min(OBSERVER_STALL, self._options.timeout * STALL_FRACTION)
+        plan, stall = transfer.plan, min(OBSERVER_STALL_TIMEOUT, self._options.timeout * STALL_FRACTION)
         self._is_in_transfer = True
         try:
             with self._phases.during(Phase.HEAL):
@@ -202,13 +202,13 @@ class Formation:
                 f"replica {self._membership.replica_id} was quarantined and kept failing its probes: "
                 f"{reason}. Check this node, and restart the replica on another one"
             )
-        if reason and not self._quarantine:
+        if reason and not self._quarantine_reason:
             _log.warning("This replica is quarantined: %s. Its steps do not commit until it recovers", reason)
-        elif self._quarantine and not reason:
+        elif self._quarantine_reason and not reason:
             _log.warning("This replica was readmitted")
             self._recorder.nonfinite_steps = 0
             self._membership.update_vitals(self._recorder.compute_us, 0)
-        self._quarantine = reason
+        self._quarantine_reason = reason
         return bool(reason)
 
     def _plan(self, current: Round, quorum: Quorum) -> RecoveryPlan:
@@ -216,22 +216,25 @@ class Formation:
             current, quorum, (self._state.progress.step, self._state.progress.committed_in)
         )
 
-    def _forgo(self, current: Round, error: QuorumForgone) -> None:
+    def _stop_without_quorum(self, current: Round, error: QuorumForgone) -> None:
         """Fail the round, because the replica was asked to stop training while it waited for a quorum."""
         _log.info("%s", error)
         current.fail(error)
         # Record the stop request. If it came from an operator, this rank may not know about it yet.
         self._machine.stop.request(StopScope(error.stops), error.reason)
-        knows_peers = error.all_wait and self._membership.can_stand
-        self._machine.forgo(
+        knows_peers = error.all_wait and self._membership.can_reuse_quorum
+        self._machine.adopt_placeholder(
             current, self._participant(current), self._abort.failures() if knows_peers else None
         )
 
     def _request(self, current: Round) -> Quorum:
-        self._rounds += 1
-        current.number = self._rounds
+        self._request_count += 1
+        current.number = self._request_count
         self._nonce = secrets.token_hex(16) if self._authenticates else ""
-        timeout_s, can_reuse = current.timeout.total_seconds(), current.reuses and not current.broken
+        timeout_s, can_reuse = (
+            current.timeout.total_seconds(),
+            current.can_reuse and not current.broken_quorums,
+        )
         for _ in range(self._options.quorum_retries):
             try:
                 return self._membership.quorum(self._participant(current), timeout_s, can_reuse=can_reuse)
@@ -254,13 +257,13 @@ class Formation:
             world_size=self._membership.group_world_size,
             address=self._host,
             shrink_only=current.terms.shrink_only,
-            commit_failures=progress.commit_failures + current.broken * BROKEN_QUORUM,
-            data=with_sum(
+            commit_failures=progress.commit_failures + current.broken_quorums * BROKEN_QUORUM,
+            data=append_checksum(
                 self.description(current.terms.settings, abstains=current.terms.abstains), current.state_sum
             ),
             ranks=(Rank(self._pg.handle(), DEFERRED if current.defers_healing else metadata),),
-            can_stand=self._membership.can_stand
-            and current.may_stand
+            can_stand=self._membership.can_reuse_quorum
+            and current.allows_standing_quorum
             and not (verifies or current.terms.abstains),
             stops=stops,
             stop_reason=stop_reason,
@@ -270,10 +273,10 @@ class Formation:
     def _configure(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
         """Configure the process group. Return False if the quorum was aborted meanwhile."""
         quorum_id = quorum.quorum_id.packed
-        if quorum_id != self._configured and self._descriptions_match(current, quorum, plan):
+        if quorum_id != self._configured_quorum_id and self._descriptions_match(current, quorum, plan):
             handles = [participant.ranks[self._rank].handle for participant in quorum.participants]
             if self._authenticates:
-                self._pg.authenticate(secret := secret_of(quorum, self._rank))
+                self._pg.authenticate(secret := quorum_secret(quorum, self._rank))
                 if not secret:
                     _log.warning("Collectives are not authenticated: a replica runs an older ProcGuard")
             try:
@@ -287,12 +290,12 @@ class Formation:
                     raise UsageError(str(error)) from None
                 self._failed_to_connect(current, quorum, error)
             else:
-                self._configured = quorum_id
+                self._configured_quorum_id = quorum_id
                 self.checks_steps = all_check_steps(quorum)
         return True
 
     def _failed_to_connect(self, current: Round, quorum: Quorum, error: CollectiveError) -> None:
-        failure, text = failure_of(error, is_reported=False), str(error)
+        failure, text = classify_error(error, is_reported=False), str(error)
         named = [
             each.replica_id for each in quorum.participants if f"({each.ranks[self._rank].handle})" in text
         ]
@@ -319,7 +322,7 @@ class Formation:
             return
         stall = self._options.timeout * STALL_FRACTION
         try:
-            with current.queued.done():
+            with current.queued_cuda_work.wait_and_use_side_stream():
                 state = self._state.save(stall.total_seconds(), current.snapshot)
                 self._transport.send_checkpoint(list(plan.healers), plan.step, state, stall)
         except UnsupportedState:
@@ -337,7 +340,7 @@ class Formation:
                 current.state = fetch_state(self._transport, quorum, plan, self._rank, stall)
         except CheckpointError as error:
             _log.warning("Healing from %s failed; retrying in the next step: %s", source.replica_id, error)
-            if current.error is None and not self._abort.has_ended(quorum.quorum_id.packed):
+            if current.error is None and not self._abort.was_aborted(quorum.quorum_id.packed):
                 self._recorder.fail(Failure.HEAL, error)
         else:
             _log.info("Fetched the state of step %d from %s", plan.step, source.replica_id)

@@ -15,14 +15,14 @@ from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import Quorum
 
-STEPS = 2
+STEPS_TO_CHECK = 2
 """How many consecutive steps to check after a heal, and again after the next epoch boundary."""
 
 
 class Comparison(NamedTuple):
     """The options that a replica sends to its peers along with its state checksum."""
 
-    heals: bool
+    heal_on_mismatch: bool
     """Whether this replica should heal if its checksum differs from the majority's."""
     healed_at: int
     """The step at which this replica healed or resumed, or 0 if it has not done so recently."""
@@ -31,58 +31,58 @@ class Comparison(NamedTuple):
 class HealCheck:
     """One rank's schedule of comparisons. ``get_epoch`` is None if the job has no epochs."""
 
-    def __init__(self, epoch: Callable[[], int] | None) -> None:
-        self._epoch = epoch
-        self._is_loaded = False
-        self._due = range(0)
-        self._awaited_epoch: int | None = None
+    def __init__(self, get_epoch: Callable[[], int] | None) -> None:
+        self._get_epoch = get_epoch
+        self._has_loaded_checkpoint = False
+        self._scheduled_steps = range(0)
+        self._heal_epoch: int | None = None
         """The epoch in which any replica last healed. None once that epoch has ended."""
         self._healed_at = 0
-        self._has_failed = self._is_harmless = False
+        self._has_harmful_mismatch = self._has_harmless_mismatch = False
         self._has_rechecked = False
         """Ensures that a mismatch that looked harmless is rechecked at one epoch boundary only."""
 
     def state_loaded(self) -> None:
         """Record that this replica has loaded a checkpoint, which must be verified like a heal."""
-        self._is_loaded = True
+        self._has_loaded_checkpoint = True
 
     def comparison(self, step: int) -> Comparison | None:
         """Return the comparison to run after ``step`` committed steps, or None if none is scheduled."""
-        if self._is_loaded and step:
-            self._suspect_from(step)
+        if self._has_loaded_checkpoint and step:
+            self._reset(step)
             return Comparison(True, step)
-        if self._epoch is not None and self._awaited_epoch not in (None, self._epoch()):
-            self._awaited_epoch, self._due = None, range(step, step + STEPS)
+        if self._get_epoch is not None and self._heal_epoch not in (None, self._get_epoch()):
+            self._heal_epoch, self._scheduled_steps = None, range(step, step + STEPS_TO_CHECK)
             if not self._has_rechecked:
-                self._is_harmless, self._has_rechecked = False, self._is_harmless
-        if step in self._due:
-            return Comparison(not self._is_harmless, self._healed_at)
-        if step >= self._due.stop and self._awaited_epoch is None:
-            self._suspect_from(0)
+                self._has_harmless_mismatch, self._has_rechecked = False, self._has_harmless_mismatch
+        if step in self._scheduled_steps:
+            return Comparison(not self._has_harmless_mismatch, self._healed_at)
+        if step >= self._scheduled_steps.stop and self._heal_epoch is None:
+            self._reset(0)
         return None
 
     def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
         """Update the schedule for a new quorum. If this replica heals in that quorum, call this afterward."""
-        self._is_loaded = False
+        self._has_loaded_checkpoint = False
         digests = [split_checksum(each.data)[1] for each in quorum.participants]
         if plan.step and (plan.has_healers or any(each and each.healed_at == plan.step for each in digests)):
-            self._due = range(plan.step + 1, plan.step + 1 + STEPS)
-            self._awaited_epoch = None if self._epoch is None else self._epoch()
+            self._scheduled_steps = range(plan.step + 1, plan.step + 1 + STEPS_TO_CHECK)
+            self._heal_epoch = None if self._get_epoch is None else self._get_epoch()
         name = quorum.participants[plan.replica_rank].replica_id
         if has_healed and plan.divergence is not None and name in plan.divergence.healing:
             self._healed_at = plan.step
         elif has_healed:
-            self._suspect_from(plan.step)
+            self._reset(plan.step)
 
-    def found_harmless(self) -> None:
+    def record_harmless_mismatch(self) -> None:
         """Record a mismatch that does not require healing again, such as a rounding error."""
-        self._is_harmless = True
+        self._has_harmless_mismatch = True
 
-    def found_error(self) -> bool:
+    def record_harmful_mismatch(self) -> bool:
         """Record a mismatch that affects training. Return True if it recurred after a second heal."""
-        has_failed, self._has_failed = self._has_failed, True
+        has_failed, self._has_harmful_mismatch = self._has_harmful_mismatch, True
         return has_failed
 
-    def _suspect_from(self, step: int) -> None:
+    def _reset(self, step: int) -> None:
         self._healed_at = step
-        self._has_failed = self._is_harmless = self._has_rechecked = False
+        self._has_harmful_mismatch = self._has_harmless_mismatch = self._has_rechecked = False

@@ -53,7 +53,7 @@ class RecoveryPlan(NamedTuple):
     """The ranks that are behind and heal in a later step."""
     contributors: tuple[int, ...]
     """The ranks whose gradients count: all of ``up_to_date``, or just the first if ``is_initial_sync``."""
-    initial: bool
+    is_initial_sync: bool
     """Whether no step has been committed yet, and all replicas must first load one replica's state."""
     divergence: Divergence | None = None
     """The replicas whose state checksums unexpectedly differ, if any."""
@@ -80,14 +80,18 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
     """
     participants = quorum.participants
     ranks = {participant.replica_id: rank for rank, participant in enumerate(participants)}
-    newest = max(_state_of(participant) for participant in participants)
+    newest = max(_state_version(participant) for participant in participants)
     divergence = divergence_among(participants)
     wrong = divergence.healing if divergence else ()
     up_to_date = tuple(
-        [rank for rank, p in enumerate(participants) if _state_of(p) == newest and p.replica_id not in wrong]
+        [
+            rank
+            for rank, p in enumerate(participants)
+            if _state_version(p) == newest and p.replica_id not in wrong
+        ]
     )
-    initial = newest[0] == 0 and init_sync
-    contributors = up_to_date[:1] if initial else up_to_date
+    is_initial_sync = newest[0] == 0 and init_sync
+    contributors = up_to_date[:1] if is_initial_sync else up_to_date
     behind = sorted({*range(len(participants))} - {*contributors})
     sources = [rank for rank in contributors if behind and _can_heal(participants[rank])]
     ready = [rank for rank in behind if sources and _can_heal(participants[rank])]
@@ -105,7 +109,7 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
         healers=tuple([rank for rank, source in source_of.items() if source == me]),
         waiting=tuple([rank for rank in behind if rank not in source_of]),
         contributors=contributors,
-        initial=initial,
+        is_initial_sync=is_initial_sync,
         divergence=divergence,
         is_deferred=ready != behind,
     )
@@ -126,5 +130,5 @@ def _admitted_healers(quorum: Quorum, behind: list[int], source_count: int) -> l
     return (behind[first:] + behind[:first])[:most]
 
 
-def _state_of(participant: Participant) -> tuple[int, int]:
+def _state_version(participant: Participant) -> tuple[int, int]:
     return participant.step, participant.committed_in

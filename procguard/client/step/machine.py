@@ -30,16 +30,16 @@ from procguard.client.step.stop import StopAgreement
 from procguard.client.step.work import AwaitedFuture
 from procguard.env import OnNonfinite
 from procguard.errors import CollectiveAborted, CollectiveMismatch, ProcGuardError, QuorumForgone, UsageError
-from procguard.wire.divergence import StateSum
+from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
 MISMATCHES_MAX = 3
 """``UsageError`` is raised after this many steps with mismatched collectives and no commit in between."""
-LOADS_MAX = 3
+FAILED_LOADS_MAX = 3
 """How many times in a row the user's ``load_state_dict`` may fail before its error is raised."""
 
-_FORMED: Future[None] = Future()
-_FORMED.set_result(None)
+_COMPLETED_FUTURE: Future[None] = Future()
+_COMPLETED_FUTURE.set_result(None)
 
 
 class WorldSizeMode(Enum):
@@ -71,7 +71,7 @@ class StepOptions(NamedTuple):
     on_nonfinite: OnNonfinite = "ignore"
 
 
-class Terms(NamedTuple):
+class QuorumTerms(NamedTuple):
     """The options that a replica sends in its quorum request. Changing any of them forces a new request."""
 
     allow_heal: bool = True
@@ -87,15 +87,15 @@ class Round:
     """One attempt at a step. Fields are grouped by the thread that writes them."""
 
     # Set before the round begins.
-    terms: Terms
+    terms: QuorumTerms
     timeout: timedelta
-    state_sum: StateSum | None = None
+    state_sum: StateChecksum | None = None
     """The checksum of this replica's state, if the replicas compare their states in this round."""
-    reuses: bool = False
+    can_reuse: bool = False
     """Whether this rank can reuse the last quorum. All ranks of the replica must agree."""
-    may_stand: bool = True
+    allows_standing_quorum: bool = True
     """False if the last step committed without an all-reduce. See ``StepMachine.next_round``."""
-    blocks: bool = False
+    waits_for_quorum: bool = False
     """Whether the training loop waits for the quorum, and heals, before it starts to compute."""
     may_read_state: bool = True
     """Whether the quorum thread can read the training state without racing with the training loop."""
@@ -103,15 +103,15 @@ class Round:
     """Whether some replica is likely to heal in this round."""
     began_at: float = 0.0
     is_rehearsal: bool = False
-    is_held: bool = False
+    is_prestarted: bool = False
     """Whether the round was started early. The next ``start_quorum`` call continues it."""
-    queued: Any = None
+    queued_cuda_work: Any = None
     """The CUDA work that was queued when the round began. It must finish before the state is read."""
 
     # Written by the quorum thread until ``formed`` completes, then by the training loop.
     number: int = 0
     """The sequence number of the quorum request, which is the same on all ranks of a replica."""
-    broken: int = 0
+    broken_quorums: int = 0
     """The number of quorums in this round that failed before they were used."""
     quorum: Quorum | None = None
     plan: RecoveryPlan | None = None
@@ -122,7 +122,7 @@ class Round:
     """A peer's state that was fetched and verified, but is not loaded yet."""
 
     # Written by the training loop, including its backward pass.
-    is_known: bool = False
+    has_awaited_quorum: bool = False
     """Whether the training loop has finished waiting for the quorum."""
     contributors: tuple[int, ...] | None = None
     pending: list[AwaitedFuture] = field(default_factory=list)
@@ -131,7 +131,7 @@ class Round:
     has_committed: bool = False
 
     # Written by any thread, under ``_lock``.
-    formed: Future[None] = _FORMED
+    formed: Future[None] = _COMPLETED_FUTURE
     """The future of this round's quorum request. Already complete if the round makes no request."""
     standing: bool = False
     """Whether the round reuses the standing quorum without sending a request."""
@@ -163,18 +163,18 @@ class Round:
             self.error = error
             return True
 
-    def use(self) -> Future[None]:
+    def pin_quorum(self) -> Future[None]:
         """Prevent ``replace_quorum`` from replacing this round's quorum, and return the ``formed`` future."""
         with self._lock:
             self.in_use = True
             return self.formed
 
-    def reopen(self, request: Callable[[Round], Future[None]]) -> bool:
+    def replace_quorum(self, request: Callable[[Round], Future[None]]) -> bool:
         """Request a new quorum instead of the standing one. Return False if it is too late to switch."""
         with self._lock:
             if not self.standing or self.in_use or self.concluded or self.error is not None:
                 return False
-            self.standing = self.reuses = False
+            self.standing = self.can_reuse = False
             self.quorum = self.plan = self.contributors = None
             self.formed = request(self)
             return True
@@ -200,18 +200,23 @@ class StepMachine:
         self.steps_begun = 0
         self.stop = StopAgreement(replica_id)
         self._mismatches = self._failed_loads = 0
-        self._heals_first = self._has_new_state = False
+        self._requires_blocking_heal = self._has_new_state = False
         self._was_deferred = False
         """Whether a heal was postponed since the last commit. This grants one extra retry."""
         self._step_times_s = (0.0, 0.0)
         """The durations of the last two committed steps."""
-        self._last: tuple[Quorum, RecoveryPlan] | None = None
+        self._last_adopted: tuple[Quorum, RecoveryPlan] | None = None
         """Owned by the quorum thread."""
 
     # --- reuse or request ---------------------------------------------------------------------------
 
     def next_round(
-        self, terms: Terms, timeout: timedelta, *, is_valid: bool, state_sum: StateSum | None = None
+        self,
+        terms: QuorumTerms,
+        timeout: timedelta,
+        *,
+        is_valid: bool,
+        state_sum: StateChecksum | None = None,
     ) -> Round:
         """Prepare the next round. Unless its ``standing`` field is set, the caller must request a quorum.
 
@@ -228,15 +233,19 @@ class StepMachine:
             current.behind or had_healers or self._has_new_state or state_sum is not None
         )
         if last is not None and last.has_committed and last.quorum is not None:
-            current.may_stand = last.has_reduced or len(last.quorum.participants) == 1
+            current.allows_standing_quorum = last.has_reduced or len(last.quorum.participants) == 1
             is_unchanged = terms == last.terms and state_sum is None
-            current.reuses = current.may_stand and is_valid and is_unchanged and last.quorum.formation > 0
-            if current.reuses and not self.is_grouped:
+            current.can_reuse = (
+                current.allows_standing_quorum and is_valid and is_unchanged and last.quorum.formation > 0
+            )
+            if current.can_reuse and not self.is_grouped:
                 current.standing = True
                 current.number, current.quorum, current.plan = last.number, last.quorum, last.plan
                 current.contributors = last.contributors
-        heals_first = self._heals_first or (last is not None and last.failed_while_behind)
-        current.blocks = not self.options.use_async_quorum or (heals_first and not current.reuses)
+        heals_first = self._requires_blocking_heal or (last is not None and last.failed_while_behind)
+        current.waits_for_quorum = not self.options.use_async_quorum or (
+            heals_first and not current.can_reuse
+        )
         return current
 
     def begin(self, current: Round, now: float) -> None:
@@ -245,37 +254,39 @@ class StepMachine:
         self._has_new_state = False
         self.steps_begun += 1
 
-    def rehearsal(self, terms: Terms, timeout: timedelta, quorum: Quorum, plan: RecoveryPlan) -> Round:
+    def rehearsal_round(
+        self, terms: QuorumTerms, timeout: timedelta, quorum: Quorum, plan: RecoveryPlan
+    ) -> Round:
         current = Round(terms, timeout, is_rehearsal=True, quorum=quorum, plan=plan, behind=True)
-        current.contributors, current.is_known = plan.contributors, True
+        current.contributors, current.has_awaited_quorum = plan.contributors, True
         return current
 
     def state_replaced(self) -> None:
         """Record that the user has loaded a state, so the next step must request a quorum and may heal."""
         self._has_new_state = True
         if self.round is not None:
-            self.round.has_committed = self.round.is_held = False
+            self.round.has_committed = self.round.is_prestarted = False
 
     # --- requests, on the quorum thread -------------------------------------------------------------
 
-    def replaces(self, current: Round, broken: Quorum) -> bool:
+    def on_broken_quorum(self, current: Round, broken: Quorum) -> bool:
         """Handle a quorum that failed before it was used. Return whether to request another in this round.
 
         A single-rank replica can simply retry, because it has not computed anything with that quorum. The
         ranks of a multi-rank replica cannot retry independently, so they fail the step instead.
         """
-        current.broken += 1
+        current.broken_quorums += 1
         if self.is_grouped:
             current.fail(CollectiveAborted("the quorum was broken before its use", broken.quorum_id.packed))
         return not self.is_grouped
 
-    def plan(self, current: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
+    def plan(self, current: Round, quorum: Quorum, local: tuple[int, int]) -> RecoveryPlan:
         """Return the recovery plan for ``quorum``: which replicas heal, and which contribute gradients.
 
         ``local`` is this rank's step number and the ID of the quorum in which it last committed.
         """
-        if self._last is not None and is_same_formation(quorum, self._last[0]):
-            return self._last[1]  # do not replan: a reused quorum's step numbers are stale
+        if self._last_adopted is not None and is_same_standing_quorum(quorum, self._last_adopted[0]):
+            return self._last_adopted[1]  # do not replan: a reused quorum's step numbers are stale
         me, size = self._replica_id, self._group_size
         for participant in quorum.participants:
             if len(participant.ranks) != size:
@@ -287,9 +298,9 @@ class StepMachine:
         init_sync = self.options.init_sync and current.terms.allow_heal
         plan = recovery_plan(quorum, me, self._group_rank, init_sync)
         ours = quorum.participants[plan.replica_rank]
-        if self.is_grouped and (ours.step, ours.committed_in) != own and not plan.is_behind:
+        if self.is_grouped and (ours.step, ours.committed_in) != local and not plan.is_behind:
             raise ProcGuardError(
-                f"rank {self._group_rank} of replica {me} is at step {own[0]}, another rank of it at step "
+                f"rank {self._group_rank} of replica {me} is at step {local[0]}, another rank of it at step "
                 f"{ours.step}, and no other replica has a newer state to heal from: start all ranks from one "
                 "checkpoint"
             )
@@ -297,13 +308,15 @@ class StepMachine:
 
     def adopt(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
         """Run the round in this quorum."""
-        self._last = quorum, plan
+        self._last_adopted = quorum, plan
         current.plan, current.behind = plan, plan.is_behind
         # Ordering matters: this thread writes ``quorum`` and then reads ``error``, while other threads write
         # ``error`` and then read ``quorum``. At least one of them sees both and aborts the quorum.
         current.quorum = quorum
 
-    def forgo(self, current: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
+    def adopt_placeholder(
+        self, current: Round, own_entry: Participant, failures: Sequence[Notice] | None
+    ) -> None:
         """Make this the final round, because a stop was requested and no quorum formed in time.
 
         The round gets a placeholder quorum, whose first member saves the final checkpoint. By default, this
@@ -315,16 +328,16 @@ class StepMachine:
             own_entry: this replica's entry in the placeholder quorum.
             failures: the failure notifications received so far, or None if some peer may still be training.
         """
-        members = [ours]
-        if failures is not None and self._last is not None and ours.stops is StopScope.GROUP:
-            last, plan = self._last
+        members = [own_entry]
+        if failures is not None and self._last_adopted is not None and own_entry.stops is StopScope.GROUP:
+            last, plan = self._last_adopted
             gone = {(each.replica_id, each.incarnation) for each in failures}
-            peer = ours._replace(stops=StopScope.NONE, stop_reason="")
+            peer = own_entry._replace(stops=StopScope.NONE, stop_reason="")
             for each in (last.participants[rank] for rank in plan.contributors if rank != plan.replica_rank):
                 if (each.replica_id, each.incarnation) not in gone:
                     members.append(peer._replace(replica_id=each.replica_id, incarnation=each.incarnation))
         quorum = Quorum(QuorumId(0, 0), "", tuple(sorted(members, key=lambda each: each.replica_id)))
-        current.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
+        current.plan = recovery_plan(quorum, own_entry.replica_id, self._group_rank, init_sync=False)
         current.quorum = quorum
 
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
@@ -334,9 +347,9 @@ class StepMachine:
         trial quorum therefore lists its former peers as being one step ahead.
         """
         (ours,) = members = trial.participants
-        if ours.stops and self._last is not None:
+        if ours.stops and self._last_adopted is not None:
             ahead = ours._replace(step=ours.step + 1, stops=StopScope.NONE, stop_reason="")
-            names = {each.replica_id for each in self._last[0].participants} - {ours.replica_id}
+            names = {each.replica_id for each in self._last_adopted[0].participants} - {ours.replica_id}
             members = (*[ahead._replace(replica_id=name) for name in sorted(names)], ours)
         quorum = trial._replace(participants=members)
         current.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
@@ -345,18 +358,18 @@ class StepMachine:
 
     # --- heal ---------------------------------------------------------------------------------------
 
-    def heal_first(self) -> None:
+    def require_blocking_heal(self) -> None:
         """From now on, wait for each new quorum and heal before the step starts to compute.
 
         Called if the training loop modifies its state mid-step. A later heal would overwrite such a change.
         """
-        self._heals_first = True
+        self._requires_blocking_heal = True
 
-    def loaded(self, current: Round, *, succeeded: bool) -> bool:
+    def record_load(self, current: Round, *, succeeded: bool) -> bool:
         """Record an attempt to load the fetched state. Returns whether training can continue."""
         self._failed_loads = 0 if succeeded else self._failed_loads + 1
         current.behind, current.has_healed = not succeeded, succeeded
-        return self._failed_loads < LOADS_MAX
+        return self._failed_loads < FAILED_LOADS_MAX
 
     # --- commit -------------------------------------------------------------------------------------
 
@@ -391,7 +404,7 @@ class StepMachine:
         error, plan = current.conclude(), current.plan
         assert plan is not None
         # Only one replica contributes in the initial state sync, so ``min_replica_size`` counts all members.
-        present = plan.replica_world_size if plan.initial else len(self.contributors(current))
+        present = plan.replica_world_size if plan.is_initial_sync else len(self.contributors(current))
         return error is None and not current.behind and present >= self.options.min_replica_size
 
     def finish(self, current: Round, commits: bool, now: float) -> None:
@@ -424,7 +437,7 @@ class StepMachine:
 
     # --- stop, on the failure thread ----------------------------------------------------------------
 
-    def abandons(self, current: Round, waited_s: float) -> bool:
+    def should_abandon(self, current: Round, waited_s: float) -> bool:
         """Whether to fail a round whose collectives have delayed a requested stop for ``waited_s`` seconds.
 
         A collective can block for a long time on a peer that is saving, evaluating or hung. Failing the round
@@ -434,6 +447,6 @@ class StepMachine:
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
 
 
-def is_same_formation(one: Quorum, other: Quorum) -> bool:
+def is_same_standing_quorum(one: Quorum, other: Quorum) -> bool:
     """Equal IDs are not enough, because a quorum that forms again with the same members keeps its ID."""
     return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)

@@ -19,7 +19,7 @@ SILENT_PEERS_MAX = 8
 """The maximum number of unresponsive peers that a step report lists."""
 
 
-def failure_of(error: Exception, *, is_reported: bool) -> Failure:
+def classify_error(error: Exception, *, is_reported: bool) -> Failure:
     """Classify an error as a timeout, a local failure or a peer's failure.
 
     ``is_reported`` means that the error came from the user's training loop. Only such errors can be local.
@@ -49,11 +49,11 @@ class StepRecorder:
     """
 
     def __init__(self, timeout_s: float, now: float, *, accepts_probes: bool) -> None:
-        self.report = self._blank = StepReport(accepts_probes, timeout_s=timeout_s)
+        self.report = self._empty_report = StepReport(accepts_probes, timeout_s=timeout_s)
         self.nonfinite_steps = 0
-        self._phase, self._since = Phase.COMPUTE, now
+        self._phase, self._phase_began_at = Phase.COMPUTE, now
         self._compute_s = self._waited_s = 0.0
-        self._recent_s: deque[float] = deque(maxlen=COMPUTE_SAMPLES_MAX)
+        self._recent_compute_s: deque[float] = deque(maxlen=COMPUTE_SAMPLES_MAX)
         self._lock = threading.Lock()
         self.begin()
 
@@ -63,13 +63,13 @@ class StepRecorder:
         self._samples: list[Sequence[int]] = []
         self._is_nonfinite = False
 
-    def enter(self, phase: Phase, now: float) -> None:
+    def enter_phase(self, phase: Phase, now: float) -> None:
         """Switch to ``phase``, and add the elapsed time to the previous phase. Not thread-safe."""
         if self._phase is Phase.COMPUTE:
-            self._compute_s += max(0.0, now - self._since)
+            self._compute_s += max(0.0, now - self._phase_began_at)
         elif self._phase is Phase.COLLECTIVE:
-            self._waited_s += max(0.0, now - self._since)
-        self._phase, self._since = phase, now
+            self._waited_s += max(0.0, now - self._phase_began_at)
+        self._phase, self._phase_began_at = phase, now
 
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
         """Record an error of the current step. Thread-safe.
@@ -94,7 +94,7 @@ class StepRecorder:
     def mark_nonfinite(self) -> None:
         self._is_nonfinite = True
 
-    def end(self, quorum: int, batch: int | None, *, counts: bool, has_healed: bool) -> None:
+    def end(self, quorum: int, batch: int | None, *, update_stats: bool, has_healed: bool) -> None:
         """Finish the step's report. Call ``enter_phase`` first, so that the timings are up to date.
 
         Args:
@@ -105,18 +105,18 @@ class StepRecorder:
         compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0
         if has_healed:
             self.nonfinite_steps = 0
-        if counts:
-            self._recent_s.append(compute_s)
+        if update_stats:
+            self._recent_compute_s.append(compute_s)
             self.nonfinite_steps = self.nonfinite_steps + 1 if self._is_nonfinite else 0
         has_batch = batch is not None and bool(self._samples)
         self.report = StepReport(
-            self._blank.accepts_probes,
+            self._empty_report.accepts_probes,
             quorum,
             self._failure,
             self._error,
             self._silent_peers,
             compute_s,
-            self._blank.timeout_s,
+            self._empty_report.timeout_s,
             self.nonfinite_steps,
             has_healed,
             batch if has_batch else None,
@@ -127,8 +127,10 @@ class StepRecorder:
     @property
     def compute_us(self) -> int:
         """The median compute time of recent steps in microseconds, or 0 until enough steps are recorded."""
-        count = len(self._recent_s)
-        return int(sorted(self._recent_s)[(count - 1) // 2] * 1e6) if count >= COMPUTE_SAMPLES_MIN else 0
+        count = len(self._recent_compute_s)
+        return (
+            int(sorted(self._recent_compute_s)[(count - 1) // 2] * 1e6) if count >= COMPUTE_SAMPLES_MIN else 0
+        )
 
     def _listed_samples(self) -> str:
         indices = [index for part in self._samples for index in part]

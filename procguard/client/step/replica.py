@@ -27,10 +27,10 @@ from procguard.client.step.work import (
     counter_like,
     divide_in_place,
     fill_zeros,
-    floating,
+    floating_point_views,
     is_finite,
     op_name,
-    positive_or,
+    timeout_or_default,
     writable_view,
 )
 from procguard.env import OnNonfinite
@@ -65,7 +65,7 @@ class Replica(StepDriver):
         current = self._current_round("allreduce")
         if current.error is not None or current.is_rehearsal:
             return CompletedWork(buffers, self._pg.foreign_future)
-        if not current.is_known:
+        if not current.has_awaited_quorum:
             self.wait_quorum()
         if current.error is not None:
             return CompletedWork(buffers, self._pg.foreign_future)
@@ -76,7 +76,9 @@ class Replica(StepDriver):
                 if op == "avg" and self.batch_number() is not None:
                     raise ProcGuardError("this replica could not heal, so the average would lack its share")
                 fill_zeros(many)
-            count = self._screen(many) if op == "avg" and self.on_nonfinite != "ignore" else None
+            count = (
+                self._apply_nonfinite_policy(many) if op == "avg" and self.on_nonfinite != "ignore" else None
+            )
             if current.is_trial:
                 return CompletedWork(buffers, self._pg.foreign_future)
             extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
@@ -102,7 +104,7 @@ class Replica(StepDriver):
             timeout=self._options.timeout,
             finish=finish,
             on_error=partial(self._fail, current),
-            waiting=partial(self._phases.during, Phase.COLLECTIVE),
+            wait_context=partial(self._phases.during, Phase.COLLECTIVE),
             convert=self._pg.foreign_future,
             on_lost=on_lost,
         )
@@ -122,7 +124,7 @@ class Replica(StepDriver):
         if (
             current is None
             or self._closed
-            or current.is_held
+            or current.is_prestarted
             or current.is_trial
             or current.error is not None
         ):
@@ -132,17 +134,19 @@ class Replica(StepDriver):
         # If the last step did not commit here, this replica cannot join the all-reduce. Abort it so that
         # peers do not hang.
         if current.concluded and not current.has_committed:
-            self._abort.end(current.quorum.quorum_id, "this replica has no part in an exchange between steps")
-        if self._abort.has_ended(current.quorum.quorum_id.packed):
+            self._abort.abort_quorum(
+                current.quorum.quorum_id, "this replica has no part in an exchange between steps"
+            )
+        if self._abort.was_aborted(current.quorum.quorum_id.packed):
             return False
-        current.use()
+        current.pin_quorum()
         extra: dict[str, Any] = {"step": self.current_step()} if self._formation.checks_steps else {}
         try:
             with self._phases.during(Phase.COLLECTIVE):
                 self._pg.allreduce([buffer], op, **extra).wait(limit)
         except CollectiveError as error:
             _log.info("An exchange between steps failed: %s", error)
-            self._abort.end(current.quorum.quorum_id, "an exchange between steps failed")
+            self._abort.abort_quorum(current.quorum.quorum_id, "an exchange between steps failed")
             return False
         return True
 
@@ -173,14 +177,14 @@ class Replica(StepDriver):
         """
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:
-            self._rehearses_for = quorum
+            self._rehearsal_quorum = quorum
 
-    def _screen(self, buffers: Sequence[Any]) -> Any:
+    def _apply_nonfinite_policy(self, buffers: Sequence[Any]) -> Any:
         """Check the buffers for NaN and infinity, and apply the ``on_nonfinite`` policy.
 
         For "exclude", returns a one-element buffer whose all-reduced sum is the divisor for the average.
         """
-        checked = floating(buffers)
+        checked = floating_point_views(buffers)
         is_included = all(map(is_finite, checked))
         excludes = self.on_nonfinite == "exclude"
         if not is_included:
@@ -254,9 +258,9 @@ class Replica(StepDriver):
         wrapped = WrappedFuture(
             future,
             default,
-            timeout=positive_or(self._options.timeout, "timeout", timeout),
+            timeout=timeout_or_default(self._options.timeout, "timeout", timeout),
             on_error=partial(self._fail, current) if current else lambda error: None,
-            waiting=partial(self._phases.during, Phase.COLLECTIVE),
+            wait_context=partial(self._phases.during, Phase.COLLECTIVE),
         )
         if current is not None:
             current.pending.append(wrapped)
@@ -300,7 +304,7 @@ class Replica(StepDriver):
         """Return this replica's rank among the participants, or None. Waits for the quorum."""
         if self._machine.round is None:
             return None
-        if not (current := self._last_round("participating_rank")).is_known:
+        if not (current := self._last_round("participating_rank")).has_awaited_quorum:
             self.wait_quorum()
         me, contributors = self._plan().replica_rank, self._machine.contributors(current)
         return None if current.behind or me not in contributors else contributors.index(me)
@@ -338,7 +342,7 @@ class Replica(StepDriver):
     def is_in_step(self) -> bool:
         """Return whether ``start_quorum`` was called and ``should_commit`` has not finished."""
         current = self._machine.round
-        return current is not None and not (current.concluded or current.is_held)
+        return current is not None and not (current.concluded or current.is_prestarted)
 
     def has_voted(self) -> bool:
         """Return whether any step of this process has reached ``should_commit``."""
@@ -347,7 +351,7 @@ class Replica(StepDriver):
     def steps_begun(self) -> int:
         """Return the number of steps started, including those that did not commit."""
         machine = self._machine
-        return machine.steps_begun - (machine.round is not None and machine.round.is_held)
+        return machine.steps_begun - (machine.round is not None and machine.round.is_prestarted)
 
     @property
     def use_async_quorum(self) -> bool:
@@ -378,7 +382,7 @@ class Replica(StepDriver):
 
         This requires ``proactive_recovery`` and a reachable lighthouse.
         """
-        return self._membership.can_stand and not self._membership.is_lighthouse_unreachable
+        return self._membership.can_reuse_quorum and not self._membership.is_lighthouse_unreachable
 
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
         """Call ``callback`` on a background thread whenever a peer fails or leaves.
@@ -407,7 +411,7 @@ class Replica(StepDriver):
         If ``catch_up`` has already fetched a peer's state, ``load_state_dict`` is called immediately.
         """
         self._state.register(key, load_state_dict, state_dict)
-        self._state.load_registered()
+        self._state.load_pending_parts()
 
     @property
     def order_seed(self) -> int | None:
@@ -448,11 +452,11 @@ class Replica(StepDriver):
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """Restore the counters returned by ``state_dict``."""
         self._state.load_progress(state_dict)
-        self._state.keep(None)
+        self._state.cache_peer_state(None)
         self._state_replaced()
-        if self._observed is not None and peers_of(self._observed):
+        if self._catch_up_quorum is not None and peers_of(self._catch_up_quorum):
             # Peers are already training, so run one local warm-up step and then load their state.
-            self._rehearses_for = self._observed
+            self._rehearsal_quorum = self._catch_up_quorum
 
     def require_alike(self, description: str) -> Callable[[], None]:
         """Require all replicas to pass the same ``description``, such as a model's shapes.
@@ -461,8 +465,8 @@ class Replica(StepDriver):
         raises ``UsageError``, and the others continue. Returns a function that removes the requirement.
         """
         line = description.replace("\n", " ")
-        self._alike.append(line)
-        return partial(self._alike.remove, line)
+        self._required_settings.append(line)
+        return partial(self._required_settings.remove, line)
 
     def report_progress(self) -> None:
         """Report progress from inside a long step, like ``procguard.client.report_progress``."""

@@ -16,19 +16,19 @@ from typing import Any
 
 from procguard.client.checkpoint.state_checksum import DeviceSums, state_sum
 from procguard.client.checkpoint.state_tree import is_under
-from procguard.wire.divergence import StateSum
+from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import Divergence
 
 _log = logging.getLogger(__name__)
 
-KEPT_MAX = 1_000
-BATCH_NORM = ("running_mean", "running_var", "num_batches_tracked")
+DIVERGENCE_HISTORY_MAX = 1_000
+BATCH_NORM_KEYS = ("running_mean", "running_var", "num_batches_tracked")
 """Excluded from the checksum, because each replica computes these statistics from its own batches."""
 
 HINT = " (if part of the state is specific to each replica, list its keys in may_differ)"
 
 
-def _host_only(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
+def _unsupported_device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
     raise AssertionError("no way to sum tensors on a device was given")
 
 
@@ -46,35 +46,35 @@ class StateCheck:
         self,
         every: int = 0,
         *,
-        heals: bool = False,
-        left_out: Collection[str] = (),
-        device_sums: DeviceSums = _host_only,
+        heal_on_divergence: bool = False,
+        excluded_keys: Collection[str] = (),
+        device_sums: DeviceSums = _unsupported_device_sums,
     ) -> None:
         self._every = every
-        self._heals = heals
-        self._left_out = (*BATCH_NORM, *left_out)
+        self._heal_on_divergence = heal_on_divergence
+        self._excluded_keys = (*BATCH_NORM_KEYS, *excluded_keys)
         self._device_sums = device_sums
         self._callbacks: list[Callable[[Divergence], None]] = []
-        self._reported: deque[Divergence] = deque(maxlen=KEPT_MAX)
+        self._reported: deque[Divergence] = deque(maxlen=DIVERGENCE_HISTORY_MAX)
 
     def exclude(self, names: Collection[str]) -> None:
-        self._left_out = (*self._left_out, *names)
+        self._excluded_keys = (*self._excluded_keys, *names)
 
     def is_due(self, step: int) -> bool:
         return bool(self._every and step and step % self._every == 0)
 
-    def sum_at(self, step: int, state: Callable[[], Any]) -> StateSum | None:
+    def checksum_if_due(self, step: int, state: Callable[[], Any]) -> StateChecksum | None:
         """Return the checksum of ``state()``, or None if no check is due at ``step``."""
         if not self.is_due(step):
             return None
-        return StateSum(self._heals, (self.digest(state()),))
+        return StateChecksum(self._heal_on_divergence, (self.digest(state()),))
 
     def digest(self, state: Any) -> int:
-        return state_sum(state, self._left_out, self._device_sums)
+        return state_sum(state, self._excluded_keys, self._device_sums)
 
-    def compares(self, path: str) -> bool:
+    def covers(self, path: str) -> bool:
         """Whether the checksum covers ``path``, a key path such as ``.model.parameters.bias.``."""
-        return not is_under(path, self._left_out)
+        return not is_under(path, self._excluded_keys)
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
         self._callbacks.append(callback)

@@ -36,7 +36,7 @@ class StopAgreement:
         self._requests = {_NO_REQUEST}
         """All ``(scope, reason)`` requests. A set, so that signal handlers can add to it without a lock."""
         self._quorum: Quorum | None = None
-        self._announced = _NO_REQUEST
+        self._quorum_request = _NO_REQUEST
         """Cached per quorum, because many steps reuse the same quorum."""
         self.is_agreed = False
         self.scope = StopScope.NONE
@@ -54,7 +54,7 @@ class StopAgreement:
         """
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
-    def step_over(self, quorum: Quorum, is_alone: bool) -> bool:
+    def on_step_end(self, quorum: Quorum, can_stop_alone: bool) -> bool:
         """Call after every step, committed or not. Returns True once, when a stop is confirmed.
 
         Args:
@@ -62,16 +62,16 @@ class StopAgreement:
                 rank and the lighthouse is unreachable.
         """
         if quorum is not self._quorum:
-            self._quorum, self._announced = quorum, self._announced_in(quorum)
-        announced = self._announced
-        if announced == _NO_REQUEST and is_alone and self.requested[0] is StopScope.GROUP:
+            self._quorum, self._quorum_request = quorum, self._find_request(quorum)
+        announced = self._quorum_request
+        if announced == _NO_REQUEST and can_stop_alone and self.requested[0] is StopScope.GROUP:
             announced = self.requested
         if self.is_agreed or announced[0] is StopScope.NONE:
             return False
         self.is_agreed, (self.scope, self.reason) = True, announced
         return True
 
-    def _announced_in(self, quorum: Quorum) -> tuple[StopScope, str]:
+    def _find_request(self, quorum: Quorum) -> tuple[StopScope, str]:
         """Return the quorum's stop request for this replica. A job-wide stop takes precedence."""
         requests = [
             (participant.stops, participant.stop_reason)

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from procguard.client.checkpoint.shards import Unpacker, needs_unpacking, pack
-from procguard.client.checkpoint.state_tree import assigned_scalar, by_path, is_under, transform
+from procguard.client.checkpoint.state_tree import by_path, find_reassigned_scalar, is_under, transform
 from procguard.errors import CheckpointError, UsageError, without_frames
 from procguard.wire.messages import Phase
 
@@ -55,14 +55,14 @@ class TrainState:
     def __init__(self, may_differ: Collection[str] = ()) -> None:
         self._may_differ = may_differ
         self.progress = Progress()
-        self._reading = threading.Lock()
+        self._read_lock = threading.Lock()
         self._is_disallowed = False
         self._parts: dict[str, StateFns] = {}
         self.order_seed: int | None = None
         """The data loader's shuffle seed, if it was chosen at random. Healing copies it from the peer."""
-        self._kept: dict[str, Any] | None = None
+        self._cached_peer_state: dict[str, Any] | None = None
         """A peer's state that was loaded in advance, kept so that ``reload`` can restore it."""
-        self._unloaded: set[str] = set()
+        self._pending_parts: set[str] = set()
 
     def register(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
         for what, function in (("load_state_dict", load), ("state_dict", save)):
@@ -123,7 +123,7 @@ class TrainState:
         return {key: fns.save() for key, fns in self._parts.items()}
 
     @property
-    def is_guarded(self) -> bool:
+    def is_read_disallowed(self) -> bool:
         return self._is_disallowed
 
     def snapshot(self) -> Snapshot:
@@ -133,7 +133,7 @@ class TrainState:
         except Exception as error:  # noqa: BLE001 - save() re-raises this if a peer needs the state
             return without_frames(error)
 
-    def assigned_since(self, snapshot: Snapshot | None) -> str | None:
+    def find_assigned_scalar(self, snapshot: Snapshot | None) -> str | None:
         """Return the key path of a number or string that the script has assigned since ``snapshot``, or None.
 
         An example is a new learning rate, which healing would overwrite. Ignores keys in ``may_differ``.
@@ -141,7 +141,7 @@ class TrainState:
         if not isinstance(snapshot, dict):
             return None
         parts = {key: part for key, part in self.parts().items() if key in snapshot}
-        return assigned_scalar(snapshot, parts, self._may_differ)
+        return find_reassigned_scalar(snapshot, parts, self._may_differ)
 
     def save(self, timeout_s: float = -1, snapshot: Snapshot | None = None) -> dict[str, Any]:
         """Return everything that a peer needs to heal from this replica.
@@ -152,7 +152,7 @@ class TrainState:
         """
         if isinstance(snapshot, Exception):
             raise snapshot
-        if not self._reading.acquire(timeout=timeout_s):
+        if not self._read_lock.acquire(timeout=timeout_s):
             raise CheckpointError(
                 f"the training loop did not allow the state to be read for {timeout_s:g} s; each "
                 "disallow_state_dict_read needs its allow_state_dict_read before the next collective"
@@ -160,7 +160,7 @@ class TrainState:
         try:
             parts = self.parts() if snapshot is None else snapshot
         finally:
-            self._reading.release()
+            self._read_lock.release()
         return {"procguard": self.save_progress(), "user": parts}
 
     def load(self, state: dict[str, Any]) -> None:
@@ -171,7 +171,7 @@ class TrainState:
                 the step counter is reset to 0 until this replica heals completely.
             UsageError: the peer shards a tensor differently. Nothing was loaded.
         """
-        state = self._localized(state)
+        state = self._adapt_peer_state(state)
         try:
             for key, part in state["user"].items():
                 self._parts[key].load(part)
@@ -180,36 +180,38 @@ class TrainState:
             self.progress = Progress(commit_failures=self.progress.commit_failures)
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error
 
-    def keep(self, state: dict[str, Any] | None) -> None:
+    def cache_peer_state(self, state: dict[str, Any] | None) -> None:
         """Cache a peer's state for ``reload``. None clears the cache."""
-        self._kept, self._unloaded = _copied(state), set()
+        self._cached_peer_state, self._pending_parts = _copy_containers(state), set()
 
     def load_early(self, state: dict[str, Any]) -> None:
         """Load a peer's state during setup, before all parts are registered."""
-        self.keep(state)
-        self._unloaded = set(state["user"])
-        self.load_registered()
+        self.cache_peer_state(state)
+        self._pending_parts = set(state["user"])
+        self.load_pending_parts()
         self.load_progress(state["procguard"])
 
-    def load_registered(self) -> None:
+    def load_pending_parts(self) -> None:
         """Load the cached peer state into any parts that were registered after ``load_early``."""
-        for key in [key for key in self._parts if key in self._unloaded]:
-            assert self._kept is not None
-            self._unloaded.remove(key)
+        for key in [key for key in self._parts if key in self._pending_parts]:
+            assert self._cached_peer_state is not None
+            self._pending_parts.remove(key)
             try:
-                state = self._localized({"user": {key: _copied(self._kept["user"][key])}})
+                state = self._adapt_peer_state(
+                    {"user": {key: _copy_containers(self._cached_peer_state["user"][key])}}
+                )
                 self._parts[key].load(state["user"][key])
             except Exception as error:  # noqa: BLE001 - setup may be incomplete; reload() retries later
                 _log.info("The state %r will be loaded before the first step: %r", key, error)
 
     def reload(self) -> bool:
         """Load the cached peer state again, or return False if there is none. Raises like ``load``."""
-        if self._kept is not None:
-            self._unloaded = set()
-            self.load(_copied(self._kept))
-        return self._kept is not None
+        if self._cached_peer_state is not None:
+            self._pending_parts = set()
+            self.load(_copy_containers(self._cached_peer_state))
+        return self._cached_peer_state is not None
 
-    def _localized(self, state: Any) -> Any:
+    def _adapt_peer_state(self, state: Any) -> Any:
         """Rebuild a peer's DTensors on this rank's device meshes, and keep local ``may_differ`` values."""
         if not self._may_differ and not any(map(needs_unpacking, by_path(state).values())):
             return state
@@ -228,16 +230,16 @@ class TrainState:
     def disallow_read(self) -> None:
         """Wait for any read in progress, then block ``save`` until ``allow_read``. Idempotent."""
         if not self._is_disallowed:
-            self._reading.acquire()
+            self._read_lock.acquire()
             self._is_disallowed = True
 
     def allow_read(self) -> None:
         if self._is_disallowed:
             self._is_disallowed = False
-            self._reading.release()
+            self._read_lock.release()
 
 
-def _copied(state: Any) -> Any:
+def _copy_containers(state: Any) -> Any:
     """Copy the containers but not the tensors, because ``load_state_dict`` may mutate its argument."""
     return transform(state, lambda path, value: value)
 
@@ -261,7 +263,7 @@ class Phases:
         self._progress_count = 0
         self._expects_steps = True
 
-    def progressed(self) -> None:
+    def record_progress(self) -> None:
         with self._lock:
             self._progress_count += 1
             self._update_status(self._reported_phase, self._progress_count)
@@ -287,4 +289,4 @@ class Phases:
             self._reported_phase = max(
                 [each for each, count in self._active.items() if count], default=Phase.COMPUTE
             )
-        self.progressed()
+        self.record_progress()

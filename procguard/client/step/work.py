@@ -23,14 +23,14 @@ ConvertFuture = Callable[[Future[Any], Any], Any]
 """Takes a future and a sample of its result, and returns the process group's own type of future."""
 
 
-def unconverted(future: Future[Any], value: Any) -> Any:
+def no_conversion(future: Future[Any], value: Any) -> Any:
     return future
 
 
 class CompletedWork:
     """The handle for a collective that was skipped, because it is unnecessary or the step has failed."""
 
-    def __init__(self, value: Any, convert: ConvertFuture = unconverted) -> None:
+    def __init__(self, value: Any, convert: ConvertFuture = no_conversion) -> None:
         self._value = value
         self._convert = convert
 
@@ -60,17 +60,17 @@ class AwaitedFuture(Future[Any], ABC):
         wait_context: entered while a thread is blocked, so that the wait is not counted as compute time.
     """
 
-    def __init__(self, timeout: timedelta, waiting: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(self, timeout: timedelta, wait_context: Callable[[], AbstractContextManager[None]]) -> None:
         super().__init__()
         self._timeout = timeout
-        self._waiting = waiting
+        self._wait_context = wait_context
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the future is resolved. As in torchft, return True even after a failure."""
         limit = self._timeout if timeout is None else require_timedelta("timeout", timeout)
         if self._is_pending():
             limit = self._await_own_device(limit)
-            with self._waiting():
+            with self._wait_context():
                 self._await(limit)
         return True
 
@@ -80,7 +80,7 @@ class AwaitedFuture(Future[Any], ABC):
             self.wait()
         if self.done():
             return super().result()
-        with self._waiting():
+        with self._wait_context():
             return super().result(timeout)
 
     def get_future(self) -> Any:
@@ -100,7 +100,7 @@ class AwaitedFuture(Future[Any], ABC):
     def _await(self, limit: timedelta) -> None:
         """Block until the future is resolved. If ``limit`` expires, fail the step and resolve the future."""
 
-    def _settle(self, value: Any) -> None:
+    def _set_result_once(self, value: Any) -> None:
         """Ignore a second result, because completion can race with the timeout."""
         with suppress(InvalidStateError):
             self.set_result(value)
@@ -116,9 +116,9 @@ class WrappedFuture(AwaitedFuture):
         *,
         timeout: timedelta,
         on_error: Callable[[Exception], None],
-        waiting: Callable[[], AbstractContextManager[None]],
+        wait_context: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        super().__init__(timeout, waiting)
+        super().__init__(timeout, wait_context)
         self._default = default
         self._on_error = on_error
         inner.add_done_callback(self._completed)
@@ -132,16 +132,16 @@ class WrappedFuture(AwaitedFuture):
             )
 
     def _completed(self, inner: Any) -> None:
-        result, error = _outcome(inner)
+        result, error = _result_and_error(inner)
         if error is None:
-            self._settle(result)
+            self._set_result_once(result)
         else:
             self._use_default(error)
 
     def _use_default(self, error: Exception) -> None:
         if not self.done():
             self._on_error(error)
-            self._settle(self._default)
+            self._set_result_once(self._default)
 
 
 class ManagedWork(AwaitedFuture):
@@ -161,11 +161,11 @@ class ManagedWork(AwaitedFuture):
         timeout: timedelta,
         finish: Callable[[], None] | None,
         on_error: Callable[[Exception], None],
-        waiting: Callable[[], AbstractContextManager[None]],
-        convert: ConvertFuture = unconverted,
+        wait_context: Callable[[], AbstractContextManager[None]],
+        convert: ConvertFuture = no_conversion,
         on_lost: Callable[[], None] | None = None,
     ) -> None:
-        super().__init__(timeout, waiting)
+        super().__init__(timeout, wait_context)
         self._work: Work | None = work  # cleared on completion to break a reference cycle
         self._value = value
         self._finish = finish
@@ -217,7 +217,7 @@ class ManagedWork(AwaitedFuture):
                 on_lost()
 
     def _completed(self, inner: Future[Any]) -> None:
-        _, error = _outcome(inner, needs_result=False)
+        _, error = _result_and_error(inner, needs_result=False)
         if error is None and self._finish is not None:
             try:
                 self._finish()
@@ -225,16 +225,16 @@ class ManagedWork(AwaitedFuture):
                 error = without_frames(raised)
         if error is not None:
             self._fail(error)
-        self._settle(self._value)
+        self._set_result_once(self._value)
         self._work = None
 
     def _fail(self, error: Exception) -> None:
         self._has_failed = True
         self._on_error(error)
-        self._settle(self._value)
+        self._set_result_once(self._value)
 
 
-def _outcome(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception | None]:
+def _result_and_error(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception | None]:
     """Accepts a completed ``concurrent.futures`` or torch future."""
     try:
         if hasattr(settled, "value"):
@@ -274,24 +274,24 @@ def fill_zeros(buffers: Sequence[Any]) -> None:
         buffer[...] = 0
 
 
-def require_timedelta(what: str, value: Any) -> timedelta:
+def require_timedelta(name: str, value: Any) -> timedelta:
     """Raise ``UsageError`` unless ``value`` is a ``timedelta``. Plain numbers have an ambiguous unit."""
     if not isinstance(value, timedelta):
-        raise UsageError(f"{what} is {value!r}; use a timedelta, such as timedelta(seconds=60)")
+        raise UsageError(f"{name} is {value!r}; use a timedelta, such as timedelta(seconds=60)")
     return value
 
 
-def positive(what: str, value: Any) -> timedelta:
+def require_positive_timedelta(name: str, value: Any) -> timedelta:
     if not isinstance(value, timedelta) or value <= timedelta(0):
-        raise UsageError(f"{what} is {value!r}; use a timedelta above 0, such as timedelta(seconds=60)")
+        raise UsageError(f"{name} is {value!r}; use a timedelta above 0, such as timedelta(seconds=60)")
     return value
 
 
-def positive_or(default: timedelta, what: str, value: Any) -> timedelta:
-    return default if value is None else positive(what, value)
+def timeout_or_default(default: timedelta, name: str, value: Any) -> timedelta:
+    return default if value is None else require_positive_timedelta(name, value)
 
 
-def floating(buffers: Sequence[Any]) -> list[Any]:
+def floating_point_views(buffers: Sequence[Any]) -> list[Any]:
     """Return the floating-point buffers, and the real and imaginary parts of the complex ones."""
     kinds = [(buffer, str(getattr(buffer, "dtype", ""))) for buffer in buffers]
     parts = [part for buffer, kind in kinds if "complex" in kind for part in (buffer.real, buffer.imag)]

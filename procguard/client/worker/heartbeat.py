@@ -35,7 +35,7 @@ from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import ClientCodec
-from procguard.wire.guard_messages import GUARD, JOB, Answer, Command
+from procguard.wire.guard_messages import GUARD, GUARD_JOB_ID, Answer, Command
 from procguard.wire.legacy import GUARD_PROBE, version_mismatch
 from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, HelloWanted, Phase, Rejected, Welcome
 
@@ -55,7 +55,7 @@ _hearts: list[Heart] = []
 """This process's open ``Heart`` objects, oldest first. The guard sends commands only to the newest."""
 
 
-def keep_alive(*, may_begin: bool) -> bool:
+def keep_alive(*, allow_first: bool) -> bool:
     """Send a heartbeat without running commands. Returns whether this process has a guard.
 
     Args:
@@ -63,13 +63,15 @@ def keep_alive(*, may_begin: bool) -> bool:
             heartbeat makes the guard expect regular ones.
     """
     for heart in _hearts[-1:]:
-        if heart._process == os.getpid():
-            return not (may_begin or heart._exchange_at) or heart._beat(defers=heart._on_command is not None)
-    return may_begin and _process_heart(os.getpid()).beat()
+        if heart._pid == os.getpid():
+            return not (allow_first or heart._exchange_at) or heart._beat(
+                defer_commands=heart._on_command is not None
+            )
+    return allow_first and _default_heart(os.getpid()).beat()
 
 
 @lru_cache(maxsize=1)
-def _process_heart(pid: int) -> Heart:
+def _default_heart(pid: int) -> Heart:
     return Heart()
 
 
@@ -100,7 +102,7 @@ class Heart:
     ) -> None:
         self._on_command = on_command
         self._clock = clock
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._lock = threading.Lock()
         self._exchange_at = 0.0
         self._thread: threading.Thread | None = None
@@ -117,7 +119,7 @@ class Heart:
         self._address, name = _find_guard(guard, worker_id, environ)
         if (address := self._address) is None or name is None:
             return
-        self._hello = Hello(JOB, name, secrets.token_bytes(TOKEN_BYTES), this_process())
+        self._hello = Hello(GUARD_JOB_ID, name, secrets.token_bytes(TOKEN_BYTES), this_process())
         self._wakeup = Wakeup()
         self._transport = connect(address) if connect else ZmqMemberTransport(address.host, address.port)
         atexit.register(self.close)
@@ -134,15 +136,15 @@ class Heart:
 
         After ``start``, this method only returns whether the heartbeat thread is alive.
         """
-        return self._beat(defers=False)
+        return self._beat(defer_commands=False)
 
-    def _beat(self, *, defers: bool) -> bool:
-        if self._transport is None or self._process != os.getpid():
+    def _beat(self, *, defer_commands: bool) -> bool:
+        if self._transport is None or self._pid != os.getpid():
             return False
         if self._thread is not None:
             return self._thread.is_alive()
         now = self._clock()
-        if now < self._exchange_at and (defers or not self._deferred):
+        if now < self._exchange_at and (defer_commands or not self._deferred):
             return True
         if not self._lock.acquire(blocking=False):
             return True  # a concurrent or reentrant call is already sending the heartbeat
@@ -152,7 +154,7 @@ class Heart:
                 return self._transport is not None
             self._exchange_at = now + EXCHANGE_INTERVAL_S
             commands = self._exchange(self._transport, now)
-            if defers:
+            if defer_commands:
                 commands, self._deferred = [], commands
         finally:
             self._lock.release()
@@ -179,7 +181,7 @@ class Heart:
         atexit.unregister(self.close)
         with suppress(ValueError):
             _hearts.remove(self)
-        if self._transport is None or self._process != os.getpid():
+        if self._transport is None or self._pid != os.getpid():
             return
         self._stopping = True
         self._wakeup.wake()
@@ -282,8 +284,8 @@ def _find_guard(
 ) -> tuple[Address | None, str | None]:
     """Return the guard's address and this worker's ID, or ``(None, None)`` without a guard."""
     found = WorkerSettings.read(environ)
-    address = _argument("guard", parse_address, guard) if guard is not None else found.guard
-    name = _argument("worker_id", parse_name, worker_id) if worker_id is not None else found.worker_id
+    address = _parse_argument("guard", parse_address, guard) if guard is not None else found.guard
+    name = _parse_argument("worker_id", parse_name, worker_id) if worker_id is not None else found.worker_id
     if (address is None) == (name is None):
         return address, name
     given = f"guard {address}" if address else f"worker_id {name!r}"
@@ -291,7 +293,7 @@ def _find_guard(
     raise UsageError(f"{given} is set without {missing}; set both or neither (a guard sets both)")
 
 
-def _argument(name: str, parse: Callable[[str], Any], text: str) -> Any:
+def _parse_argument(name: str, parse: Callable[[str], Any], text: str) -> Any:
     try:
         return parse(text)
     except UsageError as error:

@@ -122,7 +122,7 @@ VERBS: Mapping[str, tuple[str, ...]] = {
 """The argument names of each command, which are the same in JSON and in ``GuardApi``."""
 
 
-def perform(guard: GuardApi, request: Request) -> Any:
+def dispatch_request(guard: GuardApi, request: Request) -> Any:
     """Execute a request and return its JSON-serializable result.
 
     Raises:
@@ -144,14 +144,14 @@ def perform(guard: GuardApi, request: Request) -> Any:
 
 
 class _Argument(NamedTuple):
-    wanted: str
+    type_description: str
     is_valid: Callable[[Any], bool]
     default: Any = ...
     """``...`` marks a required argument."""
-    read: Callable[[Any], Any] = lambda value: value
+    convert: Callable[[Any], Any] = lambda value: value
 
 
-def _is_ids(value: Any) -> bool:
+def _is_worker_selection(value: Any) -> bool:
     """``None`` selects all workers. An empty list is rejected, so that it cannot be mistaken for "all"."""
     if value is None:
         return True
@@ -168,7 +168,7 @@ def _is_count(value: Any) -> bool:
 
 _ARGUMENTS = {
     "id": _Argument("a string", _is_text),
-    "ids": _Argument("a list of worker IDs, or null for all", _is_ids),
+    "ids": _Argument("a list of worker IDs, or null for all", _is_worker_selection),
     "failure_id": _Argument("a string", _is_text),
     "force": _Argument("true or false", lambda value: isinstance(value, bool), False),
     "signal": _Argument("a string", _is_text, "SIGKILL", lambda value: signal_number(value, "signal")),
@@ -186,8 +186,8 @@ def _parse_argument(verb: str, name: str, given: Mapping[str, Any]) -> Any:
     argument = _ARGUMENTS[name]
     value = given.get(name, argument.default)
     if value is ... or not argument.is_valid(value):
-        raise UsageError(f"{verb}: {name} must be {argument.wanted}")
-    return argument.read(value)
+        raise UsageError(f"{verb}: {name} must be {argument.type_description}")
+    return argument.convert(value)
 
 
 def _resolve_ids(ids: Sequence[str] | None, guard: GuardApi) -> list[str]:
@@ -196,11 +196,13 @@ def _resolve_ids(ids: Sequence[str] | None, guard: GuardApi) -> list[str]:
     if ids is None:
         return known_ids
     if unknown := [name for name in ids if name not in set(known_ids)]:
-        raise UsageError("; ".join(unknown_worker(name, known_ids) for name in unknown[:NAMES_SHOWN_MAX]))
+        raise UsageError(
+            "; ".join(unknown_worker_message(name, known_ids) for name in unknown[:NAMES_SHOWN_MAX])
+        )
     return list(dict.fromkeys(ids))
 
 
-def unknown_worker(name: str, known_ids: Sequence[str]) -> str:
+def unknown_worker_message(name: str, known_ids: Sequence[str]) -> str:
     if not known_ids:
         return f"no worker {name[:80]!r}: this guard has none"
     if near := difflib.get_close_matches(name, known_ids, 3, 0.5):

@@ -17,7 +17,7 @@ from typing import Any
 
 from procguard.errors import GuardError, GuardUnreachable, ProtocolError
 from procguard.guard.control.api import READ_ONLY_VERBS
-from procguard.guard.control.protocol import ANSWER_BYTES_MAX, lines, read_answer, request_line
+from procguard.guard.control.protocol import RESPONSE_BYTES_MAX, lines, read_response, request_line
 from procguard.guard.control.socket_file import UNKNOWN_PID, Peer, peer_of
 
 TIMEOUT_S = 5.0
@@ -36,7 +36,7 @@ class ControlClient:
         self.guard_pid = UNKNOWN_PID
         """PID of the most recently connected guard."""
         self._connection: socket.socket | None = None
-        self._answers: Iterator[bytes] = iter(())
+        self._responses: Iterator[bytes] = iter(())
 
     def ask(self, verb: str, **args: object) -> Any:
         """Send a command and return its result.
@@ -56,7 +56,7 @@ class ControlClient:
                 if not kept or verb not in READ_ONLY_VERBS:
                     raise
                 answer = self._exchange(line)
-            return read_answer(answer)
+            return read_response(answer)
         except ProtocolError as error:
             self.close()
             raise GuardError(
@@ -80,10 +80,10 @@ class ControlClient:
     def _exchange(self, line: bytes) -> bytes:
         if self._connection is None:
             self._connection = self._connect()
-            self._answers = lines(self._connection.recv, ANSWER_BYTES_MAX)
+            self._responses = lines(self._connection.recv, RESPONSE_BYTES_MAX)
         self._connection.settimeout(self.timeout_s)
         self._connection.sendall(line)
-        for answer in self._answers:
+        for answer in self._responses:
             return answer
         raise ConnectionResetError("the guard closed the connection before responding")
 
@@ -100,13 +100,13 @@ class ControlClient:
                     if time.monotonic() > until:
                         raise TimeoutError from None
                     time.sleep(BACKLOG_RETRY_S)
-            self._check(peer_of(connection))
+            self._check_server_user(peer_of(connection))
         except BaseException:
             connection.close()
             raise
         return connection
 
-    def _check(self, guard: Peer) -> None:
+    def _check_server_user(self, guard: Peer) -> None:
         """Reject a server that another user runs, since anyone can create a socket in a shared directory."""
         if guard.uid not in (0, os.geteuid()) and os.geteuid() != 0:
             raise GuardError(

@@ -59,7 +59,7 @@ class GuardCommands:
         state: StateManager,
         event_log: EventLog,
         reports: FailureReports,
-        about: Callable[[], GuardStatus],
+        get_guard_status: Callable[[], GuardStatus],
         ended_at: Mapping[str, float],
         reload: Callable[[], Mapping[str, Any]],
     ) -> None:
@@ -68,7 +68,7 @@ class GuardCommands:
         self._state = state
         self._event_log = event_log
         self._reports = reports
-        self._about = about
+        self._get_guard_status = get_guard_status
         self._ended_at = ended_at
         self._reload = reload
 
@@ -76,7 +76,7 @@ class GuardCommands:
         document = self._state.document
         tasks = self._tasks_by_worker()
         workers = [
-            self._worker(
+            self._worker_snapshot(
                 status,
                 document.workers.get(worker_id, WorkerRecord()),
                 tasks.get(worker_id, []),
@@ -84,10 +84,10 @@ class GuardCommands:
             )
             for worker_id, status in self._workers.statuses().items()
         ]
-        recovery = self._progress(document.recovery) if document.recovery else None
-        return GuardSnapshot(self._about(), tuple(workers), recovery)
+        recovery = self._recovery_snapshot(document.recovery) if document.recovery else None
+        return GuardSnapshot(self._get_guard_status(), tuple(workers), recovery)
 
-    def _worker(
+    def _worker_snapshot(
         self, status: WorkerStatus, record: WorkerRecord, tasks: list[str], journal: Journal | None
     ) -> WorkerSnapshot:
         worker_id = status.worker_id
@@ -104,7 +104,7 @@ class GuardCommands:
             state=WorkerState.EXHAUSTED if record.exhausted and status.pid is None else state,
             health=health,
             reasons=(
-                *self._left_out(record),
+                *self._no_restart_reasons(record),
                 *self._awaited_dependencies(config, status, record),
                 *(self._failed_dependencies(config) if status.pid is not None else []),
                 *([OUTDATED_TEXT] if status.outdated else []),
@@ -134,7 +134,7 @@ class GuardCommands:
         report = self._reports.newest(status.worker_id)
         return _reported_exit(report) if report else None
 
-    def _left_out(self, record: WorkerRecord) -> list[str]:
+    def _no_restart_reasons(self, record: WorkerRecord) -> list[str]:
         """Explain why the worker will not be restarted automatically. Empty if that is not the case."""
         if record.exhausted:
             return [f"gave up: {record.left_out}"]
@@ -158,7 +158,7 @@ class GuardCommands:
         ]
         return [f"{LEFT_OUT_DEPENDENCY}: {', '.join(failed)}"] if failed else []
 
-    def _progress(self, journal: Journal) -> RecoverySnapshot:
+    def _recovery_snapshot(self, journal: Journal) -> RecoverySnapshot:
         def state_of(index: int) -> StepState:
             if index == journal.at:
                 return StepState.DOING
@@ -226,7 +226,7 @@ class GuardCommands:
         return {"workers": {w: by_worker.get(w, []) for w in worker_ids}, "queue": self._state.task_queue()}
 
     def failures(self, count: int) -> Sequence[Mapping[str, Any]]:
-        return self._reports.listed(count)
+        return self._reports.latest_summaries(count)
 
     def failure(self, failure_id: str) -> Mapping[str, Any]:
         report = self._reports.find(failure_id)

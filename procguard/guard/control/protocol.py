@@ -20,9 +20,9 @@ from procguard.errors import GuardError, ProtocolError, UsageError
 
 REQUEST_BYTES_MAX = 256 << 10
 """Enough for the names of a few thousand workers."""
-ANSWER_BYTES_MAX = 16 << 20
+RESPONSE_BYTES_MAX = 16 << 20
 """Enough for the status of about twenty thousand workers."""
-PIECE_BYTES = 64 << 10
+RECV_CHUNK_BYTES = 64 << 10
 
 
 class Request(NamedTuple):
@@ -34,7 +34,7 @@ class Request(NamedTuple):
 
 def request_line(verb: str, args: Mapping[str, object]) -> bytes:
     """Encode a request. Raises ``UsageError`` if it exceeds the size limit."""
-    line = _line({"verb": verb, "args": args})
+    line = _encode_line({"verb": verb, "args": args})
     if len(line) > REQUEST_BYTES_MAX:
         raise UsageError(
             f"{verb}: the request is too large ({len(line)} bytes); specify fewer workers, or use --all"
@@ -45,7 +45,7 @@ def request_line(verb: str, args: Mapping[str, object]) -> bytes:
 def read_request(line: bytes) -> Request:
     """Parse a request from an untrusted line. Raises ``UsageError`` if it is malformed."""
     try:
-        request = _object_in(line)
+        request = _parse_json_object(line)
     except ProtocolError as error:
         raise UsageError(f'{error}; a request is {{"verb": "status", "args": {{}}}} on one line') from None
     verb, args = request.get("verb"), request.get("args", {})
@@ -62,21 +62,21 @@ def read_request(line: bytes) -> Request:
 
 def result_line(result: object) -> bytes:
     """Encode a successful response, or an error response if the result is too large."""
-    line = _line({"ok": True, "result": result})
-    if len(line) > ANSWER_BYTES_MAX:
-        return refusal_line(
-            f"the response is too large ({len(line)} bytes, limit {ANSWER_BYTES_MAX}); request fewer items",
+    line = _encode_line({"ok": True, "result": result})
+    if len(line) > RESPONSE_BYTES_MAX:
+        return error_line(
+            f"the response is too large ({len(line)} bytes, limit {RESPONSE_BYTES_MAX}); request fewer items",
             True,
         )
     return line
 
 
-def refusal_line(error: str, usage: bool) -> bytes:
+def error_line(error: str, usage: bool) -> bytes:
     """Encode an error response. ``usage`` is true if the request itself was invalid."""
-    return _line({"ok": False, "error": error, "usage": usage})
+    return _encode_line({"ok": False, "error": error, "usage": usage})
 
 
-def read_answer(line: bytes) -> Any:
+def read_response(line: bytes) -> Any:
     """Return the result in a guard's response.
 
     Raises:
@@ -84,7 +84,7 @@ def read_answer(line: bytes) -> Any:
         GuardError: the command failed.
         ProtocolError: the line is not a valid response.
     """
-    answer = _object_in(line)
+    answer = _parse_json_object(line)
     if answer.get("ok") is True and "result" in answer:
         return answer["result"]
     error = answer.get("error")
@@ -93,12 +93,12 @@ def read_answer(line: bytes) -> Any:
     raise UsageError(error) if answer.get("usage") is True else GuardError(error)
 
 
-def _line(content: Mapping[str, object]) -> bytes:
+def _encode_line(content: Mapping[str, object]) -> bytes:
     """Encode one line of JSON. Non-ASCII is escaped, so even unpaired surrogates can be sent."""
     return json.dumps(content, separators=(",", ":"), default=str).encode() + b"\n"
 
 
-def _object_in(line: bytes) -> dict[str, Any]:
+def _parse_json_object(line: bytes) -> dict[str, Any]:
     try:
         content = json.loads(line)
     except (ValueError, RecursionError):  # invalid UTF-8 or JSON, a huge number, or deep nesting
@@ -115,7 +115,7 @@ def lines(receive: Callable[[int], bytes], bytes_max: int) -> Iterator[bytes]:
         ProtocolError: a line is longer than ``bytes_max``.
     """
     line = bytearray()
-    while piece := receive(PIECE_BYTES):
+    while piece := receive(RECV_CHUNK_BYTES):
         parts = piece.split(b"\n")
         for number, part in enumerate(parts, 1):
             line += part

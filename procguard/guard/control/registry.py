@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from procguard.guard.control.socket_file import is_private, listener_pid, make_private, short_name
+from procguard.guard.control.socket_file import hashed_name, is_private, listener_pid, make_private
 from procguard.system.files import replace_file
 
 ENTRIES_READ_MAX = 200
@@ -35,7 +35,7 @@ class Entry(NamedTuple):
 def register(entry: Entry, directories: Sequence[Path]) -> Path | None:
     """Write the entry to the first usable directory and return its path, or None if none is usable."""
     for directory in directories:
-        path = directory / (short_name(Path(entry.state_file)) + SUFFIX)
+        path = directory / (hashed_name(Path(entry.state_file)) + SUFFIX)
         if make_private(directory):
             with contextlib.suppress(OSError):  # the file system is full or read-only
                 replace_file(path, json.dumps(entry._asdict()).encode())
@@ -43,20 +43,20 @@ def register(entry: Entry, directories: Sequence[Path]) -> Path | None:
     return None
 
 
-def running(directories: Sequence[Path]) -> list[Entry]:
+def running_guards(directories: Sequence[Path]) -> list[Entry]:
     """Return the entries of running guards, oldest first."""
-    found = {entry.socket: entry for _, entry in _entries(directories) if _listens(entry)}
+    found = {entry.socket: entry for _, entry in _entries(directories) if _is_listening(entry)}
     return sorted(found.values(), key=lambda entry: entry.started_at)
 
 
 def remove_stale_entries(directories: Sequence[Path]) -> None:
     for path, entry in _entries(directories):
-        if not _listens(entry):
+        if not _is_listening(entry):
             with contextlib.suppress(OSError):
                 path.unlink(missing_ok=True)
 
 
-def _listens(entry: Entry) -> bool:
+def _is_listening(entry: Entry) -> bool:
     try:
         return listener_pid(Path(entry.socket)) is not None
     except PermissionError:

@@ -20,17 +20,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from procguard.errors import ProcGuardError, ProtocolError, StateError, UsageError
-from procguard.guard.control.api import GuardApi, perform
+from procguard.guard.control.api import GuardApi, dispatch_request
 from procguard.guard.control.protocol import (
     REQUEST_BYTES_MAX,
+    error_line,
     lines,
     read_request,
-    refusal_line,
     result_line,
 )
 from procguard.guard.control.registry import Entry, register, remove_stale_entries
-from procguard.guard.control.socket_file import claim, open_listener
-from procguard.system.after_fork import own
+from procguard.guard.control.socket_file import listen_at, open_listener
+from procguard.system.after_fork import close_in_children
 
 CONNECTIONS_MAX = 64
 IDLE_TIMEOUT_S = 60.0
@@ -38,9 +38,9 @@ REQUEST_INTERVAL_S = 0.005
 """A rate limit shared by all clients, so that a flood of requests cannot starve worker monitoring."""
 ACCEPT_PAUSE_S = 0.5
 """Backoff after ``accept`` fails, for example when file descriptors run out."""
-UPKEEP_S = 60.0
+FILE_CHECK_INTERVAL_S = 60.0
 """How often to check that the socket file and the registry entry still exist."""
-CLOSE_S = 2.0
+CLOSE_TIMEOUT_S = 2.0
 
 logger = logging.getLogger(__name__)
 
@@ -73,14 +73,14 @@ class ControlServer:
         self._started_at = time.time() if started_at is None else started_at
         self._listener: socket.socket | None = None
         self._path: Path | None = None
-        self._file: tuple[int, int] | None = None
-        self._entry: Path | None = None
+        self._socket_inode: tuple[int, int] | None = None
+        self._registry_entry_path: Path | None = None
         self._thread = threading.Thread(target=self._accept_all, name="procguard-control", daemon=True)
         self._closing = threading.Event()
-        self._pace = threading.Lock()
+        self._rate_limit_lock = threading.Lock()
         self._lock = threading.Lock()
         self._connections: set[socket.socket] = set()
-        self._waiting: dict[socket.socket, None] = {}
+        self._idle_connections: dict[socket.socket, None] = {}
         """A dict used as an ordered set, least recently used first."""
 
     @property
@@ -93,7 +93,7 @@ class ControlServer:
         """Start listening. Raises ``StateError`` if the socket is in use or cannot be created."""
         remove_stale_entries(self._directories)
         listener, self._path = open_listener(self._state_file, self._directories)
-        self._listen_to(listener)
+        self._set_listener(listener)
         self._register()
         self._thread.start()
 
@@ -103,15 +103,15 @@ class ControlServer:
             return
         self._closing.set()
         _shut_down(self._listener)
-        self._thread.join(CLOSE_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
         self._listener.close()
         with self._lock:
             for connection in self._connections:
                 _shut_down(connection)
-        if self._file and _identity(self.path) == self._file:
+        if self._socket_inode and _device_and_inode(self.path) == self._socket_inode:
             _remove(self.path)
-        if self._entry:
-            _remove(self._entry)
+        if self._registry_entry_path:
+            _remove(self._registry_entry_path)
 
     def __enter__(self) -> ControlServer:
         self.start()
@@ -123,22 +123,22 @@ class ControlServer:
     # --- connections
 
     def _accept_all(self) -> None:
-        upkeep_at = time.monotonic() + UPKEEP_S
+        upkeep_at = time.monotonic() + FILE_CHECK_INTERVAL_S
         while not self._closing.is_set():
             self._accept()
             if time.monotonic() >= upkeep_at and not self._closing.is_set():
                 self._recreate_missing_files()
-                upkeep_at = time.monotonic() + UPKEEP_S
+                upkeep_at = time.monotonic() + FILE_CHECK_INTERVAL_S
 
     def _accept(self) -> None:
         """Accept the next connection, waiting up to ``FILE_CHECK_INTERVAL_S``."""
         assert self._listener is not None
         poll = select.poll()
         poll.register(self._listener, select.POLLIN)
-        if not poll.poll(UPKEEP_S * 1000):
+        if not poll.poll(FILE_CHECK_INTERVAL_S * 1000):
             return
         try:
-            connection = own(self._listener.accept()[0])
+            connection = close_in_children(self._listener.accept()[0])
         except BlockingIOError:  # the client has already disconnected
             return
         except OSError as error:
@@ -157,27 +157,27 @@ class ControlServer:
             except RuntimeError as error:
                 refusal = f"cannot process the request: {error}"
         with suppress(OSError):
-            connection.sendall(refusal_line(f"the guard {refusal}; try again later", False))
+            connection.sendall(error_line(f"the guard {refusal}; try again later", False))
         self._drop(connection)
 
     def _admit(self, connection: socket.socket) -> bool:
         """Admit a connection. At the limit, evict an idle connection, or return False if none is idle."""
         with self._lock:
             if len(self._connections) >= CONNECTIONS_MAX:
-                if not self._waiting:
+                if not self._idle_connections:
                     return False
-                longest = next(iter(self._waiting))
-                del self._waiting[longest]
+                longest = next(iter(self._idle_connections))
+                del self._idle_connections[longest]
                 self._connections.discard(longest)
                 _shut_down(longest)  # the evicted connection's own thread closes it
             self._connections.add(connection)
-            self._waiting[connection] = None
+            self._idle_connections[connection] = None
             return True
 
     def _drop(self, connection: socket.socket) -> None:
         with self._lock:
             self._connections.discard(connection)
-            self._waiting.pop(connection, None)
+            self._idle_connections.pop(connection, None)
         _shut_down(connection)
         connection.close()
 
@@ -185,18 +185,18 @@ class ControlServer:
         try:
             for line in lines(connection.recv, REQUEST_BYTES_MAX):
                 with self._lock:
-                    if connection not in self._waiting:  # the connection was evicted while idle
+                    if connection not in self._idle_connections:  # the connection was evicted while idle
                         return
-                    del self._waiting[connection]
-                with self._pace:
+                    del self._idle_connections[connection]
+                with self._rate_limit_lock:
                     time.sleep(REQUEST_INTERVAL_S)
-                result = answer(self._guard, line)
+                result = handle_request(self._guard, line)
                 with self._lock:
-                    self._waiting[connection] = None
+                    self._idle_connections[connection] = None
                 connection.sendall(result)
         except ProtocolError as error:
             with suppress(OSError):
-                connection.sendall(refusal_line(f"{error}: not a request", True))
+                connection.sendall(error_line(f"{error}: not a request", True))
         except OSError:  # the client disconnected or timed out
             pass
         finally:
@@ -204,16 +204,16 @@ class ControlServer:
 
     # --- socket file and registry
 
-    def _listen_to(self, listener: socket.socket) -> None:
+    def _set_listener(self, listener: socket.socket) -> None:
         if self._listener:
             self._listener.close()
-        self._listener, self._file = listener, _identity(self.path)
+        self._listener, self._socket_inode = listener, _device_and_inode(self.path)
 
     def _register(self) -> None:
         config = str(self._config) if self._config else None
         entry = Entry(os.getpid(), str(self.path), str(self._state_file), config, self._started_at)
-        self._entry = register(entry, self._directories)
-        if self._directories and self._entry is None:
+        self._registry_entry_path = register(entry, self._directories)
+        if self._directories and self._registry_entry_path is None:
             logger.warning(
                 "Cannot register this guard (none of %s is a private directory); pass --socket %s to "
                 "subcommands",
@@ -226,14 +226,14 @@ class ControlServer:
 
         This also refreshes the entry's mtime, so that temporary file cleaners do not consider it unused.
         """
-        if self._entry is not None:
+        if self._registry_entry_path is not None:
             try:
-                os.utime(self._entry)
+                os.utime(self._registry_entry_path)
             except OSError:
                 self._register()
-        if _identity(self.path) is None:
+        if _device_and_inode(self.path) is None:
             try:
-                self._listen_to(claim(self.path))
+                self._set_listener(listen_at(self.path))
             except (OSError, StateError) as error:
                 logger.warning(
                     "The control socket %s was removed and cannot be recreated: %s", self.path, error
@@ -242,16 +242,16 @@ class ControlServer:
                 logger.warning("The control socket %s was removed and has been recreated", self.path)
 
 
-def answer(guard: GuardApi, line: bytes) -> bytes:
+def handle_request(guard: GuardApi, line: bytes) -> bytes:
     """Execute a request and return the response. Errors become responses; unexpected ones are logged."""
     try:
-        return result_line(perform(guard, read_request(line)))
+        return result_line(dispatch_request(guard, read_request(line)))
     except ProcGuardError as error:
-        return refusal_line(str(error), isinstance(error, UsageError))
+        return error_line(str(error), isinstance(error, UsageError))
     except Exception as error:  # a bug in one command must not take down the server
         verb = read_request(line).verb
         logger.exception("The guard could not %s", verb)
-        return refusal_line(
+        return error_line(
             f"the guard could not {verb}: {type(error).__name__}: {error}; see its log for details", False
         )
 
@@ -262,7 +262,7 @@ def _shut_down(connection: socket.socket) -> None:
         connection.shutdown(socket.SHUT_RDWR)
 
 
-def _identity(path: Path) -> tuple[int, int] | None:
+def _device_and_inode(path: Path) -> tuple[int, int] | None:
     try:
         status = os.lstat(path)
     except OSError:

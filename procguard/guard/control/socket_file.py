@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from procguard.errors import StateError
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 from procguard.system.files import locked_folder
 
 PATH_BYTES_MAX = 107
 """The size of ``sun_path`` without the terminating NUL."""
 BACKLOG = 128
-LOCK_S = 2.0
+LOCK_TIMEOUT_S = 2.0
 UNKNOWN_PID = 0
 
 _UNSUPPORTED_LOCATION_ERRNOS = {
@@ -51,16 +51,16 @@ def peer_of(connection: socket.socket) -> Peer:
     return Peer(pid, uid)
 
 
-def short_name(path: Path) -> str:
+def hashed_name(path: Path) -> str:
     return "guard-" + hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
 
 
-def socket_places(state_file: Path, directories: Sequence[Path]) -> list[Path]:
+def candidate_socket_paths(state_file: Path, directories: Sequence[Path]) -> list[Path]:
     """Return the socket paths to try, in order: next to the state file, then in each of ``directories``."""
     whole = Path(os.path.realpath(state_file))
     places = [
         whole.with_name(whole.name + ".sock"),
-        *(directory / f"{short_name(whole)}.sock" for directory in directories),
+        *(directory / f"{hashed_name(whole)}.sock" for directory in directories),
     ]
     return [place for place in places if len(os.fsencode(place)) <= PATH_BYTES_MAX]
 
@@ -109,14 +109,14 @@ def open_listener(state_file: Path, directories: Sequence[Path]) -> tuple[socket
         StateError: another guard is already listening, or no location supports a socket.
     """
     problems = []
-    for place in socket_places(state_file, directories):
+    for place in candidate_socket_paths(state_file, directories):
         if place.parent in directories and not make_private(place.parent):
             problems.append(
                 f"{place.parent}: not a private directory (it must have mode 0700 and must not be a symlink)"
             )
             continue
         try:
-            return claim(place), place
+            return listen_at(place), place
         except OSError as error:
             if error.errno not in _UNSUPPORTED_LOCATION_ERRNOS:
                 raise StateError(f"cannot listen at {place}: {error.strerror}") from None
@@ -128,7 +128,7 @@ def open_listener(state_file: Path, directories: Sequence[Path]) -> tuple[socket
     )
 
 
-def claim(path: Path) -> socket.socket:
+def listen_at(path: Path) -> socket.socket:
     """Listen at this path, replacing a stale socket file.
 
     Raises:
@@ -137,10 +137,10 @@ def claim(path: Path) -> socket.socket:
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):  # some file systems do not support directory locks
-            stack.enter_context(locked_folder(path.parent, LOCK_S))
-        _clear(path)
+            stack.enter_context(locked_folder(path.parent, LOCK_TIMEOUT_S))
+        _remove_stale_socket(path)
         # Close the socket in forked children, or this guard would still appear to be running after it exits.
-        listener = own(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+        listener = close_in_children(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         try:
             # Set the mode before bind(), so that the socket file is never accessible to other users.
             os.fchmod(listener.fileno(), 0o600)
@@ -154,7 +154,7 @@ def claim(path: Path) -> socket.socket:
         return listener
 
 
-def _clear(path: Path) -> None:
+def _remove_stale_socket(path: Path) -> None:
     try:
         mode = os.lstat(path).st_mode
     except FileNotFoundError:

@@ -26,7 +26,7 @@ from procguard.guard.recovery import plan, tasks
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.failures import FailureQueue, FailureReport, OutcomeKind, RecoveryOutcome
 from procguard.guard.recovery.hooks import Hooks
-from procguard.guard.recovery.plan import Decision, Journal, Rules, Step
+from procguard.guard.recovery.plan import Decision, Journal, RecoveryPolicy, Step
 from procguard.guard.recovery.state import StateManager, task_table, with_task_table, with_workers
 from procguard.guard.recovery.state_file import Document, PermanentFailure, WorkerRecord
 from procguard.guard.recovery.workers import Clock, Workers
@@ -56,7 +56,7 @@ class Chain:
         clock: Clock,
         others_waiting: Callable[[], bool],
     ) -> None:
-        self._others_waiting = others_waiting
+        self._has_waiting_threads = others_waiting
         self._deferred: dict[str, Journal] = {}
         self._state = state
         self._workers = workers
@@ -65,11 +65,11 @@ class Chain:
         self._hooks = hooks
         self._settings = settings
         self._clock = clock
-        self._failed: Mapping[str, Stop] = {}
+        self._stop_reasons: Mapping[str, Stop] = {}
         """Why each failed worker is being stopped. Cleared after the stop."""
-        self._began = self._deadline = 0.0
-        self._perform = {
-            Step.CHECKPOINT: self._save,
+        self._start_time = self._deadline = 0.0
+        self._step_handlers = {
+            Step.CHECKPOINT: self._checkpoint,
             Step.STOP: self._stop,
             Step.RESTART: self._restart,
             Step.READY: self._await_ready,
@@ -85,12 +85,16 @@ class Chain:
         failed = self._failures.take()
         if finished := not failed:
             failed = self._failures.take(finished=True)
-        self._failed = failed
+        self._stop_reasons = failed
         if not failed:
             return self._begin_follow_up()
         _log.warning("Starting recovery of %s", ", ".join(failed))
         reassign = self._settings.task_reassignment
-        rules = Rules(stop_all=False) if finished else Rules(self._settings.stop_all_on_failure, reassign)
+        rules = (
+            RecoveryPolicy(stop_all=False)
+            if finished
+            else RecoveryPolicy(self._settings.stop_all_on_failure, reassign)
+        )
         saves = self._hooks.saves and not finished
         states, context = self._workers.states(), self._workers.describe(failed)
 
@@ -103,18 +107,18 @@ class Chain:
                 task_table(document),
                 rules,
                 started_at=self._clock.unix_now(),
-                saves=saves,
+                with_checkpoint=saves,
                 # When restarting after a clean exit, skip the readiness wait: it would delay real recoveries.
-                ready=self._hooks.reports_readiness and not finished,
+                wait_until_ready=self._hooks.reports_readiness and not finished,
                 context=context,
                 finished=finished,
             )
-            return _with_new_chain(document, journal, views)
+            return _with_new_journal(document, journal, views)
 
         # If there is nothing to checkpoint or stop, postpone this disk write. Losing the journal is then
         # harmless, because a restarted guard would detect the same failures.
         concerned = states if rules.stop_all or rules.reassign else failed
-        idle = not saves and not any(states[worker_id] in plan.LIVING for worker_id in concerned)
+        idle = not saves and not any(states[worker_id] in plan.ALIVE_STATES for worker_id in concerned)
         self._state.update_anyway(change, later=idle)
         return True
 
@@ -122,7 +126,7 @@ class Chain:
         """Begin a follow-up recovery if a deferred worker is no longer waiting for its dependencies."""
         for worker_id in [w for w in self._deferred if w not in self._desired.start_queue]:
             journal, view = self._deferred.pop(worker_id), self._workers.views().get(worker_id)
-            if view is not None and view.to_run:
+            if view is not None and view.should_run:
                 only = (worker_id,)
                 self._set_journal(replace(journal, failed=only, stop=only, start=only, moves=(), left_out=()))
                 return True
@@ -130,8 +134,8 @@ class Chain:
 
     def run(self) -> RecoveryOutcome:
         """Execute the journal's remaining steps."""
-        self._began = self._clock.now()
-        self._deadline = self._began + self._settings.recovery_timeout
+        self._start_time = self._clock.now()
+        self._deadline = self._start_time + self._settings.recovery_timeout
         journal = self._journal()
         if journal.step in (Step.READY, Step.RESUME):
             # The journal is from a previous guard, whose workers may have exited with it, so repeat the
@@ -144,30 +148,30 @@ class Chain:
             if journal.step is None:
                 return self._finish(journal)
             if self._clock.closing.is_set():
-                return self._outcome(OutcomeKind.INTERRUPTED, journal)
+                return self._make_outcome(OutcomeKind.INTERRUPTED, journal)
             if self._must_stop_again(journal):
                 self._stop_again(journal)
                 continue
-            if error := self._perform[journal.step](journal):
+            if error := self._step_handlers[journal.step](journal):
                 # A readiness timeout is retried from the stop step. Any other error retries the same step.
                 self._next_attempt(error, from_stop_step=journal.step is Step.READY)
             elif self._clock.now() > self._deadline:
-                self._next_attempt(self._timeout_text("took longer than"), from_stop_step=False)
+                self._next_attempt(self._timeout_message("took longer than"), from_stop_step=False)
 
     # --- steps: each returns an error message, or marks itself complete and returns ""
 
-    def _save(self, journal: Journal) -> str:
+    def _checkpoint(self, journal: Journal) -> str:
         self._hooks.before_stop(journal.stop, self._deadline)
         self._complete_step()
         return ""
 
     def _stop(self, journal: Journal) -> str:
         unkillable: set[str] = set()
-        to_stop = self._take_more_failures() or journal.stop
+        to_stop = self._merge_new_failures() or journal.stop
         while to_stop:
-            unkillable = self._workers.stop(to_stop, failed=self._failed)
-            self._failed = {}  # the stop reasons must not carry over to new processes
-            to_stop = self._take_more_failures()
+            unkillable = self._workers.stop(to_stop, reason_overrides=self._stop_reasons)
+            self._stop_reasons = {}  # the stop reasons must not carry over to new processes
+            to_stop = self._merge_new_failures()
         # Unreachable remote workers are not an error: they restart when their node reconnects.
         unkillable -= self._workers.unreachable()
         journal = self._journal()
@@ -187,7 +191,7 @@ class Chain:
             deadline=self._deadline,
             interrupted=lambda: self._must_stop_again(journal),
             should_yield=lambda: (
-                not journal.stop_all and (self._others_waiting() or self._failures.has_more())
+                not journal.stop_all and (self._has_waiting_threads() or self._failures.has_more())
             ),
         )
         deferred = {w: journal for w in due if w in self._desired.start_queue}
@@ -208,13 +212,13 @@ class Chain:
                 may_restart_finished = self._restart_finished_workers(journal)
             # Start workers whose dependencies are now ready, because a training quorum may need them.
             self._desired.start_queue.advance()
-            awaited = self._restarted(journal)
+            awaited = self._active_restarted_workers(journal)
             if not awaited or self._hooks.ready(awaited, self._deadline):
                 break
             if self._clock.closing.is_set() or self._must_stop_again(journal):
                 return ""
             if self._clock.now() >= self._deadline:
-                return self._timeout_text("the workers were not ready within")
+                return self._timeout_message("the workers were not ready within")
         self._complete_step()
         return ""
 
@@ -232,14 +236,14 @@ class Chain:
         def change(document: Document) -> Document:
             views, table = self._workers.views(document, states), task_table(document)
             alone = plan.new_journal(
-                journal.number, ended, views, table, Rules(stop_all=False), finished=True
+                journal.number, ended, views, table, RecoveryPolicy(stop_all=False), finished=True
             )
             decision = plan.decide_restarts(alone, views, table, self._clock.now(), self._clock.jitter)
             assert document.recovery is not None
             out = {**dict(document.recovery.left_out), **decision.left_out}
             start = tuple([worker_id for worker_id in document.recovery.start if worker_id not in out])
             after = replace(document.recovery, start=start, left_out=tuple(sorted(out.items())))
-            return replace(_with_decision(document, decision), recovery=after)
+            return replace(_apply_restart_decision(document, decision), recovery=after)
 
         self._state.update_anyway(change)
         records = self._state.document.workers
@@ -254,7 +258,7 @@ class Chain:
         return not errors
 
     def _resume(self, journal: Journal) -> str:
-        self._hooks.after_restart(self._restarted(journal), self._deadline)
+        self._hooks.after_restart(self._active_restarted_workers(journal), self._deadline)
         self._complete_step()
         return ""
 
@@ -263,22 +267,22 @@ class Chain:
     def _decide_restarts(self, unkillable: set[str]) -> None:
         """Complete the stop step by recording each worker's restart time and any task reassignments."""
         document, states, stop = self._state.document, self._workers.states(), self._journal().stop
-        dead = [w for w, state in states.items() if w in stop and state not in plan.LIVING]
+        dead = [w for w, state in states.items() if w in stop and state not in plan.ALIVE_STATES]
 
-        def change(document: Document, moves: bool) -> Document:
+        def change(document: Document, reassign_tasks: bool) -> Document:
             journal = document.recovery
             assert journal is not None
             decision = plan.decide_restarts(
-                journal if moves else replace(journal, reassign=False),
+                journal if reassign_tasks else replace(journal, reassign=False),
                 self._workers.views(document, states),
                 task_table(document),
                 self._clock.now(),
                 self._clock.jitter,
                 unkillable,
             )
-            decided = _with_decision(document, decision)
-            starting = [worker_id for worker_id in dead if worker_id in decision.due]
-            return self._desired.with_orphans(decided, starting) if moves else decided
+            decided = _apply_restart_decision(document, decision)
+            starting = [worker_id for worker_id in dead if worker_id in decision.start_times]
+            return self._desired.with_orphans(decided, starting) if reassign_tasks else decided
 
         try:
             if self._journal().reassign or self._desired.with_orphans(document, dead) is not document:
@@ -315,13 +319,13 @@ class Chain:
         # After the last step, skip the disk write, because ``_finish`` is about to save the state.
         self._state.update_anyway(change, later=last)
 
-    def _take_more_failures(self) -> tuple[str, ...]:
+    def _merge_new_failures(self) -> tuple[str, ...]:
         """Add newly reported failures to the journal. Return the workers to stop, or () if none are new."""
         journal = self._journal()
         failed = {} if journal.finished else self._failures.take()
         if not failed:
             return ()
-        self._failed = {**self._failed, **failed}
+        self._stop_reasons = {**self._stop_reasons, **failed}
         table = task_table(self._state.document)
         journal = plan.with_failures(journal, failed, self._workers.views(), table)
         self._set_journal(journal)
@@ -333,13 +337,15 @@ class Chain:
 
     def _stop_again(self, journal: Journal) -> None:
         if failed := self._failures.take():
-            self._failed = failed
+            self._stop_reasons = failed
             table = task_table(self._state.document)
-            self._set_journal(plan.back_to_stop(journal, failed, self._workers.views(), table))
+            self._set_journal(plan.rewind_to_stop_step(journal, failed, self._workers.views(), table))
 
-    def _restarted(self, journal: Journal) -> tuple[str, ...]:
+    def _active_restarted_workers(self, journal: Journal) -> tuple[str, ...]:
         gone = (WorkerState.UNREACHABLE, WorkerState.FINISHED)
-        active = {w for w, view in self._workers.views().items() if view.to_run and view.state not in gone}
+        active = {
+            w for w, view in self._workers.views().items() if view.should_run and view.state not in gone
+        }
         return tuple([worker_id for worker_id in journal.start if worker_id in active])
 
     def _next_attempt(self, error: str, *, from_stop_step: bool) -> None:
@@ -363,7 +369,7 @@ class Chain:
     def _is_last_attempt(self, journal: Journal) -> bool:
         return journal.attempt >= self._settings.max_recovery_attempts
 
-    def _timeout_text(self, what: str) -> str:
+    def _timeout_message(self, what: str) -> str:
         return f"{what} recovery_timeout ({self._settings.recovery_timeout:g} s)"
 
     def _give_up(self, journal: Journal, reason: str) -> RecoveryOutcome:
@@ -371,7 +377,7 @@ class Chain:
 
         The failure is saved first, so that the recovery is not resumed if the guard crashes during the stop.
         """
-        outcome = self._outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
+        outcome = self._make_outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
         _log.error("Recovery failed: %s", reason)
         self._desired.start_queue.cancel(self._workers.states())
         gave_up = PermanentFailure(reason, EXIT_GAVE_UP, journal.started_at)
@@ -386,9 +392,11 @@ class Chain:
         self._set_journal(None)
         kind = OutcomeKind.DEGRADED if journal.left_out else OutcomeKind.RECOVERED
         unreachable = self._workers.unreachable() & set(journal.start)
-        delays_s = self._delays(set(journal.start) - unreachable)
+        delays_s = self._remaining_delays(set(journal.start) - unreachable)
         deferred = tuple(worker_id for worker_id in journal.stop if worker_id in self._deferred)
-        outcome = self._outcome(kind, journal)._replace(delays_s=tuple(delays_s.items()), deferred=deferred)
+        outcome = self._make_outcome(kind, journal)._replace(
+            delays_s=tuple(delays_s.items()), deferred=deferred
+        )
         started = ", ".join([w for w in journal.start if w not in unreachable and w not in delays_s])
         parts = [f"{started} restarted"] if started else []
         parts += [
@@ -398,13 +406,13 @@ class Chain:
         _log.info("Recovery %d is over: %s", journal.number, ", ".join(parts) or "no workers restarted")
         return outcome
 
-    def _delays(self, worker_ids: Collection[str]) -> dict[str, float]:
+    def _remaining_delays(self, worker_ids: Collection[str]) -> dict[str, float]:
         """Return the seconds until each delayed worker restarts."""
         records, now = self._state.document.workers, self._clock.now()
         due = {w: records[w].start_due or now for w in sorted(worker_ids) if w in records}
         return {worker_id: at - now for worker_id, at in due.items() if at > now}
 
-    def _outcome(
+    def _make_outcome(
         self, kind: OutcomeKind, journal: Journal, reason: str = "", exit_code: int = 0
     ) -> RecoveryOutcome:
         return RecoveryOutcome(
@@ -415,7 +423,7 @@ class Chain:
             moves=journal.moves,
             attempts=journal.attempt,
             started_at=journal.started_at,
-            duration_s=self._clock.now() - self._began,
+            duration_s=self._clock.now() - self._start_time,
             reason=reason,
             exit_code=exit_code,
         )
@@ -432,23 +440,23 @@ class Chain:
         self._state.update_anyway(lambda document: replace(document, recovery=journal))
 
 
-def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
+def _with_new_journal(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
     """Return ``document`` with the new journal, and with the workers that should run marked as such."""
     changed = {}
     for worker_id, view in views.items():
-        if view.to_run or (worker_id in journal.failed and view.wanted is None):
+        if view.should_run or (worker_id in journal.failed and view.wanted is None):
             record = document.workers.get(worker_id, WorkerRecord())
             changed[worker_id] = replace(record, wanted=True)
     return replace(with_workers(document, changed), recovery=journal, chains_count=journal.number)
 
 
-def _with_decision(document: Document, decision: Decision) -> Document:
+def _apply_restart_decision(document: Document, decision: Decision) -> Document:
     changed = {}
-    for worker_id in {*decision.due, *decision.restarts, *decision.left_out}:
+    for worker_id in {*decision.start_times, *decision.restarts, *decision.left_out}:
         record = document.workers.get(worker_id, WorkerRecord())
         changed[worker_id] = replace(
             record,
-            start_due=decision.due.get(worker_id),
+            start_due=decision.start_times.get(worker_id),
             restarts=decision.restarts.get(worker_id, record.restarts),
             left_out=decision.left_out.get(worker_id, ""),
             exhausted=worker_id in decision.exhausted,

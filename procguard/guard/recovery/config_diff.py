@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 
-class Change(NamedTuple):
+class WorkerChanges(NamedTuple):
     """The effect of a reload on the workers. Each worker is in exactly one field."""
 
     started: tuple[str, ...] = ()
@@ -23,20 +23,20 @@ class Change(NamedTuple):
         return (*self.restarted, *self.started)
 
 
-def change_between(
+def diff_workers(
     before: Mapping[str, object],
     after: Mapping[str, object],
     *,
     running: Collection[str],
     outdated: Collection[str] = (),
-) -> Change:
+) -> WorkerChanges:
     """Compare two mappings from worker ID to settings.
 
     Args:
         outdated: workers that count as changed in any case, because they still use an older configuration.
     """
     changed = [w for w in after if w not in before or before[w] != after[w] or w in outdated]
-    return Change(
+    return WorkerChanges(
         started=tuple([w for w in changed if w not in running]),
         restarted=tuple([w for w in changed if w in running]),
         stopped=tuple([w for w in before if w not in after]),
@@ -44,13 +44,13 @@ def change_between(
     )
 
 
-def keys_that_differ(
-    before: Mapping[str, object], after: Mapping[str, object], above: str = ""
+def changed_keys(
+    before: Mapping[str, object], after: Mapping[str, object], prefix: str = ""
 ) -> Iterator[str]:
     """Yield the dotted path of each key whose value differs, such as ``monitoring.interval``."""
     for key in dict.fromkeys([*before, *after]):
         old, new = before.get(key), after.get(key)
         if isinstance(old, Mapping) and isinstance(new, Mapping):
-            yield from keys_that_differ(old, new, f"{above}{key}.")
+            yield from changed_keys(old, new, f"{prefix}{key}.")
         elif old != new:
-            yield f"{above}{key}"
+            yield f"{prefix}{key}"

@@ -32,9 +32,9 @@ from procguard.process.restart_policy import RestartHistory
 _log = logging.getLogger(__name__)
 
 
-_ENDED = (WorkerState.FINISHED, WorkerState.FAILED)
+_TERMINAL_STATES = (WorkerState.FINISHED, WorkerState.FAILED)
 """Excludes ``STOPPED``, because an operator may start such a worker again."""
-_INACTIVE = (WorkerState.STOPPED, *_ENDED)
+_INACTIVE_STATES = (WorkerState.STOPPED, *_TERMINAL_STATES)
 
 
 class DesiredState:
@@ -62,9 +62,11 @@ class DesiredState:
         self._workers = workers
         self._clock = clock
         self._dependency_timeout_s = dependency_timeout_s
-        self._starting = threading.RLock()
+        self._start_lock = threading.RLock()
         """Keeps a start from racing with ``stop`` or ``record_finished``."""
-        self.start_queue = StartQueue(workers, clock, self._start_if_wanted, self._skip, recovers=recovers)
+        self.start_queue = StartQueue(
+            workers, clock, self._start_if_wanted, self._on_dependency_failed, auto_recovery=recovers
+        )
         self._is_shutting_down = False
 
     # --- operator requests
@@ -72,14 +74,14 @@ class DesiredState:
     def mark_wanted(self, worker_ids: Collection[str]) -> None:
         """Record that these workers should run. Call ``start`` to start them."""
         now = self._clock.now()
-        self._change(
+        self._update_records(
             worker_ids, lambda record: replace(record, wanted=True, start_due=record.start_due or now)
         )
 
     def stop(self, worker_ids: Collection[str], force: bool = False) -> set[str]:
         """Mark these workers as unwanted and stop them. Returns those that could not be stopped."""
-        with self._starting:
-            self._change(worker_ids, lambda record: replace(record, wanted=False, start_due=None))
+        with self._start_lock:
+            self._update_records(worker_ids, lambda record: replace(record, wanted=False, start_due=None))
         if force:
             return self._workers.stop(worker_ids, StopReason.OPERATOR, force)
         return self._workers.stop_in_order(worker_ids, StopReason.OPERATOR)
@@ -93,12 +95,12 @@ class DesiredState:
         """Reset these workers' restart counts and backoff, and re-enable recovery if it had given up."""
         now = self._clock.now()
 
-        def fresh(record: WorkerRecord) -> WorkerRecord:
+        def reset_record(record: WorkerRecord) -> WorkerRecord:
             due = now if record.wanted else None
             return replace(record, left_out="", exhausted=False, restarts=RestartHistory(), start_due=due)
 
         self.start_queue.reset(worker_ids)
-        self._change(worker_ids, fresh)
+        self._update_records(worker_ids, reset_record)
         self._state.update_anyway(lambda document: replace(document, gave_up=None))
 
     def stop_for_reload(self, removed: Collection[str], changed: Collection[str]) -> set[str]:
@@ -136,7 +138,7 @@ class DesiredState:
         self.create_tasks(requested)
         states = self._workers.states()
         self._assign_orphans(
-            [worker_id for worker_id in requested if states.get(worker_id) not in plan.LIVING]
+            [worker_id for worker_id in requested if states.get(worker_id) not in plan.ALIVE_STATES]
         )
         records, now = self._state.document.workers, self._clock.now()
         due = {w: records[w].start_due or now if w in records else now for w in requested}
@@ -208,14 +210,16 @@ class DesiredState:
 
     def clear_start_due(self, worker_ids: Collection[str]) -> None:
         """Clear these workers' pending starts."""
-        self._change(worker_ids, lambda record: replace(record, start_due=None))
+        self._update_records(worker_ids, lambda record: replace(record, start_due=None))
 
     def record_finished(self, worker_ids: Collection[str]) -> None:
         """Record that these workers exited successfully. Workers that are running again are skipped."""
-        with self._starting:
+        with self._start_lock:
             states = self._workers.states()
             still = [worker_id for worker_id in worker_ids if states.get(worker_id) is WorkerState.FINISHED]
-            self._change(still, lambda record: replace(record, left_out=LEFT_OUT_FINISHED, start_due=None))
+            self._update_records(
+                still, lambda record: replace(record, left_out=LEFT_OUT_FINISHED, start_due=None)
+            )
 
     def close(self) -> None:
         """Prepare for a graceful shutdown, before the workers are stopped.
@@ -225,7 +229,7 @@ class DesiredState:
         """
         now = self._clock.now()
         # Record no pending starts if there are no workers to stop, such as before any are adopted.
-        stops = any(view.living for view in self._workers.views().values())
+        stops = any(view.is_alive for view in self._workers.views().values())
 
         def change(record: WorkerRecord) -> WorkerRecord:
             if record.left_out not in ("", LEFT_OUT_FINISHED):
@@ -233,7 +237,7 @@ class DesiredState:
             due = record.start_due or now if stops and record.wanted else record.start_due
             return replace(record, left_out="", start_due=due)
 
-        self._change(self._state.document.workers.keys(), change)
+        self._update_records(self._state.document.workers.keys(), change)
         if self._workers.running_locally():
             self._is_shutting_down = True
             self._state.update_anyway(lambda document: replace(document, ending=True))
@@ -269,11 +273,13 @@ class DesiredState:
         """
         views = {w: view for w, view in self._workers.views().items() if among is None or w in among}
         self._workers.stop(
-            [w for w, view in views.items() if view.living and view.wanted is False], StopReason.OPERATOR
+            [w for w, view in views.items() if view.is_alive and view.wanted is False], StopReason.OPERATOR
         )
-        back = [w for w, view in views.items() if view.living and view.wanted is not False]
+        back = [w for w, view in views.items() if view.is_alive and view.wanted is not False]
         self.create_tasks([w for w in back if views[w].wanted is None])  # in case the state file was lost
-        self._change(back, lambda record: replace(record, left_out="", exhausted=False, start_due=None))
+        self._update_records(
+            back, lambda record: replace(record, left_out="", exhausted=False, start_due=None)
+        )
         # Remote workers do not stop with the guard, so they may have finished while no guard was running.
         self.clear_start_due([w for w, view in views.items() if view.state is WorkerState.FINISHED])
 
@@ -285,9 +291,9 @@ class DesiredState:
         return [
             worker_id
             for worker_id, view in self._workers.views().items()
-            if not view.living
+            if not view.is_alive
             and view.state not in (WorkerState.WAITING, WorkerState.FINISHED)
-            and not view.out
+            and not view.stays_stopped
             and (view.wanted or (view.wanted is None and worker_id in configured))
         ]
 
@@ -298,7 +304,7 @@ class DesiredState:
         surviving workers, which is simply started again.
         """
         views = self._workers.views()
-        if not any(view.living for view in views.values()):
+        if not any(view.is_alive for view in views.values()):
             return []
         return [
             w
@@ -319,21 +325,21 @@ class DesiredState:
     # --- internals
 
     def _start_if_wanted(self, worker_id: str, due: float) -> str:
-        with self._starting:
-            return self._workers.start(worker_id, due) if self._may_start(worker_id) else ""
+        with self._start_lock:
+            return self._workers.start(worker_id, due) if self._prepare_start(worker_id) else ""
 
-    def _skip(self, worker_id: str, dependency: str) -> None:
+    def _on_dependency_failed(self, worker_id: str, dependency: str) -> None:
         reason = f"{LEFT_OUT_DEPENDENCY}: {dependency}"
-        self._change([worker_id], lambda record: replace(record, left_out=reason, start_due=None))
+        self._update_records([worker_id], lambda record: replace(record, left_out=reason, start_due=None))
         self._on_skip(worker_id, dependency, reason)
 
-    def _may_start(self, worker_id: str) -> bool:
+    def _prepare_start(self, worker_id: str) -> bool:
         """Return whether the worker is wanted. If it is, also clear any record that it has finished."""
         if not self.is_wanted(worker_id):
             return False
         record = self._state.document.workers.get(worker_id)
         if record is not None and record.left_out == LEFT_OUT_FINISHED:
-            self._change([worker_id], lambda record: replace(record, left_out=""))
+            self._update_records([worker_id], lambda record: replace(record, left_out=""))
         return True
 
     def _dies_with_guard(self, worker_id: str) -> bool:
@@ -348,7 +354,9 @@ class DesiredState:
             except StateError as error:
                 _log.error("Tasks stay in the queue because the state could not be saved: %s", error)
 
-    def _change(self, worker_ids: Collection[str], change: Callable[[WorkerRecord], WorkerRecord]) -> None:
+    def _update_records(
+        self, worker_ids: Collection[str], change: Callable[[WorkerRecord], WorkerRecord]
+    ) -> None:
         """Apply ``change`` to these workers' records, with at most one disk write."""
 
         def changed(document: Document) -> Document:
@@ -398,10 +406,10 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
     if record.start_due is not None:
         return True
     if _had_finished(state, record) or (
-        state in _INACTIVE and record.left_out.startswith(LEFT_OUT_DEPENDENCY)
+        state in _INACTIVE_STATES and record.left_out.startswith(LEFT_OUT_DEPENDENCY)
     ):
         return False
-    if state not in _ENDED:
+    if state not in _TERMINAL_STATES:
         return True
     if state is WorkerState.FINISHED:
         return recovers and restart == "always"
@@ -410,4 +418,4 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
 
 def _had_finished(state: WorkerState, record: WorkerRecord) -> bool:
     """Return whether the worker is recorded as finished, possibly by an earlier guard."""
-    return record.left_out == LEFT_OUT_FINISHED and state in _INACTIVE
+    return record.left_out == LEFT_OUT_FINISHED and state in _INACTIVE_STATES

@@ -20,7 +20,7 @@ from procguard.guard.recovery.start_queue import StartQueue
 from procguard.guard.recovery.tasks import Move
 from procguard.guard.recovery.workers import Workers
 from procguard.process.exits import Stop, StopReason, WorkerState
-from procguard.system.text import span
+from procguard.system.text import format_duration
 
 
 class OutcomeKind(str, Enum):
@@ -66,14 +66,16 @@ class RecoveryOutcome(NamedTuple):
 
     @property
     def text(self) -> str:
-        duration = f" in {span(self.duration_s)}" if self.duration_s else ""
+        duration = f" in {format_duration(self.duration_s)}" if self.duration_s else ""
         how = [] if self.later and self.kind is OutcomeKind.RECOVERED else [f"{self.kind.value}{duration}"]
         return f"recovery of {', '.join(self.failed)}: {'; '.join([*how, *self.later])}"
 
     @property
     def later(self) -> list[str]:
         """One message per worker that has not restarted yet, such as "w0 restarts in 5.0 s"."""
-        delayed = [f"{worker_id} restarts in {span(delay_s)}" for worker_id, delay_s in self.delays_s]
+        delayed = [
+            f"{worker_id} restarts in {format_duration(delay_s)}" for worker_id, delay_s in self.delays_s
+        ]
         return delayed + [f"{w} restarts when its dependencies are ready" for w in self.deferred]
 
     def __bool__(self) -> bool:
@@ -101,8 +103,8 @@ class FailureQueue:
         self._start_queue = start_queue
         self._workers = workers
         self._lock = threading.Lock()
-        self._waiting: list[FailureReport] = []
-        self._taken: list[FailureReport] = []
+        self._queued_reports: list[FailureReport] = []
+        self._reports_in_progress: list[FailureReport] = []
         self.replacing: Counter[str] = Counter()
         """The workers that are being stopped on purpose, for a restart or a configuration reload.
 
@@ -112,7 +114,7 @@ class FailureQueue:
 
     def put(self, report: FailureReport) -> None:
         with self._lock:
-            self._waiting.append(report)
+            self._queued_reports.append(report)
 
     def take(self, *, finished: bool = False) -> dict[str, Stop]:
         """Dequeue all failure reports, and return the stop reason for each worker to recover.
@@ -120,25 +122,27 @@ class FailureQueue:
         With ``finished``, dequeue the reports of clean exits instead.
         """
         with self._lock:
-            reports = [report for report in self._waiting if report.finished is finished]
-            self._waiting = [report for report in self._waiting if report.finished is not finished]
-            self._taken += reports
-        return self._current(reports)
+            reports = [report for report in self._queued_reports if report.finished is finished]
+            self._queued_reports = [
+                report for report in self._queued_reports if report.finished is not finished
+            ]
+            self._reports_in_progress += reports
+        return self._workers_to_recover(reports)
 
     def has_more(self) -> bool:
         """Return whether a failure is waiting to be recovered."""
         with self._lock:
-            reports = [report for report in self._waiting if not report.finished]
-        return bool(self._current(reports))
+            reports = [report for report in self._queued_reports if not report.finished]
+        return bool(self._workers_to_recover(reports))
 
     def answer(self, outcome: RecoveryOutcome) -> None:
         """Set ``outcome`` on all reports that ``take`` has dequeued."""
         with self._lock:
-            taken, self._taken = self._taken, []
+            taken, self._reports_in_progress = self._reports_in_progress, []
         for report in taken:
             report.outcome = outcome
 
-    def _current(self, reports: Collection[FailureReport]) -> dict[str, Stop]:
+    def _workers_to_recover(self, reports: Collection[FailureReport]) -> dict[str, Stop]:
         """A report is stale, and is ignored, if its worker has since been stopped or restarted."""
         if not reports:
             return {}
@@ -147,13 +151,18 @@ class FailureQueue:
         for report in reports:
             for worker_id, pid in report.pids.items():
                 view = views.get(worker_id)
-                if view is None or view.wanted is False or view.out or view.state is WorkerState.WAITING:
+                if (
+                    view is None
+                    or view.wanted is False
+                    or view.stays_stopped
+                    or view.state is WorkerState.WAITING
+                ):
                     continue
                 if (
                     worker_id in self._start_queue or self.replacing[worker_id]
                 ):  # the worker is already being restarted
                     continue
-                if not view.living or now_pids.get(worker_id) == pid:
+                if not view.is_alive or now_pids.get(worker_id) == pid:
                     why = report.hung.get(worker_id)
                     stop = Stop(StopReason.RECOVERY) if why is None else Stop(StopReason.WATCHDOG, why)
                     failed.setdefault(worker_id, stop)

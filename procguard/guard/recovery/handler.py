@@ -51,7 +51,7 @@ __all__ = ["EXIT_GAVE_UP", "FailureHandler", "OutcomeKind", "RecoveryOutcome"]
 _log = logging.getLogger(__name__)
 
 HISTORY_COUNT_MAX = 100
-_NOTHING = RecoveryOutcome(OutcomeKind.NOTHING_TO_DO)
+_NOTHING_TO_DO = RecoveryOutcome(OutcomeKind.NOTHING_TO_DO)
 
 
 class FailureHandler:
@@ -92,7 +92,7 @@ class FailureHandler:
         chance: Callable[[], float] = random.random,
         pause: Callable[[float], object] | None = None,
     ) -> None:
-        self.settings = _settings_of(recovery_config)
+        self.settings = _parse_settings(recovery_config)
         self._state = state_manager
         self._closing = threading.Event()
         self._clock = Clock(clock, wall_clock, pause or self._closing.wait, chance, self._closing)
@@ -129,8 +129,8 @@ class FailureHandler:
         )
         self._recovery_lock = threading.Lock()
         self._lock = threading.Lock()  # protects the following fields; held only briefly
-        self._background: list[threading.Thread] = []
-        self._returned: set[str] = set()
+        self._background_threads: list[threading.Thread] = []
+        self._reconnected: set[str] = set()
         """Remote workers that have reconnected and are waiting for ``bring_back``."""
         self._history: deque[RecoveryOutcome] = deque(maxlen=HISTORY_COUNT_MAX)
         self._subscribers: list[Callable[[RecoveryOutcome], object]] = []
@@ -193,7 +193,7 @@ class FailureHandler:
         Raises:
             UsageError: None of the workers is registered.
         """
-        return self._wait_for(self._accept(failed_workers, pids or {}, hung or {}))
+        return self._wait_for_outcome(self._submit_report(failed_workers, pids or {}, hung or {}))
 
     def handle_end(self, ended_workers: Iterable[str]) -> RecoveryOutcome:
         """Restart workers that exited successfully (``restart: always``), without stopping any others.
@@ -204,7 +204,7 @@ class FailureHandler:
             UsageError: None of the workers is registered.
         """
         ended = _unique(ended_workers)
-        return self._wait_for(self._accept(ended, dict.fromkeys(ended), {}, finished=True))
+        return self._wait_for_outcome(self._submit_report(ended, dict.fromkeys(ended), {}, finished=True))
 
     def report_failure(
         self,
@@ -219,17 +219,17 @@ class FailureHandler:
         Raises:
             UsageError: None of the workers is registered.
         """
-        report = self._accept(failed_workers, pids or {}, hung or {})
+        report = self._submit_report(failed_workers, pids or {}, hung or {})
 
         def recover() -> None:
             try:
-                then(self._wait_for(report))
+                then(self._wait_for_outcome(report))
             except Exception:  # noqa: BLE001 - this thread has no caller to raise to
                 _log.exception("Unexpected error during recovery")
 
         threading.Thread(target=recover, name="procguard-recovery", daemon=True).start()
 
-    def _accept(
+    def _submit_report(
         self,
         worker_ids: Iterable[str],
         pids: Mapping[str, int | None],
@@ -263,11 +263,11 @@ class FailureHandler:
             self._failures.put(report)
         return report
 
-    def _wait_for(self, report: FailureReport) -> RecoveryOutcome:
+    def _wait_for_outcome(self, report: FailureReport) -> RecoveryOutcome:
         if report.outcome is None and in_hook():
             return RecoveryOutcome(OutcomeKind.JOINED, tuple(report.pids))
         if report.outcome is None:
-            with self._locked():
+            with self._hold_recovery_lock():
                 if report.outcome is None:
                     self._recover()
         assert report.outcome is not None, "a report that no recovery has answered"
@@ -301,7 +301,7 @@ class FailureHandler:
             if recovers:
                 self._failures.put(FailureReport({worker_id: None}))
 
-        with self._locked():
+        with self._hold_recovery_lock():
             first(self._desired)
             self._desired.finish_end()
             if self.gave_up is not None:
@@ -342,7 +342,7 @@ class FailureHandler:
             UsageError: A worker is not registered.
             GuardError: The guard is shutting down.
         """
-        return self._start(self._checked(worker_ids), stop_first=False)
+        return self._start(self._validate_worker_ids(worker_ids), stop_first=False)
 
     def stop(self, worker_ids: Iterable[str], force: bool = False) -> dict[str, bool]:
         """Stop workers until they are explicitly started. Does not wait for a running recovery.
@@ -350,13 +350,13 @@ class FailureHandler:
         Raises:
             UsageError: A worker is not registered.
         """
-        requested = self._checked(worker_ids)
+        requested = self._validate_worker_ids(worker_ids)
         unkillable = self._desired.stop(requested, force)
         return {worker_id: worker_id not in unkillable for worker_id in requested}
 
     def restart(self, worker_ids: Iterable[str]) -> dict[str, bool]:
         """Restart workers. Returns success by worker ID, and raises like :meth:`start`."""
-        return self._start(self._checked(worker_ids), stop_first=True)
+        return self._start(self._validate_worker_ids(worker_ids), stop_first=True)
 
     def _start(self, requested: list[str], *, stop_first: bool) -> dict[str, bool]:
         self._raise_if_closing()  # reject the request before saving it, or the next guard would run it
@@ -424,15 +424,15 @@ class FailureHandler:
                 started.set_exception(error)
 
         queue.call_soon(finish)
-        with self._locked():
-            queue.run_calls()
-            queue.watch(worker_ids)
+        with self._hold_recovery_lock():
+            queue.run_scheduled_calls()
+            queue.mark_added(worker_ids)
         started.result()
 
     @contextmanager
     def between_recoveries(self) -> Iterator[DesiredState]:
         """Hold the recovery lock to change the desired state. Raises ``GuardError`` during shutdown."""
-        with self._locked():
+        with self._hold_recovery_lock():
             self._raise_if_closing()  # a new worker would outlive the shutdown
             self._recover()
             yield self._desired
@@ -464,16 +464,16 @@ class FailureHandler:
     def worker_returned(self, worker_id: str) -> None:
         """Record that a remote worker has reconnected, and run :meth:`bring_back` in the background."""
         with self._lock:
-            is_first = not self._returned
-            self._returned.add(worker_id)
+            is_first = not self._reconnected
+            self._reconnected.add(worker_id)
         if is_first:
             self._in_background(self.bring_back)
 
     def bring_back(self, *worker_ids: str) -> None:
         """Start or stop reconnected remote workers to match the desired state. Waits for any recovery."""
-        with self._locked():
+        with self._hold_recovery_lock():
             with self._lock:
-                back, self._returned = {*worker_ids, *self._returned}, set()
+                back, self._reconnected = {*worker_ids, *self._reconnected}, set()
             if self.gave_up is not None:  # recovery has given up, so no worker may run
                 self._workers.stop(back, StopReason.GAVE_UP)
             elif not self._closing.is_set():
@@ -491,10 +491,10 @@ class FailureHandler:
         """
         self._closing.set()
         with self._lock:
-            threads = tuple(self._background)
+            threads = tuple(self._background_threads)
         for thread in threads:
             thread.join()
-        with self._locked():
+        with self._hold_recovery_lock():
             self._desired.close()
 
     def stop_local_workers(self) -> None:
@@ -520,10 +520,10 @@ class FailureHandler:
         """
         if pids := dict.fromkeys(dead):
             self._failures.put(FailureReport(pids))
-        last = _NOTHING
+        last = _NOTHING_TO_DO
         while not self._closing.is_set() and self.gave_up is None:
             if not self.in_progress and not self._chain.begin():
-                self._failures.answer(_NOTHING)
+                self._failures.answer(_NOTHING_TO_DO)
                 break
             last = self._chain.run()
             with self._lock:
@@ -557,7 +557,7 @@ class FailureHandler:
             except Exception:  # noqa: BLE001 - a subscriber's bug must not abort the recovery
                 _log.exception("A recovery subscriber raised an exception")
 
-    def _checked(self, worker_ids: Iterable[str]) -> list[str]:
+    def _validate_worker_ids(self, worker_ids: Iterable[str]) -> list[str]:
         requested = _unique(worker_ids)
         known = self._workers.states()
         for worker_id in requested:
@@ -571,12 +571,12 @@ class FailureHandler:
         thread = threading.Thread(target=call, name="procguard-state")
         with self._lock:
             if not self._closing.is_set():
-                self._background = [each for each in self._background if each.is_alive()]
-                self._background.append(thread)
+                self._background_threads = [each for each in self._background_threads if each.is_alive()]
+                self._background_threads.append(thread)
                 thread.start()
 
     @contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _hold_recovery_lock(self) -> Iterator[None]:
         if in_hook():
             raise UsageError(
                 "a recovery hook cannot wait for its own recovery; call this from another thread"
@@ -608,7 +608,7 @@ def _unique(worker_ids: Iterable[str]) -> list[str]:
     return list(dict.fromkeys([worker_ids] if isinstance(worker_ids, str) else worker_ids))
 
 
-def _settings_of(config: Mapping[str, Any] | None) -> RecoveryConfig:
+def _parse_settings(config: Mapping[str, Any] | None) -> RecoveryConfig:
     try:
         return RecoveryConfig.model_validate(dict(config or {}))
     except ValidationError as error:

@@ -17,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 HOOK_TIME_FRACTION = 0.5
 """A checkpoint hook may use this fraction of the time left until the recovery times out."""
-READY_CHECK_S = 1.0
+READY_CHECK_TIMEOUT_S = 1.0
 """Readiness is checked in short calls, so that new worker failures are noticed in between."""
 READY_GRACE_S = 5.0
 """A readiness check counts as hung if it overruns its timeout by this long."""
@@ -64,11 +64,11 @@ class Hooks:
 
     def before_stop(self, worker_ids: Sequence[str], deadline: float) -> None:
         if self._checkpoint is not None:
-            self._call("before_stop", self._checkpoint.before_stop, worker_ids, deadline)
+            self._call_checkpoint_hook("before_stop", self._checkpoint.before_stop, worker_ids, deadline)
 
     def after_restart(self, worker_ids: Sequence[str], deadline: float) -> None:
         if self._checkpoint is not None:
-            self._call("after_restart", self._checkpoint.after_restart, worker_ids, deadline)
+            self._call_checkpoint_hook("after_restart", self._checkpoint.after_restart, worker_ids, deadline)
 
     def ready(self, worker_ids: Sequence[str], deadline: float) -> bool:
         """Wait up to a second for these workers, and return whether they are ready.
@@ -79,7 +79,7 @@ class Hooks:
             return True
         wait_ready = self._wait_ready
         asked_at = self._clock.now()
-        slice_s = min(READY_CHECK_S, max(0.0, deadline - asked_at))
+        slice_s = min(READY_CHECK_TIMEOUT_S, max(0.0, deadline - asked_at))
         try:
             ready = call_with_timeout(lambda: wait_ready(worker_ids, slice_s), slice_s + READY_GRACE_S)
         except Exception:  # noqa: BLE001 - third-party adapter code
@@ -89,7 +89,7 @@ class Hooks:
             self._clock.sleep(READY_POLL_S)
         return bool(ready)
 
-    def _call(
+    def _call_checkpoint_hook(
         self, name: str, hook: Callable[[Sequence[str]], object], worker_ids: Sequence[str], deadline: float
     ) -> None:
         timeout_s = HOOK_TIME_FRACTION * max(0.0, deadline - self._clock.now())
@@ -101,12 +101,12 @@ class Hooks:
             _log.exception("Checkpoint adapter hook %s failed; continuing", name)
 
 
-_thread = threading.local()
+_thread_local = threading.local()
 
 
 def in_hook() -> bool:
     """Return whether the caller is running inside a hook."""
-    return getattr(_thread, "runs_hook", False)
+    return getattr(_thread_local, "runs_hook", False)
 
 
 class HookTimeout(Exception):
@@ -122,7 +122,7 @@ def call_with_timeout(hook: Callable[[], Any], timeout_s: float) -> Any:
     errors: list[BaseException] = []
 
     def run() -> None:
-        _thread.runs_hook = True
+        _thread_local.runs_hook = True
         try:
             results.append(hook())
         except BaseException as error:  # noqa: BLE001 - re-raised on the calling thread

@@ -27,7 +27,7 @@ from procguard.process.restart_policy import (
     decide_restart,
 )
 
-LIVING = frozenset(
+ALIVE_STATES = frozenset(
     {
         WorkerState.STARTING,
         WorkerState.RUNNING,
@@ -54,7 +54,7 @@ class Step(str, Enum):
     """Call the checkpoint adapter's hook for restarted workers."""
 
 
-class Rules(NamedTuple):
+class RecoveryPolicy(NamedTuple):
     stop_all: bool = True
     """Whether a recovery also stops all healthy workers."""
     reassign: bool = False
@@ -67,12 +67,12 @@ class WorkerView(NamedTuple):
     state: WorkerState
     wanted: bool | None = None
     """True if the worker was asked to start, False if an operator stopped it, or None if neither."""
-    out: bool = False
+    stays_stopped: bool = False
     """Whether an earlier recovery decided not to restart the worker."""
     takes_tasks: bool = True
     """Whether the worker may receive other workers' tasks."""
     may_restart: bool = True
-    runs_always: bool = False
+    restart_always: bool = False
     policy: RestartPolicy = RestartPolicy()
     restarts: RestartHistory = RestartHistory()
     start_due: float | None = None
@@ -81,8 +81,8 @@ class WorkerView(NamedTuple):
     """Like ``stays_stopped``, but False for a worker that exited successfully."""
 
     @property
-    def living(self) -> bool:
-        return self.state in LIVING
+    def is_alive(self) -> bool:
+        return self.state in ALIVE_STATES
 
     @property
     def can_move_tasks(self) -> bool:
@@ -93,12 +93,12 @@ class WorkerView(NamedTuple):
         return self.state is not WorkerState.UNREACHABLE
 
     @property
-    def to_run(self) -> bool:
-        if self.wanted is False or self.out:
+    def should_run(self) -> bool:
+        if self.wanted is False or self.stays_stopped:
             return False
         waits = self.state is WorkerState.WAITING
-        is_done = self.state is WorkerState.FINISHED and not self.runs_always
-        return self.living or waits or (self.wanted is True and not is_done)
+        is_done = self.state is WorkerState.FINISHED and not self.restart_always
+        return self.is_alive or waits or (self.wanted is True and not is_done)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +152,7 @@ class Decision(NamedTuple):
 
     journal: Journal
     moves: tuple[Move, ...]
-    due: Mapping[str, float]
+    start_times: Mapping[str, float]
     """When to start each worker, in monotonic seconds."""
     restarts: Mapping[str, RestartHistory]
     left_out: Mapping[str, str]
@@ -165,19 +165,19 @@ def new_journal(
     failed: Iterable[str],
     views: Mapping[str, WorkerView],
     table: TaskTable,
-    rules: Rules,
+    rules: RecoveryPolicy,
     *,
     started_at: float = 0.0,
-    saves: bool = False,
-    ready: bool = False,
+    with_checkpoint: bool = False,
+    wait_until_ready: bool = False,
     context: Mapping[str, Any] | None = None,
     finished: bool = False,
 ) -> Journal:
     """Return the journal of a new recovery. Set ``finished`` if the workers in ``failed`` exited cleanly."""
     steps = [Step.STOP, Step.RESTART]
-    steps = [Step.CHECKPOINT, *steps] if saves else steps
-    steps += [Step.READY] if ready else []
-    steps += [Step.RESUME] if saves else []
+    steps = [Step.CHECKPOINT, *steps] if with_checkpoint else steps
+    steps += [Step.READY] if wait_until_ready else []
+    steps += [Step.RESUME] if with_checkpoint else []
     empty = Journal(number, (), (), tuple(steps), 0, 1, started_at, rules.stop_all, rules.reassign)
     return with_failures(replace(empty, context=context, finished=finished), failed, views, table)
 
@@ -192,7 +192,7 @@ def with_failures(
     assert not journal.restarts_decided, "a later failure belongs to the next recovery"
     all_failed = tuple(dict.fromkeys([*journal.failed, *failed]))
     stop = set(all_failed) | set(journal.stop)
-    healthy = {worker_id for worker_id, view in views.items() if view.to_run} - set(all_failed)
+    healthy = {worker_id for worker_id, view in views.items() if view.should_run} - set(all_failed)
     if journal.stop_all:
         stop |= healthy
     elif journal.reassign:
@@ -202,7 +202,7 @@ def with_failures(
     return replace(journal, failed=all_failed, stop=tuple(sorted(stop)))
 
 
-def back_to_stop(
+def rewind_to_stop_step(
     journal: Journal, failed: Collection[str], views: Mapping[str, WorkerView], table: TaskTable
 ) -> Journal:
     """Rewind the journal to the stop step, to include workers that failed after that step."""
@@ -216,7 +216,7 @@ def decide_restarts(
     views: Mapping[str, WorkerView],
     table: TaskTable,
     now: float,
-    chance: Callable[[], float],
+    jitter: Callable[[], float],
     unkillable: Collection[str] = (),
 ) -> Decision:
     """Decide restarts and task moves after the workers in ``journal.stop`` have exited.
@@ -224,14 +224,14 @@ def decide_restarts(
     Workers in ``unkillable`` are not restarted.
     """
     failed = [w for w in journal.failed if w in views and w not in journal.counted and w not in unkillable]
-    decisions = {w: decide_restart(views[w].restarts, views[w].policy, now, chance()) for w in failed}
+    decisions = {w: decide_restart(views[w].restarts, views[w].policy, now, jitter()) for w in failed}
     restartable = {
         w
         for w in failed
         if decisions[w].delay_s is not None and views[w].may_restart and _is_wanted(views[w])
     }
     others = set(journal.stop) - set(failed) - set(unkillable)
-    healthy = {w for w in others if w in views and views[w].to_run}
+    healthy = {w for w in others if w in views and views[w].should_run}
     takers = {w for w in healthy if views[w].takes_tasks and views[w].can_move_tasks}
     moves: tuple[Move, ...] = ()
     if journal.reassign:
@@ -248,26 +248,26 @@ def decide_restarts(
     }
     limited = {w for w, decision in decisions.items() if decision.delay_s is None and views[w].may_restart}
     exhausted = frozenset(limited & left_out.keys())
-    due = {w: max(now, views[w].start_due or now) for w in healthy}
+    start_times = {w: max(now, views[w].start_due or now) for w in healthy}
     restarts = {}
     for worker_id, decision in decisions.items():
         if decision.delay_s is None:
             restarts[worker_id] = decision.restarts
         elif worker_id in restartable - losers:
-            restarts[worker_id], due[worker_id] = decision.restarts, now + decision.delay_s
+            restarts[worker_id], start_times[worker_id] = decision.restarts, now + decision.delay_s
     stuck = [] if journal.reassign and takers else sorted(exhausted)
     return Decision(
         journal=replace(
             journal,
             at=journal.steps.index(Step.RESTART),
             moves=(*journal.moves, *moves),
-            start=tuple(sorted(due)),
+            start=tuple(sorted(start_times)),
             left_out=tuple(sorted({**dict(journal.left_out), **left_out}.items())),
             counted=journal.failed,
             hopeless=f"{stuck[0]} {left_out[stuck[0]]}" if stuck and journal.stop_all else "",
         ),
         moves=moves,
-        due=due,
+        start_times=start_times,
         restarts=restarts,
         left_out=left_out,
         exhausted=exhausted,
@@ -313,7 +313,7 @@ def stop_order(stopping: Collection[str], depends_on: Mapping[str, Collection[st
     return dependents
 
 
-def longest_stop(timeouts_s: Mapping[str, float], depends_on: Mapping[str, Collection[str]]) -> float:
+def max_stop_duration(timeouts_s: Mapping[str, float], depends_on: Mapping[str, Collection[str]]) -> float:
     """Return the worst-case time to stop all workers in dependency order, given their stop timeouts."""
     dependents = stop_order(timeouts_s, depends_on)
     exits: dict[str, float] = {}

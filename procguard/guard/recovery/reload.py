@@ -25,10 +25,10 @@ from procguard.adapters.communication.base import CommunicationAdapter
 from procguard.config.guard import GuardConfig, replica_id_of
 from procguard.config.worker import WorkerConfig
 from procguard.errors import StateError, UsageError
-from procguard.guard.recovery.config_diff import Change, change_between, keys_that_differ
+from procguard.guard.recovery.config_diff import WorkerChanges, changed_keys, diff_workers
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler
-from procguard.guard.recovery.plan import LIVING
+from procguard.guard.recovery.plan import ALIVE_STATES
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import LEFT_OUT_DEPENDENCY
 from procguard.process.exits import StopReason
@@ -76,9 +76,9 @@ class Reload:
         recovery: FailureHandler,
         state: StateManager,
         adapter: CommunicationAdapter,
-        is_known: Callable[[str], bool],
+        worker_exists: Callable[[str], bool],
     ) -> None:
-        self._is_known = is_known
+        self._worker_exists = worker_exists
         self._configs = configs
         self._manager = manager
         self._monitor = monitor
@@ -96,11 +96,11 @@ class Reload:
         self._state.update_anyway(lambda document: replace(document, reloading=True), durable=True)
         errors: dict[str, str] = {}
         configs = {worker.worker_id: worker for worker in after.workers}
-        change = Change((), (), (), ())
+        change = WorkerChanges((), (), (), ())
 
         def prepare(desired: DesiredState) -> Collection[str]:
             nonlocal change
-            change = self._change_to(configs)
+            change = self._diff_configs(configs)
             desired.record_reload(change.stopped, change.to_start)
             return [*change.stopped, *change.to_start]
 
@@ -123,7 +123,7 @@ class Reload:
                 w: actions[w] for w in (*[worker.worker_id for worker in after.workers], *change.stopped)
             },
             troubles=errors,
-            needs_restart=tuple(keys_that_differ(fixed[0], fixed[1])),
+            needs_restart=tuple(changed_keys(fixed[0], fixed[1])),
         )
 
     def resume(self, desired: DesiredState) -> None:
@@ -140,7 +140,7 @@ class Reload:
         records = self._state.document.workers
         due = [w for w, record in records.items() if record.start_due is not None and record.start_due <= now]
         configs = dict(self._configs)
-        self._apply_change(desired, self._change_to(configs, due), configs)
+        self._apply_change(desired, self._diff_configs(configs, due), configs)
 
     def finish(self) -> None:
         if self._state.document.reloading:
@@ -148,18 +148,20 @@ class Reload:
 
     # --- internals
 
-    def _change_to(self, after: Mapping[str, WorkerConfig], due: Collection[str] = ()) -> Change:
+    def _diff_configs(
+        self, after: Mapping[str, WorkerConfig], treat_as_outdated: Collection[str] = ()
+    ) -> WorkerChanges:
         self._configs.update(self._manager.adopt_strangers())
         statuses = self._manager.statuses()
-        return change_between(
+        return diff_workers(
             self._configs,
             after,
-            running=[w for w, status in statuses.items() if status.state in LIVING],
-            outdated=[w for w, status in statuses.items() if status.outdated or w in due],
+            running=[w for w, status in statuses.items() if status.state in ALIVE_STATES],
+            outdated=[w for w, status in statuses.items() if status.outdated or w in treat_as_outdated],
         )
 
     def _apply_change(
-        self, desired: DesiredState, change: Change, after: Mapping[str, WorkerConfig]
+        self, desired: DesiredState, change: WorkerChanges, after: Mapping[str, WorkerConfig]
     ) -> set[str]:
         """Stop removed and changed workers, and register the new settings.
 
@@ -188,9 +190,9 @@ class Reload:
 
     def _forget_removed(self) -> None:
         with contextlib.suppress(StateError):  # StateManager has already logged the write error
-            known = [w for w in self._state.document.workers if self._is_known(w)]
+            known = [w for w in self._state.document.workers if self._worker_exists(w)]
             statuses = self._manager.statuses()
-            starting = [w for w in self._configs if w in statuses and statuses[w].state not in LIVING]
+            starting = [w for w in self._configs if w in statuses and statuses[w].state not in ALIVE_STATES]
             new_owners = {task_id: w for w in starting for task_id in self._configs[w].tasks}
             forget_removed_workers(self._state, known, self._manager.state_dir, new_owners)
 
@@ -229,7 +231,7 @@ def forget_removed_workers(
     ]
     if not removed:
         return []
-    living = _living(removed, state_dir)
+    living = _workers_with_live_processes(removed, state_dir)
     for worker_id in removed:
         if tasks := ", ".join(state.tasks_of(worker_id)):
             what = (
@@ -250,7 +252,7 @@ def forget_removed_workers(
     return forgotten
 
 
-def _living(worker_ids: Collection[str], state_dir: Path) -> set[str]:
+def _workers_with_live_processes(worker_ids: Collection[str], state_dir: Path) -> set[str]:
     book = RecordBook(state_dir)
     keys = {book.key_of(worker_id): worker_id for worker_id in worker_ids}
     tagged = {keys[key] for key in find_by_token(keys.keys())}

@@ -29,14 +29,14 @@ OnError = Callable[[str, str], object]
 
 @dataclass(slots=True)
 class _PendingStart:
-    due: float
+    not_before: float
     deadline: float
     """When to start the worker even if its dependencies are not ready."""
     on_error: OnError
     dependencies: tuple[str, ...]
     predecessors: set[str]
     """Direct and indirect dependencies. Any that are also queued must start before this worker."""
-    timeouts: dict[str, float] = field(default_factory=dict)
+    dependency_deadlines: dict[str, float] = field(default_factory=dict)
     """When to stop waiting for each dependency that is still starting."""
 
 
@@ -57,10 +57,10 @@ class StartQueue:
         start: Callable[[str, float], str],
         skip: Callable[[str, str], object],
         *,
-        recovers: bool,
+        auto_recovery: bool,
     ) -> None:
         self._skip = skip
-        self._recovers = recovers
+        self._auto_recovery = auto_recovery
         self._calls: deque[Callable[[], object]] = deque()
         self._awaited: defaultdict[str, set[str]] = defaultdict(set)
         """The dependencies that each worker has waited for. Preserved if the worker is requeued."""
@@ -73,23 +73,23 @@ class StartQueue:
     def __contains__(self, worker_id: str) -> bool:
         return worker_id in self._pending
 
-    def add(self, due: Mapping[str, float], deadline: float, on_error: OnError) -> None:
+    def add(self, start_times: Mapping[str, float], deadline: float, on_error: OnError) -> None:
         """Queue workers with their earliest start times.
 
         After ``deadline``, the workers start even if their dependencies are not ready.
         """
         depends_on = self._workers.dependencies()
-        self.cancel(due)
-        unordered = set(due)
-        for group in plan.start_order(due, depends_on):
+        self.cancel(start_times)
+        unordered = set(start_times)
+        for group in plan.start_order(start_times, depends_on):
             for worker_id in group:
                 # Exclude dependencies that form a cycle, to avoid a deadlock.
                 predecessors = plan.all_dependencies(worker_id, depends_on) - unordered
                 self._pending[worker_id] = _PendingStart(
-                    due[worker_id], deadline, on_error, depends_on.get(worker_id, ()), predecessors
+                    start_times[worker_id], deadline, on_error, depends_on.get(worker_id, ()), predecessors
                 )
             unordered.difference_update(group)
-        self._added.update(due)
+        self._added.update(start_times)
 
     def cancel(self, worker_ids: Iterable[str]) -> None:
         for worker_id in worker_ids:
@@ -104,11 +104,11 @@ class StartQueue:
         """Schedule ``call`` for the next ``advance``, which may run on another thread. Requires no lock."""
         self._calls.append(call)
 
-    def run_calls(self) -> None:
+    def run_scheduled_calls(self) -> None:
         while self._calls:
             self._calls.popleft()()
 
-    def watch(self, worker_ids: Iterable[str]) -> None:
+    def mark_added(self, worker_ids: Iterable[str]) -> None:
         """Include these workers in the next ``take_added`` result, if they are still queued then."""
         self._added.update(worker_ids)
 
@@ -119,7 +119,7 @@ class StartQueue:
 
     def advance(self) -> None:
         """Start or skip every queued worker that no longer has to wait."""
-        self.run_calls()
+        self.run_scheduled_calls()
         while self._pending:
             views = self._workers.views()
             unwanted = [w for w in self._pending if w not in views or views[w].wanted is False]
@@ -131,14 +131,14 @@ class StartQueue:
             for worker_id in ready:
                 # A worker is no longer queued if its dependency failed to start earlier in this loop.
                 if worker_id in self._pending:
-                    self._release(worker_id, views)
+                    self._start_or_skip(worker_id, views)
 
-    def _release(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> None:
+    def _start_or_skip(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> None:
         pending, awaited = self._pending.pop(worker_id), self._awaited.pop(worker_id, set())
         for dependent, other in self._pending.items():
             if worker_id in other.dependencies:
                 self._awaited[dependent].add(worker_id)
-        failed = [] if views[worker_id].living else self._failed(pending.dependencies, views)
+        failed = [] if views[worker_id].is_alive else self._permanently_failed(pending.dependencies, views)
         if fatal := [name for name in failed if name in awaited]:
             self._skip(worker_id, fatal[0])
             return
@@ -146,29 +146,29 @@ class StartQueue:
             _log.warning(
                 "Starting %s although %s (depends_on) failed permanently", worker_id, ", ".join(failed)
             )
-        if error := self._start(worker_id, pending.due):
+        if error := self._start(worker_id, pending.not_before):
             pending.on_error(worker_id, error)
             for dependent in [w for w, other in self._pending.items() if worker_id in other.predecessors]:
-                if not views[dependent].living:
+                if not views[dependent].is_alive:
                     self.reset([dependent])
                     error = f"could not be started without {worker_id} (depends_on)"
                     self._pending.pop(dependent).on_error(dependent, error)
 
-    def _failed(self, names: Iterable[str], views: Mapping[str, plan.WorkerView]) -> list[str]:
+    def _permanently_failed(self, names: Iterable[str], views: Mapping[str, plan.WorkerView]) -> list[str]:
         return [
             name
             for name in names
             if (view := views.get(name)) is not None
-            and (view.failed_permanently or (view.state is WorkerState.FAILED and not self._recovers))
+            and (view.failed_permanently or (view.state is WorkerState.FAILED and not self._auto_recovery))
         ]
 
     def _is_ready(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> bool:
-        if views[worker_id].living:
+        if views[worker_id].is_alive:
             # Wait until the worker's old process has exited. Starting it now would block while holding the
             # recovery lock.
             return views[worker_id].state is not WorkerState.STOPPING
         pending, seen, now = self._pending[worker_id], self._awaited[worker_id], self._clock.now()
-        if self._failed(seen.intersection(pending.dependencies), views):
+        if self._permanently_failed(seen.intersection(pending.dependencies), views):
             return True
         if now < pending.deadline and any(w in self._pending for w in pending.predecessors):
             return False
@@ -177,12 +177,12 @@ class StartQueue:
             if (view := views.get(name)) is None:
                 continue
             crashed_while_starting = name in seen and view.state is WorkerState.FAILED
-            if view.state in _STARTING or (crashed_while_starting and view.to_run):
+            if view.state in _STARTING or (crashed_while_starting and view.should_run):
                 expires = max(view.start_due or now, now) + self._workers.start_period(name)
-                pending.timeouts.setdefault(name, min(pending.deadline, expires))
+                pending.dependency_deadlines.setdefault(name, min(pending.deadline, expires))
                 awaited.append(name)
         seen.update(awaited)
-        if any(now < pending.timeouts[name] for name in awaited):
+        if any(now < pending.dependency_deadlines[name] for name in awaited):
             return False
         if awaited:
             _log.warning("Timed out waiting for %s (depends_on); starting anyway", ", ".join(sorted(awaited)))

@@ -28,7 +28,7 @@ from pydantic_core import from_json
 
 from procguard.errors import StateError, UsageError
 from procguard.guard.recovery import tasks
-from procguard.guard.recovery.state_file import Document, StateFile, WorkerRecord, encoded
+from procguard.guard.recovery.state_file import Document, StateFile, WorkerRecord, serialize
 from procguard.guard.recovery.tasks import TaskTable
 from procguard.process.restart_policy import RestartHistory
 from procguard.system import proc
@@ -60,12 +60,12 @@ class StateManager:
         self, state_file: str | Path | None = None, auto_save: bool = True, *, boot_id: str | None = None
     ) -> None:
         self._lock = threading.Lock()
-        self._writing = threading.Lock()  # always taken before _lock, never while holding it
+        self._write_lock = threading.Lock()  # always taken before _lock, never while holding it
         self._boot_id = proc.boot_id() if boot_id is None else boot_id
         self._document = Document(boot_id=self._boot_id)
         self._changes_count = 0
         self._saved_count = 0
-        self._durable_due = False
+        self._needs_durable_write = False
         self.write_error = ""
         """Why the last write failed. Empty if it succeeded."""
         self._lock_existed = True
@@ -113,7 +113,7 @@ class StateManager:
         """
         if self._file is None:
             return False
-        with self._writing:
+        with self._write_lock:
             found = self._file.read(self._warn_of_corrupt_file)
             if found is None:
                 return False
@@ -126,7 +126,7 @@ class StateManager:
         """Write the state file. Raises ``StateError`` on failure."""
         with self._lock:
             self._changes_count += 1
-            self._durable_due = True
+            self._needs_durable_write = True
             change_number = self._changes_count
         self._write_up_to(change_number, always_raise=True)
 
@@ -138,7 +138,7 @@ class StateManager:
                     self.save()
                 except StateError as error:
                     _log.error("%s; changes since the last save are lost", error)
-            with self._writing:
+            with self._write_lock:
                 self._file.close()
 
     # --- the whole document
@@ -169,7 +169,7 @@ class StateManager:
                 return changed
             self._document = changed
             self._changes_count += 1
-            self._durable_due |= durable
+            self._needs_durable_write |= durable
             change_number = self._changes_count
         if self._auto_save and not later:
             self._write_up_to(change_number, always_raise=False)
@@ -190,12 +190,12 @@ class StateManager:
         """
         if self._file is None or not self._auto_save:
             return self.update(change)
-        with self._writing, self._lock:
+        with self._write_lock, self._lock:
             changed = change(self._document)
-            self._write(encoded(changed), durable=True)
+            self._write(serialize(changed), durable=True)
             self._document = changed
             self._changes_count += 1
-            self._written(self._changes_count)
+            self._mark_saved(self._changes_count)
         return changed
 
     def update_worker(self, worker_id: str, *, durable: bool = True, **changes: Any) -> None:
@@ -231,10 +231,12 @@ class StateManager:
         """
         if taken := sorted(OWN_FIELDS & fields.keys()):
             raise UsageError(f"worker {worker_id}: {taken[0]!r} is a reserved field; choose another name")
-        kept = {name: _json(value, f"worker {worker_id}: {name}") for name, value in fields.items()}
+        kept = {
+            name: _validated_json_copy(value, f"worker {worker_id}: {name}") for name, value in fields.items()
+        }
 
         def change(document: Document) -> Document:
-            record = document.workers.get(_name(worker_id, "worker_id"), WorkerRecord())
+            record = document.workers.get(_validate_id(worker_id, "worker_id"), WorkerRecord())
             return with_workers(document, {worker_id: replace(record, fields={**record.fields, **kept})})
 
         self.update(change)
@@ -273,15 +275,15 @@ class StateManager:
 
     def add_task(self, task_id: str, payload: Any = None, worker_id: str | None = None) -> None:
         """Add a task. The worker receives it at its next start. Without ``worker_id``, the task is queued."""
-        payload = _json(payload, f"task {task_id}: payload")
-        _name(task_id, "task_id")
+        payload = _validated_json_copy(payload, f"task {task_id}: payload")
+        _validate_id(task_id, "task_id")
         if worker_id is not None:
-            _name(worker_id, "worker_id")
+            _validate_id(worker_id, "worker_id")
         self._update_tasks(lambda table: tasks.add(table, task_id, payload, worker_id))
 
     def assign_task(self, task_id: str, worker_id: str) -> None:
         """Move a task to a worker, from the queue or from another worker."""
-        _name(worker_id, "worker_id")
+        _validate_id(worker_id, "worker_id")
         self._update_tasks(lambda table: tasks.assign(table, task_id, worker_id))
 
     def enqueue_task(self, task_id: str, payload: Any = None) -> None:
@@ -290,7 +292,7 @@ class StateManager:
 
     def next_task(self, worker_id: str) -> str | None:
         """Assign the first queued task to a worker. Returns its ID, or None if the queue is empty."""
-        _name(worker_id, "worker_id")
+        _validate_id(worker_id, "worker_id")
         given: list[str | None] = []
 
         def change(table: TaskTable) -> TaskTable:
@@ -311,7 +313,7 @@ class StateManager:
         The failed workers must have exited. Otherwise, two workers could process the same task.
         """
         sources = {failed} if isinstance(failed, str) else set(failed)
-        _name(target, "target")
+        _validate_id(target, "target")
         if target in sources:
             raise UsageError(f"target: {target!r} is one of the failed workers; choose another worker")
         given: list[str] = []
@@ -342,14 +344,14 @@ class StateManager:
         """
         if self._file is None:
             return
-        with self._writing:
+        with self._write_lock:
             with self._lock:
                 if self._saved_count >= change:
                     return  # another thread's write included this change
-                document, number, durable = self._document, self._changes_count, self._durable_due
+                document, number, durable = self._document, self._changes_count, self._needs_durable_write
             first = not self.write_error
             try:
-                self._write(encoded(document), durable)
+                self._write(serialize(document), durable)
             except StateError as error:
                 self.write_error = str(error)
                 if first:
@@ -358,12 +360,12 @@ class StateManager:
                     raise
                 return
             with self._lock:
-                self._written(number)
+                self._mark_saved(number)
 
-    def _written(self, number: int) -> None:
+    def _mark_saved(self, number: int) -> None:
         self._saved_count = number
         if number == self._changes_count:
-            self._durable_due = False
+            self._needs_durable_write = False
         if self.write_error:
             self.write_error = ""
             _log.info("%s: writable again", self.path)
@@ -421,22 +423,24 @@ def _state_of(document: Document, worker_id: str) -> dict[str, Any]:
     }
 
 
-def _json(value: Any, what: str) -> Any:
+def _validated_json_copy(value: Any, what: str) -> Any:
     try:
         text = json.dumps(value, allow_nan=False)
         from_json("[" * NESTING + text + "]" * NESTING)
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"{what}: {_short(value)} is not JSON-serializable ({error})") from None
+        raise UsageError(f"{what}: {_short_repr(value)} is not JSON-serializable ({error})") from None
     return from_json(text)
 
 
-def _name(value: Any, what: str) -> str:
+def _validate_id(value: Any, what: str) -> str:
     if not isinstance(value, str) or not value or not value.isprintable():
-        raise UsageError(f"{what}: {_short(value)} is not a valid name; use a non-empty printable string")
+        raise UsageError(
+            f"{what}: {_short_repr(value)} is not a valid name; use a non-empty printable string"
+        )
     return value
 
 
-def _short(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     try:
         text = repr(value)
     except RecursionError:

@@ -30,7 +30,7 @@ from procguard.guard.recovery import tasks
 from procguard.guard.recovery.plan import Journal, Step
 from procguard.guard.recovery.tasks import Task
 from procguard.process.restart_policy import RestartHistory
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 from procguard.system.files import Locked, lock_file, replace_file
 
 VERSION = 1
@@ -86,10 +86,10 @@ class Document:
 
 
 _DOCUMENT = TypeAdapter(Document)
-_VERSIONED = TypeAdapter(dict[str, Any])
+_JSON_OBJECT = TypeAdapter(dict[str, Any])
 
 
-def encoded(document: Document) -> bytes:
+def serialize(document: Document) -> bytes:
     return _DOCUMENT.dump_json(document, indent=1) + b"\n"
 
 
@@ -112,7 +112,7 @@ class StateFile:
     def __init__(self, path: str | Path) -> None:
         self.path = Path(os.path.realpath(path))  # a rename would replace a symlink, not its target
         self._lock: int | None = None
-        with self._or_state_error("cannot be created"):
+        with self._wrap_os_errors("cannot be created"):
             self.path.parent.mkdir(parents=True, exist_ok=True)
 
     def lock(self) -> None:
@@ -124,14 +124,16 @@ class StateFile:
         if self._lock is not None:
             return
         try:
-            with self._or_state_error("cannot be locked"):
+            with self._wrap_os_errors("cannot be locked"):
                 self._lock = lock_file(self._sibling("lock"))
         except Locked as error:
             raise StateError(
                 f"{self.path}: in use by another guard (pid {error.pid}); stop that guard, or use a "
                 "different state.state_file"
             ) from None
-        own(self)  # close the lock file in forked children, so that the lock cannot outlive this process
+        close_in_children(
+            self
+        )  # close the lock file in forked children, so that the lock cannot outlive this process
 
     @property
     def lock_exists(self) -> bool:
@@ -142,7 +144,7 @@ class StateFile:
             os.close(self._lock)
             self._lock = None
 
-    def read(self, on_broken: Callable[[Path, str], None]) -> Document | None:
+    def read(self, on_corrupt: Callable[[Path, str], None]) -> Document | None:
         """Return the document, or None if the file is missing or invalid.
 
         Args:
@@ -152,24 +154,24 @@ class StateFile:
         Raises:
             StateError: the file cannot be read, or was written by a newer version.
         """
-        with self._or_state_error("cannot be read"):
-            content = self._content()
+        with self._wrap_os_errors("cannot be read"):
+            content = self._read_bytes()
         if content is None:
             return None
         try:
             return self._parse(content)
         except ValueError as error:
-            with self._or_state_error("is corrupt and cannot be renamed"):
-                aside = self._set_aside()
-            on_broken(aside, str(error))
+            with self._wrap_os_errors("is corrupt and cannot be renamed"):
+                aside = self._rename_corrupt_file()
+            on_corrupt(aside, str(error))
             return None
 
     def write(self, content: bytes, durable: bool) -> None:
         """Replace the file atomically. If that fails, raise ``StateError`` and leave the old file intact."""
-        with self._or_state_error("cannot be written"):
+        with self._wrap_os_errors("cannot be written"):
             replace_file(self.path, content, sync=True, sync_folder=durable)
 
-    def _content(self) -> bytes | None:
+    def _read_bytes(self) -> bytes | None:
         try:
             # O_NONBLOCK keeps ``open`` from hanging if the path is a FIFO.
             opened = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -186,7 +188,7 @@ class StateFile:
         if len(content) > FILE_BYTES_MAX:
             raise ValueError(f"longer than {FILE_BYTES_MAX} bytes")
         try:
-            version = _VERSIONED.validate_json(content).get("version")
+            version = _JSON_OBJECT.validate_json(content).get("version")
             if type(version) is int and version > VERSION:
                 raise StateError(
                     f"{self.path}: written by a newer ProcGuard (format version {version}, supported: "
@@ -202,7 +204,7 @@ class StateFile:
         check(document)
         return document
 
-    def _set_aside(self) -> Path:
+    def _rename_corrupt_file(self) -> Path:
         free = next(name for n in count(1) if not os.path.lexists(name := self._sibling(f"broken-{n}")))
         return self.path.rename(free)
 
@@ -210,7 +212,7 @@ class StateFile:
         return self.path.with_name(f"{self.path.name}.{suffix}")
 
     @contextlib.contextmanager
-    def _or_state_error(self, what: str) -> Iterator[None]:
+    def _wrap_os_errors(self, what: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:

@@ -74,7 +74,7 @@ def add(table: TaskTable, task_id: str, payload: Any, worker_id: str | None) -> 
 
 def assign(table: TaskTable, task_id: str, worker_id: str) -> TaskTable:
     """Return the table with the task assigned. Raises ``UsageError`` if it is unknown or completed."""
-    task = _open_task(table, task_id)
+    task = _get_unfinished_task(table, task_id)
     return _replaced(table, {task_id: Task(task.payload, worker_id)})
 
 
@@ -82,7 +82,7 @@ def complete(table: TaskTable, task_id: str) -> TaskTable:
     """Return the table with the task completed. Idempotent. Raises ``UsageError`` for an unknown task."""
     if task_id in table.tasks and table.tasks[task_id].completed:
         return table
-    _open_task(table, task_id)
+    _get_unfinished_task(table, task_id)
     others = {other: task for other, task in table.tasks.items() if other != task_id}
     done = [other for other, task in others.items() if task.completed]
     for forgotten in done[: max(0, len(done) + 1 - COMPLETED_COUNT_MAX)]:
@@ -127,8 +127,8 @@ def apply_moves(table: TaskTable, moves: Iterable[Move]) -> TaskTable:
 def assign_orphans(
     table: TaskTable,
     starting: Collection[str],
-    takers: Collection[str],
-    configured: Mapping[str, str] | None = None,
+    eligible: Collection[str],
+    configured_owners: Mapping[str, str] | None = None,
 ) -> TaskTable:
     """Return the table with queued orphans assigned to the workers in ``starting``.
 
@@ -138,13 +138,13 @@ def assign_orphans(
     2. The worker that ``configured_owners`` maps its task ID to.
     3. The worker in ``eligible`` with the fewest tasks.
     """
-    load = {worker_id: task_counts(table)[worker_id] for worker_id in sorted({*starting} & {*takers})}
+    load = {worker_id: task_counts(table)[worker_id] for worker_id in sorted({*starting} & {*eligible})}
     changed = {}
     for task_id in table.queue:
         task = table.tasks[task_id]
         if task.orphan_of is None:
             continue
-        own = task.orphan_of if task.orphan_of in starting else (configured or {}).get(task_id)
+        own = task.orphan_of if task.orphan_of in starting else (configured_owners or {}).get(task_id)
         target = own or min(load, key=load.__getitem__, default=None)
         if target is not None:
             changed[task_id] = Task(task.payload, target)
@@ -153,7 +153,7 @@ def assign_orphans(
     return _replaced(table, changed)
 
 
-def _open_task(table: TaskTable, task_id: str) -> Task:
+def _get_unfinished_task(table: TaskTable, task_id: str) -> Task:
     if task_id not in table.tasks:
         raise UsageError(f"unknown task {task_id!r}; create it with add_task")
     task = table.tasks[task_id]

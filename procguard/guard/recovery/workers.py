@@ -21,7 +21,7 @@ from typing import Any, Protocol
 from urllib.parse import quote
 
 from procguard.config.worker import WorkerConfig
-from procguard.guard.recovery.plan import LIVING, WorkerView, stop_order
+from procguard.guard.recovery.plan import ALIVE_STATES, WorkerView, stop_order
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
 from procguard.process.events import WorkerStatus
@@ -114,7 +114,7 @@ class Workers:
 
     def pids(self) -> dict[str, int | None]:
         """Return each worker's PID, or None if it is not running."""
-        return {w: s.pid if s.state in LIVING else None for w, s in self._manager.statuses().items()}
+        return {w: s.pid if s.state in ALIVE_STATES else None for w, s in self._manager.statuses().items()}
 
     def states(self) -> dict[str, WorkerState]:
         return {w: self._state_of(status) for w, status in self._manager.statuses().items()}
@@ -124,7 +124,7 @@ class Workers:
         return {w for w, s in self._manager.statuses().items() if s.state is WorkerState.UNREACHABLE}
 
     def running_locally(self) -> set[str]:
-        return {w for w, s in self._manager.statuses().items() if s.state in LIVING and not s.host}
+        return {w for w, s in self._manager.statuses().items() if s.state in ALIVE_STATES and not s.host}
 
     def scheduled_locally(self) -> set[str]:
         """Return the local workers that are scheduled to start after a delay."""
@@ -155,10 +155,10 @@ class Workers:
         return WorkerView(
             state=state,
             wanted=record.wanted,
-            out=bool(record.left_out),
+            stays_stopped=bool(record.left_out),
             takes_tasks=config is None or config.takes_tasks,
             may_restart=config is None or config.restart != "never",
-            runs_always=config is not None and config.restart == "always",
+            restart_always=config is not None and config.restart == "always",
             policy=_policy(config),
             restarts=record.restarts,
             start_due=record.start_due,
@@ -169,7 +169,7 @@ class Workers:
         """Return diagnostics: details of the failed workers, and the IDs of the live ones."""
         statuses = self._manager.statuses()
         document = self._state.document
-        living = sorted(w for w, status in statuses.items() if status.state in LIVING)
+        living = sorted(w for w, status in statuses.items() if status.state in ALIVE_STATES)
         described = {}
         for worker_id in failed:
             status = statuses[worker_id]
@@ -186,11 +186,11 @@ class Workers:
         reason: StopReason = StopReason.RECOVERY,
         force: bool = False,
         *,
-        failed: Mapping[str, Stop] | None = None,
+        reason_overrides: Mapping[str, Stop] | None = None,
     ) -> set[str]:
         """Stop workers concurrently, and return those that could not be stopped."""
         known = self._manager.statuses()
-        stops = {w: (failed or {}).get(w, Stop(reason)) for w in worker_ids if w in known}
+        stops = {w: (reason_overrides or {}).get(w, Stop(reason)) for w in worker_ids if w in known}
         try:
             stopped = self._manager.stop_workers(stops, force)
         except Exception:  # noqa: BLE001 - an internal error must not abort the recovery
@@ -222,14 +222,14 @@ class Workers:
 
     # --- starting
 
-    def start(self, worker_id: str, due: float) -> str:
+    def start(self, worker_id: str, start_at: float) -> str:
         """Schedule a worker to start at monotonic time ``start_at``.
 
         Return an error message, or "" on success.
         """
         try:
             environment = {**self._environment_of(worker_id), **self._tasks_environment(worker_id)}
-            delay_s = max(0.0, due - self._clock.now())
+            delay_s = max(0.0, start_at - self._clock.now())
             started = self._manager.start_worker(worker_id, delay_s=delay_s, environment=environment)
         except Exception as error:  # noqa: BLE001 - any error is returned to the caller
             return f"could not be started: {error}"

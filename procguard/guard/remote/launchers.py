@@ -40,13 +40,13 @@ _log = logging.getLogger(__name__)
 
 WORKERS_COUNT_MAX = 10_000
 HEARTBEATS_PER_TIMEOUT = 4
-STALL_S = 1.0
+STALL_THRESHOLD_S = 1.0
 """If a timeout check runs this many seconds late, the guard assumes that its own process stalled.
 
 It then resets all heartbeat deadlines, so that the stall is not blamed on the launchers.
 """
 LOGS = "logs"
-WORKER_KEYS = frozenset(
+SETTINGS_USED_BY_GUARD = frozenset(
     {
         *("max_restarts", "restart_window", "restart_delay", "restart_delay_max", "restart"),
         *("stop_signal", "stop_timeout", "start_period", "takes_tasks", "tasks", "log_rotation"),
@@ -90,8 +90,8 @@ class Launchers:
         self._registered_at: dict[str, float] = {}
         self._heard_at: dict[str, float] = {}
         self._logs: dict[tuple[str, str], LogCopy] = {}
-        self._waiting: dict[tuple[str, int], Future[CommandDone]] = {}
-        self._list = LauncherList(directory)
+        self._futures: dict[tuple[str, int], Future[CommandDone]] = {}
+        self._launcher_list = LauncherList(directory)
         self._command_callbacks: list[Callable[[str], None]] = []
         self._loop: EventLoop | None = None
         self._next_check_at = inf
@@ -103,7 +103,7 @@ class Launchers:
         with self._lock:
             if self._loop is None:
                 self._loop = EventLoop("procguard-launchers", lambda: None, self._clock)
-                for worker_id, known in self._list.read().items():
+                for worker_id, known in self._launcher_list.read().items():
                     self._add(known)
                     _log.info(
                         "%s: waiting for its launcher on %s to reconnect", worker_id, known.registration.host
@@ -114,7 +114,7 @@ class Launchers:
         """Stop accepting heartbeats and fail all pending commands. The workers keep running."""
         with self._lock:
             loop, self._loop = self._loop, None
-            waiting, self._waiting = self._waiting, {}
+            waiting, self._futures = self._futures, {}
             if loop is not None:
                 self._save()
         for (worker_id, number), future in waiting.items():
@@ -130,21 +130,21 @@ class Launchers:
             raise Conflict(
                 f"worker_id = {worker_id!r} is used by a local worker of the guard; choose another name"
             )
-        config = settings_of(registration)
+        config = parse_worker_config(registration)
         with self._lock:
             if self._loop is None:
                 raise NotRegistered("the guard is starting or shutting down; register again")
             if (session := self._sessions.get(worker_id)) is None:
                 self._add(KnownLauncher(registration=registration))
             else:
-                self._perform(session.register(registration, self._clock()))
+                self._dispatch(session.register(registration, self._clock()))
                 self._configs[worker_id] = config
-            self._perform([LauncherConnected(worker_id)])
+            self._dispatch([LauncherConnected(worker_id)])
             self._end_isolation()
             self._registered_at[worker_id] = self._heard_at[worker_id] = self._wall_clock()
             self._save()
             self._loop.call_soon(self._check_timeouts)
-            log_ends = {stream: self._log(worker_id, stream).end for stream in self.log_paths(worker_id)}
+            log_ends = {stream: self._log_copy(worker_id, stream).end for stream in self.log_paths(worker_id)}
         _log.info("%s: launcher on %s registered (pid %d)", worker_id, registration.host, registration.pid)
         return Registered(
             epoch=self.epoch,
@@ -155,11 +155,11 @@ class Launchers:
         )
 
     def heartbeat(self, worker_id: str, heartbeat: Heartbeat) -> HeartbeatAnswer:
-        with self._registered(worker_id, heartbeat.launcher_id) as session:
+        with self._locked_session(worker_id, heartbeat.launcher_id) as session:
             if heartbeat.epoch != self.epoch:
                 raise NotRegistered(f"{worker_id}: the guard has restarted; register again")
             was_lost = session.lost
-            self._perform(session.heartbeat(heartbeat, self._clock()))
+            self._dispatch(session.heartbeat(heartbeat, self._clock()))
             self._heard_at[worker_id] = self._wall_clock()
             if was_lost:
                 _log.info("%s: launcher on %s reconnected", worker_id, session.registration.host)
@@ -169,13 +169,13 @@ class Launchers:
             return self.answer(worker_id, heartbeat.received)
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
-        with self._registered(worker_id) as session:
+        with self._locked_session(worker_id) as session:
             commands = session.commands_after(received)
             return HeartbeatAnswer(epoch=self.epoch, event_seq=session.event_seq, commands=commands)
 
     def append_log(self, worker_id: str, launcher_id: str, stream: str, offset: int, content: bytes) -> int:
-        with self._registered(worker_id, launcher_id):
-            log = self._log(worker_id, stream)
+        with self._locked_session(worker_id, launcher_id):
+            log = self._log_copy(worker_id, stream)
         return log.append(offset, content)
 
     def on_command(self, callback: Callable[[str], None]) -> None:
@@ -191,7 +191,7 @@ class Launchers:
                 raise Conflict(f"{worker_id}: its launcher is still connected; stop the launcher first")
             del self._sessions[worker_id], self._configs[worker_id]
             self._save()
-            self._perform([Forgotten(worker_id)])
+            self._dispatch([Forgotten(worker_id)])
         _log.info("%s was removed by an operator", worker_id)
 
     def remote_workers(self) -> list[RemoteWorkerView]:
@@ -219,7 +219,7 @@ class Launchers:
     def config_of(self, worker_id: str) -> WorkerConfig | None:
         return self._configs.get(worker_id)
 
-    def ask(self, worker_id: str, command: RemoteCommand) -> Future[CommandDone]:
+    def send_command(self, worker_id: str, command: RemoteCommand) -> Future[CommandDone]:
         """Queue a command. The future completes when the launcher reports a result or is lost."""
         future: Future[CommandDone] = Future()
         with self._lock:
@@ -228,8 +228,8 @@ class Launchers:
                 future.set_result(CommandDone(worker_id, 0, False, "its launcher is no longer registered"))
                 return future
             number, effects = session.command(command)
-            self._waiting[worker_id, number] = future
-            self._perform(effects)
+            self._futures[worker_id, number] = future
+            self._dispatch(effects)
             if session.lost:  # the guard may restart before the launcher reconnects, so persist the command
                 self._save()
         for callback in self._command_callbacks:
@@ -243,13 +243,13 @@ class Launchers:
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
         """Read from the guard's copy of a worker's log. Raises ``UsageError`` for an unknown stream."""
         with self._lock:
-            log = self._log(worker_id, stream)
+            log = self._log_copy(worker_id, stream)
         return log.read(offset, bytes_max)
 
     # --- internals; these require the lock
 
     @contextmanager
-    def _registered(self, worker_id: str, launcher_id: str | None = None) -> Iterator[RemoteSession]:
+    def _locked_session(self, worker_id: str, launcher_id: str | None = None) -> Iterator[RemoteSession]:
         with self._lock:
             session = self._sessions.get(worker_id)
             if session is None or self._loop is None or self._is_local(worker_id):
@@ -262,7 +262,7 @@ class Launchers:
         if len(self._sessions) >= WORKERS_COUNT_MAX:
             raise Conflict(f"this guard has reached its limit of {WORKERS_COUNT_MAX} remote workers")
         worker_id = known.registration.worker_id
-        self._configs[worker_id] = settings_of(known.registration)
+        self._configs[worker_id] = parse_worker_config(known.registration)
         self._sessions[worker_id] = RemoteSession(
             known.registration, self._timeout_s, self._clock(), lost=known.lost, commands=known.commands
         )
@@ -273,7 +273,7 @@ class Launchers:
         for session in self._sessions.values():
             session.isolation_ended(now)
 
-    def _log(self, worker_id: str, stream: str) -> LogCopy:
+    def _log_copy(self, worker_id: str, stream: str) -> LogCopy:
         paths = self.log_paths(worker_id)
         if stream not in paths:
             raise UsageError(f"stream: {stream!r} is invalid; use {' or '.join(paths)}")
@@ -284,7 +284,7 @@ class Launchers:
         return self._logs[worker_id, stream]
 
     def _save(self) -> None:
-        self._list.write(
+        self._launcher_list.write(
             {
                 worker_id: KnownLauncher(
                     registration=session.registration.model_copy(update={"worker": session.worker}),
@@ -295,10 +295,10 @@ class Launchers:
             }
         )
 
-    def _perform(self, effects: Iterable[Effect]) -> None:
+    def _dispatch(self, effects: Iterable[Effect]) -> None:
         """Queue effects for delivery. The caller must hold the lock, so that they stay in order."""
         for effect in effects:
-            self._call_soon(partial(self._perform_one, effect))
+            self._call_soon(partial(self._deliver, effect))
 
     def _call_soon(self, call: Callable[[], None]) -> None:
         if self._loop is not None:
@@ -306,12 +306,12 @@ class Launchers:
 
     # --- on the event loop thread
 
-    def _perform_one(self, effect: Effect) -> None:
+    def _deliver(self, effect: Effect) -> None:
         if not isinstance(effect, CommandDone):
             self._on_effect(effect)
             return
         with self._lock:
-            future = self._waiting.pop((effect.worker_id, effect.number), None)
+            future = self._futures.pop((effect.worker_id, effect.number), None)
         if future is not None:
             future.set_result(effect)
 
@@ -320,7 +320,7 @@ class Launchers:
             if self._loop is None:
                 return
             now = self._clock()
-            if now > self._next_check_at + STALL_S:
+            if now > self._next_check_at + STALL_THRESHOLD_S:
                 _log.warning("The guard stalled; resetting launcher heartbeat deadlines")
                 for session in self._sessions.values():
                     session.heard_at = now
@@ -328,7 +328,7 @@ class Launchers:
             reaches_others = self._reaches_any_worker(now)
             for session in lost:
                 _log.warning("%s: %s", session.worker_id, session.timeout_text)
-                self._perform(session.time_passed(now, reaches_others=reaches_others))
+                self._dispatch(session.time_passed(now, reaches_others=reaches_others))
             if lost:
                 self._save()
             deadlines = [session.next_deadline() for session in self._sessions.values()]
@@ -341,6 +341,6 @@ class Launchers:
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())
 
 
-def settings_of(registration: Registration) -> WorkerConfig:
-    settings = {key: value for key, value in registration.settings.items() if key in WORKER_KEYS}
+def parse_worker_config(registration: Registration) -> WorkerConfig:
+    settings = {key: value for key, value in registration.settings.items() if key in SETTINGS_USED_BY_GUARD}
     return parse_worker(registration.worker_id, {**settings, "command": list(registration.command)})

@@ -28,7 +28,7 @@ from procguard.system.files import opened
 
 _log = logging.getLogger(__name__)
 
-REPORT_INTERVAL_S = 60.0
+ERROR_LOG_INTERVAL_S = 60.0
 
 
 class LogCopy:
@@ -43,12 +43,12 @@ class LogCopy:
         self._bytes_max = bytes_max
         self._backups = backups
         self._lock = threading.Lock()
-        self._silent_until = -inf
+        self._suppress_errors_until = -inf
         self._position = read_position(path)
         try:
             self._finish_rotation()
         except OSError as error:
-            self._report(error)
+            self._log_error(error)
 
     @property
     def end(self) -> int:
@@ -66,7 +66,7 @@ class LogCopy:
             try:
                 self._append(offset, content)
             except OSError as error:
-                self._report(error)
+                self._log_error(error)
             return self._end()
 
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
@@ -85,13 +85,13 @@ class LogCopy:
         self._finish_rotation()
         new = memoryview(content)[max(0, self._end() - offset) :]
         if offset > self._end():
-            self._note(Position(offset - size_of(self._path), offset))
+            self._save_position(Position(offset - size_of(self._path), offset))
         if new:
             with opened(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) as descriptor:
                 while new:
                     new = new[os.write(descriptor, new) :]
         if size_of(self._path) > self._bytes_max:
-            self._note(self._position._replace(stage=Stage.MOVING, cut=size_of(self._path)))
+            self._save_position(self._position._replace(stage=Stage.MOVING, cut=size_of(self._path)))
             self._finish_rotation()
 
     def _finish_rotation(self) -> None:
@@ -103,14 +103,14 @@ class LogCopy:
         else:
             self._path.unlink(missing_ok=True)
         after = self._position.after_cut(self._position.cut, kept=bool(self._backups))
-        self._note(after._replace(stage=Stage.IDLE))
+        self._save_position(after._replace(stage=Stage.IDLE))
 
-    def _note(self, position: Position) -> None:
+    def _save_position(self, position: Position) -> None:
         write_position(self._path, position)
         self._position = position
 
-    def _report(self, error: OSError) -> None:
+    def _log_error(self, error: OSError) -> None:
         now = time.monotonic()
-        if now >= self._silent_until:
-            self._silent_until = now + REPORT_INTERVAL_S
+        if now >= self._suppress_errors_until:
+            self._suppress_errors_until = now + ERROR_LOG_INTERVAL_S
             _log.error("%s: cannot save remote worker output (%s)", self._path, error.strerror)

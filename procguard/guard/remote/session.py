@@ -65,7 +65,7 @@ class WorkerFailed:
     at: float
     """The Unix time of the failure on the launcher's clock, or 0 if the launcher is lost."""
     report: Mapping[str, Any] | None = None
-    silent: bool = False
+    launcher_lost: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,13 +124,13 @@ class RemoteSession:
         self.event_seq = registration.next_event - 1
         self._timeout_s = heartbeat_timeout_s
         self._commands = {command.number: command for command in commands}
-        self._number = max(self._commands, default=0)
-        self._answered = set(self._commands)
+        self._last_number = max(self._commands, default=0)
+        self._returned_early = set(self._commands)
         """Commands that have already returned to their callers but stay queued for a lost launcher."""
-        self._process_is_known = False
+        self._process_announced = False
         """Whether subscribers have been notified of the worker's current process."""
         self._lost_while_isolated = False
-        self._fails_at = inf
+        self._reconnect_deadline = inf
         """Applies only if the launcher was lost while the guard was isolated."""
 
     @property
@@ -153,7 +153,7 @@ class RemoteSession:
                     f"{known.pid}); use another --worker-id, or stop that launcher"
                 )
             self.event_seq = registration.next_event - 1
-            self._process_is_known = False
+            self._process_announced = False
         self.registration = registration
         self.event_seq = max(self.event_seq, registration.next_event - 1)
         return self._on_report(registration.worker, now)
@@ -171,30 +171,30 @@ class RemoteSession:
             if event.seq > self.event_seq:
                 self.event_seq = event.seq
                 effects += self._on_event(event)
-        if not heartbeat.events and not self._process_is_known:
-            effects += self._adopted(heartbeat.worker)
+        if not heartbeat.events and not self._process_announced:
+            effects += self._adopt_process(heartbeat.worker)
         is_late = 0 < heartbeat.worker.number < self.worker.number
         effects += self._on_report(self.worker if is_late else heartbeat.worker, now)
         for result in heartbeat.results:
             if self._commands.pop(result.number, None) is not None:
-                effects += self._answer(result.number, result.ok, result.error)
+                effects += self._complete_command(result.number, result.ok, result.error)
         return tuple(effects)
 
     def _on_report(self, worker: WorkerReport, now: float) -> tuple[Effect, ...]:
         was_lost, before = self.lost, self.health
         self.worker, self.heard_at, self.lost = worker, now, False
-        self._lost_while_isolated, self._fails_at = False, inf
+        self._lost_while_isolated, self._reconnect_deadline = False, inf
         effects: list[Effect] = [LauncherConnected(self.worker_id)] if was_lost else []
         if self.health is not before:
             effects.append(HealthChanged(self.worker_id, worker.health, worker.reasons))
         return tuple(effects)
 
     def _on_event(self, event: RemoteEvent) -> list[Effect]:
-        self._process_is_known = True
+        self._process_announced = True
         if event.kind is EventKind.STARTED and event.pid is not None:
             return [Publish(WorkerStarted(self.worker_id, event.pid, event.at, event.adopted))]
         if event.kind is EventKind.ENDED:
-            exit_ = exit_of(event.exit) or _UNKNOWN_EXIT
+            exit_ = exit_from_report(event.exit) or _UNKNOWN_EXIT
             return [Publish(WorkerEnded(self.worker_id, exit_, event.at))]
         if event.kind is EventKind.UNKILLABLE:
             return [Publish(WorkerUnkillable(self.worker_id, event.pid, event.at))]
@@ -202,9 +202,9 @@ class RemoteSession:
             return [WorkerFailed(self.worker_id, event.pid, event.text, event.hung, event.at, event.report)]
         return []
 
-    def _adopted(self, worker: WorkerReport) -> list[Effect]:
+    def _adopt_process(self, worker: WorkerReport) -> list[Effect]:
         """Publish a start event for a process that was already running when its launcher registered."""
-        self._process_is_known = True
+        self._process_announced = True
         if worker.pid is None:
             return []
         started = WorkerStarted(self.worker_id, worker.pid, worker.started_at or 0.0, adopted=True)
@@ -224,17 +224,17 @@ class RemoteSession:
             raise Conflict(
                 f"{self.worker_id}: {COMMANDS_COUNT_MAX} commands are already queued for its launcher"
             )
-        self._number += 1
-        number = self._number
+        self._last_number += 1
+        number = self._last_number
         if self.lost and command.verb is CommandVerb.SIGNAL:
-            return number, (self._unreachable(number, command),)
+            return number, (self._result_while_lost(number, command),)
         if self.lost:
             self._forget_superseded(command.verb)
         self._commands[number] = command.model_copy(update={"number": number})
         if not self.lost:
             return number, ()
-        self._answered.add(number)
-        return number, (self._unreachable(number, command),)
+        self._returned_early.add(number)
+        return number, (self._result_while_lost(number, command),)
 
     def commands_after(self, received: int) -> tuple[RemoteCommand, ...]:
         """Return the queued commands whose sequence number is greater than ``received``."""
@@ -245,15 +245,15 @@ class RemoteSession:
         gone = (CommandVerb.START, CommandVerb.STOP) if verb is CommandVerb.STOP else (CommandVerb.START,)
         for number in [n for n, command in self._commands.items() if command.verb in gone]:
             del self._commands[number]
-            self._answered.discard(number)
+            self._returned_early.discard(number)
 
-    def _answer(self, number: int, ok: bool, error: str = "") -> list[Effect]:
-        if number in self._answered:
-            self._answered.discard(number)
+    def _complete_command(self, number: int, ok: bool, error: str = "") -> list[Effect]:
+        if number in self._returned_early:
+            self._returned_early.discard(number)
             return []
         return [CommandDone(self.worker_id, number, ok, error)]
 
-    def _unreachable(self, number: int, command: RemoteCommand) -> CommandDone:
+    def _result_while_lost(self, number: int, command: RemoteCommand) -> CommandDone:
         """Build the immediate result for a command that cannot be delivered because the launcher is lost.
 
         A start is reported as successful, because the launcher will execute it after reconnecting. A stop
@@ -266,12 +266,12 @@ class RemoteSession:
 
     def next_deadline(self) -> float:
         """Return when ``time_passed`` must next be called."""
-        return self._fails_at if self.lost else self.heard_at + self._timeout_s
+        return self._reconnect_deadline if self.lost else self.heard_at + self._timeout_s
 
     def isolation_ended(self, now: float) -> None:
         """Start the reconnect timeout if the launcher was lost while the guard was isolated."""
-        if self._lost_while_isolated and self._fails_at == inf:
-            self._fails_at = now + self._timeout_s
+        if self._lost_while_isolated and self._reconnect_deadline == inf:
+            self._reconnect_deadline = now + self._timeout_s
 
     def time_passed(self, now: float, *, reaches_others: bool = True) -> tuple[Effect, ...]:
         """If the launcher has timed out, mark it as lost and report its worker as failed.
@@ -282,21 +282,23 @@ class RemoteSession:
         if now < self.next_deadline():
             return ()
         effects = [] if self.lost else self._mark_lost()
-        self._lost_while_isolated, self._fails_at = not reaches_others, inf
+        self._lost_while_isolated, self._reconnect_deadline = not reaches_others, inf
         if reaches_others and self.worker.state not in _INACTIVE:
             pid, text = self.worker.pid, self.timeout_text
-            effects.append(WorkerFailed(self.worker_id, pid, text, hung=True, at=0.0, silent=True))
+            effects.append(WorkerFailed(self.worker_id, pid, text, hung=True, at=0.0, launcher_lost=True))
         return tuple(effects)
 
     def _mark_lost(self) -> list[Effect]:
         self.lost = True
         effects: list[Effect] = []
         for number, command in list(self._commands.items()):
-            effects += [self._unreachable(number, command)] if number not in self._answered else []
-            self._answered.add(number)
+            effects += (
+                [self._result_while_lost(number, command)] if number not in self._returned_early else []
+            )
+            self._returned_early.add(number)
             if command.verb is CommandVerb.SIGNAL:
                 del self._commands[number]
-                self._answered.discard(number)
+                self._returned_early.discard(number)
         effects.append(HealthChanged(self.worker_id, HealthStatus.UNKNOWN, (self.timeout_text,)))
         return effects
 
@@ -331,7 +333,7 @@ class RemoteSession:
             pid=worker.pid,
             started_at=worker.started_at,
             restarts=worker.restarts,
-            last_exit=exit_of(worker.last_exit),
+            last_exit=exit_from_report(worker.last_exit),
             adopted=worker.adopted,
             next_start_at=None if due_s is None else unix_now + due_s,
             host=self.registration.host,
@@ -341,7 +343,7 @@ class RemoteSession:
         return status
 
 
-def exit_of(report: ExitReport | None) -> Exit | None:
+def exit_from_report(report: ExitReport | None) -> Exit | None:
     if report is None:
         return None
     return Exit(report.kind, report.code, report.signal, report.core_dumped, report.text)

@@ -76,7 +76,7 @@ class RemoteWorkers:
         self._subscribers: list[Callable[[WorkerEvent], None]] = []
         self._failure_callback: FailureCallback = lambda failure: None
         self._health_callback: HealthCallback = lambda worker_id, health, reasons: None
-        self._return_callback: Callable[[str], object] = lambda worker_id: None
+        self._connect_callback: Callable[[str], object] = lambda worker_id: None
         self._forget_callback: Callable[[str], object] = lambda worker_id: None
         self.launchers = Launchers(
             directory,
@@ -113,19 +113,19 @@ class RemoteWorkers:
             UsageError: the launcher could not start the worker.
         """
         variables = dict(environment or {})
-        tasks = _tasks_in(variables.pop(TASKS_FILE_VARIABLE, None))
+        tasks = _read_task_file(variables.pop(TASKS_FILE_VARIABLE, None))
         start = RemoteCommand(
             number=1, verb=CommandVerb.START, delay_s=delay_s, environment=variables, tasks=tasks
         )
-        done = self.launchers.ask(worker_id, start).result()
+        done = self.launchers.send_command(worker_id, start).result()
         if done.error:
             raise UsageError(f"{worker_id}: {done.error}")
         return done.ok
 
-    def ask_to_stop(self, stops: Mapping[str, Stop], force: bool) -> dict[str, Future[CommandDone]]:
+    def request_stop(self, stops: Mapping[str, Stop], force: bool) -> dict[str, Future[CommandDone]]:
         """Send a stop command to each worker without waiting. Returns the futures by worker ID."""
         return {
-            worker_id: self.launchers.ask(
+            worker_id: self.launchers.send_command(
                 worker_id,
                 RemoteCommand(
                     number=1, verb=CommandVerb.STOP, reason=stop.reason, because=stop.because, force=force
@@ -138,7 +138,7 @@ class RemoteWorkers:
         """Send a signal to a worker. Returns False if it is not running or its launcher is lost."""
         number = signal_number(signal, "signal")
         command = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=number)
-        return self.launchers.ask(worker_id, command).result().ok
+        return self.launchers.send_command(worker_id, command).result().ok
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
         """Register a callback for worker events, such as process starts and exits."""
@@ -171,9 +171,9 @@ class RemoteWorkers:
             return None
         return WorkerUsage(session.worker.cpu_percent, session.worker.rss_bytes)
 
-    def set_return_callback(self, callback: Callable[[str], object]) -> None:
+    def set_connect_callback(self, callback: Callable[[str], object]) -> None:
         """Set the callback to run when a launcher connects or reconnects."""
-        self._return_callback = callback
+        self._connect_callback = callback
 
     def set_forget_callback(self, callback: Callable[[str], object]) -> None:
         """Set the callback to run when an operator removes a worker."""
@@ -191,7 +191,7 @@ class RemoteWorkers:
         elif isinstance(effect, HealthChanged):
             self._health_callback(effect.worker_id, effect.health, effect.reasons)
         elif isinstance(effect, LauncherConnected):
-            self._return_callback(effect.worker_id)
+            self._connect_callback(effect.worker_id)
         elif isinstance(effect, Forgotten):
             self._forget_callback(effect.worker_id)
         elif isinstance(effect, WorkerFailed):
@@ -201,7 +201,7 @@ class RemoteWorkers:
             self._reports.add(effect.worker_id, effect.at or self._wall_clock(), report)
 
 
-def _tasks_in(path: str | None) -> tuple[dict[str, Any], ...]:
+def _read_task_file(path: str | None) -> tuple[dict[str, Any], ...]:
     if path is None:
         return ()
     try:

@@ -6,21 +6,21 @@ from collections.abc import Sequence
 
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.health.assessment import busy_ranks
-from procguard.lighthouse.health.quarantine import can_continue, cleared_by, explain
+from procguard.lighthouse.health.quarantine import assign_blame, can_continue, quarantined_because_of
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.diagnosis_messages import Abort
 from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId, clipped
 
 
-def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
+def abort_if_link_broken(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
     """Abort a step that is stuck on a broken link, if the job can continue without the faulty members."""
-    blamed = explain(job, members, {}) if job.health.cut else {}
-    cleared = [member for name in blamed for member in cleared_by(job, name)]
+    blamed = assign_blame(job, members, {}) if job.health.current_failed_links else {}
+    cleared = [member for name in blamed for member in quarantined_because_of(job, name)]
     if blamed and can_continue(job, [*[m for m in members if m.replica_id not in blamed], *cleared]):
         _abort(job, members, f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}", outbox)
 
 
-def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outbox) -> bool:
+def abort_if_failed(job: Job, members: Sequence[Member], reported_by: float, outbox: Outbox) -> bool:
     """Abort the step if a member reported a local error by ``reported_by``. Return whether it was aborted.
 
     The failed member has aborted its own process group, but not every backend propagates that to the peers.
@@ -29,7 +29,7 @@ def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outb
     if quorum is None or all(member.request for member in members):
         return False
     for member in members:
-        report = member.health.report if member.request and member.health.asked_at <= by else None
+        report = member.health.report if member.request and member.health.asked_at <= reported_by else None
         if report and report.failure is Failure.LOCAL and report.quorum == quorum.quorum_id.packed:
             _abort(job, members, f"replica {member.replica_id} failed with {report.error}", outbox)
             job.health.is_aborted = True
@@ -44,7 +44,7 @@ def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Ou
     because it times out by itself after ``STOP_DEADLINE_S``.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
-    drained = [m for m in members if m.stops and m.watchdog.waited_s(now) >= limit_s]
+    drained = [m for m in members if m.stop_scope and m.watchdog.waited_s(now) >= limit_s]
     if drained and any(map(busy_ranks, members)):
         _abort(job, drained, "this replica is drained, and a peer has not reached the step", outbox)
 

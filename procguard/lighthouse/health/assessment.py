@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from procguard.lighthouse.health.attribution import named
+from procguard.lighthouse.health.attribution import format_replicas
 from procguard.lighthouse.members import Job, Member, Slot
 from procguard.lighthouse.outcome.record import JobRecord
-from procguard.system.text import span
+from procguard.system.text import format_duration
 from procguard.wire.messages import NAMED_MAX, CauseKind, Phase, Reason, clipped
 from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, MemberState
 
-HEALING_S = 10.0
+HEAL_ACTIVE_WINDOW_S = 10.0
 """A heal counts as in progress if it has transferred data within this many seconds."""
-HEALING_MIN_S = 0.3
+HEAL_DEBOUNCE_S = 0.3
 """Heal progress this soon after a quorum forms is ignored, because the heal may fail immediately."""
 FAILURES_TO_SHOW = 3
-_WAITING = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
+_WAITING_PHASES = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
 
 
 class Assessment(NamedTuple):
@@ -29,7 +29,7 @@ class Assessment(NamedTuple):
     reason: str = ""
     waited_for: tuple[str, ...] = ()
     """During a stall, the IDs of the replicas that are blocking the others. The list may be truncated."""
-    is_excused: bool = False
+    pauses_stall_detection: bool = False
 
 
 def quorum_members(job: Job) -> list[Member]:
@@ -48,45 +48,57 @@ def quorum_members(job: Job) -> list[Member]:
 
 def busy_ranks(member: Member) -> list[Slot]:
     """Return the ranks of a member that are not waiting for their peers."""
-    return [] if member.request else [slot for slot in member.slots.values() if slot.phase not in _WAITING]
+    return (
+        []
+        if member.request
+        else [slot for slot in member.slots.values() if slot.phase not in _WAITING_PHASES]
+    )
 
 
-def healing(job: Job, members: Sequence[Member], now: float, within_s: float = HEALING_S) -> list[str]:
+def healing_replicas(
+    job: Job, members: Sequence[Member], now: float, within_s: float = HEAL_ACTIVE_WINDOW_S
+) -> list[str]:
     """Return the IDs of the members whose heal has made progress in the last ``within_s`` seconds."""
-    since = max(now - within_s, job.health.formed_at + HEALING_MIN_S)
+    since = max(now - within_s, job.health.formed_at + HEAL_DEBOUNCE_S)
     return [
         member.replica_id
         for member in members
-        if any(slot.phase is Phase.HEAL and slot.healed_at > since for slot in member.slots.values())
+        if any(slot.phase is Phase.HEAL and slot.heal_progress_at > since for slot in member.slots.values())
     ]
 
 
 def assess(job: Job, now: float) -> Assessment:
     progress = job.health.progress
     if not any(member.live for member in job.members.values()):
-        return _without_members(job)
+        return _assess_without_members(job)
     if not progress.has_started:
         return Assessment(HealthState.STARTING, str(job.waiting.message()) if job.waiting else "")
     members = quorum_members(job)
     paused = [m.replica_id for m in members if any(slot.phase is Phase.PAUSED for slot in busy_ranks(m))]
     if paused:
-        return Assessment(HealthState.PAUSED, f"pause declared by {named(paused)}", is_excused=True)
-    if healers := healing(job, members, now):
+        return Assessment(
+            HealthState.PAUSED, f"pause declared by {format_replicas(paused)}", pauses_stall_detection=True
+        )
+    if healers := healing_replicas(job, members, now):
         state = HealthState.DEGRADED if progress.has_committed else HealthState.STARTING
-        return Assessment(state, f"transferring the state to {named(healers)}", is_excused=True)
+        return Assessment(
+            state, f"transferring the state to {format_replicas(healers)}", pauses_stall_detection=True
+        )
     gap_s = progress.gap_s(now)
     if gap_s > progress.stall_after_s:
         why, waited_for = _stall_cause(job, members)
-        return Assessment(HealthState.STALLED, f"no step committed for {span(gap_s)}: {why}", waited_for)
-    failing = _failing(job)
+        return Assessment(
+            HealthState.STALLED, f"no step committed for {format_duration(gap_s)}: {why}", waited_for
+        )
+    failing = _describe_failures(job)
     if not progress.has_committed:
         return Assessment(HealthState.STARTING, failing or "waiting for the first step to commit")
-    if problems := "; ".join(filter(None, [failing, *_shortfalls(job, members)])):
+    if problems := "; ".join(filter(None, [failing, *_degradation_reasons(job, members)])):
         return Assessment(HealthState.DEGRADED, problems)
     return Assessment(HealthState.TRAINING)
 
 
-def _without_members(job: Job) -> Assessment:
+def _assess_without_members(job: Job) -> Assessment:
     record = job.launch.current_record() if job.launch else JobRecord()
     outcome = record.outcome(is_running=False)
     if outcome is JobOutcome.FINISHED:
@@ -106,10 +118,10 @@ def _without_members(job: Job) -> Assessment:
     return Assessment(HealthState.STALLED, reason)
 
 
-def _failing(job: Job) -> str:
+def _describe_failures(job: Job) -> str:
     health = job.health
-    if health.cut:
-        links = ", ".join(f"{a} cannot reach {b}" for a, b in sorted(health.cut)[:NAMED_MAX])
+    if health.current_failed_links:
+        links = ", ".join(f"{a} cannot reach {b}" for a, b in sorted(health.current_failed_links)[:NAMED_MAX])
         return f"the data path is cut ({links})"
     count = health.progress.failed_in_a_row
     return f"the last {count} steps failed: {health.failure}" if count >= FAILURES_TO_SHOW else ""
@@ -121,7 +133,7 @@ def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, .
     waiting = job.waiting
     if waiting and waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing:
         return str(waiting.message()), ()
-    if failing := _failing(job):
+    if failing := _describe_failures(job):
         return failing, ()
     busy = [member.replica_id for member in members if busy_ranks(member)]
     healers = [m for m in members if m.step < job.health.progress.step and not m.request]
@@ -129,13 +141,13 @@ def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, .
     if len(busy) == len(members) > 1:
         return "all replicas are computing or hung", tuple(busy[:NAMED_MAX])
     if busy:
-        return f"waiting for {named(busy)}", tuple(busy[:NAMED_MAX])
+        return f"waiting for {format_replicas(busy)}", tuple(busy[:NAMED_MAX])
     if waiting and waiting.have:
         return str(waiting.message()), waiting.missing[:NAMED_MAX]
     return "all replicas are waiting in a collective" if members else "no replica has requested a quorum", ()
 
 
-def _shortfalls(job: Job, members: Sequence[Member]) -> list[str]:
+def _degradation_reasons(job: Job, members: Sequence[Member]) -> list[str]:
     problems = []
     live = [member for member in job.members.values() if member.live]
     for member in live:
@@ -197,7 +209,7 @@ def health_view(job: Job, now: float) -> HealthView:
         progress.goodput(now),
         health.stalled_s + (now - stall.incident.began_at if stall else 0.0),
         waited_for,
-        stall.stack if stall and waited_for[:1] == (stall.stack_of,) else "",
+        stall.stack if stall and waited_for[:1] == (stall.stack_replica_id,) else "",
         health.history.view(now),
         tuple([incident.view(now) for incident in reversed(health.incidents)]),
         health.quarantines,

@@ -18,10 +18,10 @@ from enum import Enum, auto
 from itertools import combinations
 from typing import NamedTuple
 
-from procguard.system.text import listed, span
+from procguard.system.text import format_duration, join_names
 from procguard.wire.messages import NAMED_MAX, Failure, StepReport
 
-LATE_SHARE = 0.75
+LATE_TIMEOUT_FRACTION = 0.75
 """A replica is late if it keeps a peer waiting for more than this fraction of the peer's timeout.
 
 For example, if the peer computed for 1 s and its timeout is 8 s, a replica that takes over 7 s is late.
@@ -83,42 +83,42 @@ def attribute(
     silent = [(name, peer) for name, peer in silent if peer != name and peer in replicas]
     named_as_silent = {peer for _, peer in silent}
     blamed = (
-        _unreachable(failed_probes, replicas, up_to_date, is_confirmed=True)
-        or late(reports)
-        or _unreachable(
+        _blame_unreachable(failed_probes, replicas, up_to_date, is_confirmed=True)
+        or blame_late(reports)
+        or _blame_unreachable(
             silent, sorted(replicas, key=named_as_silent.__contains__), up_to_date, is_confirmed=False
         )
-        or _unhealed(reports)
+        or _blame_failed_heals(reports)
     )
     return blamed if 2 * len(blamed) <= len(replicas) else {}
 
 
-def _unreachable(
+def _blame_unreachable(
     links: Collection[Link], replicas: Sequence[str], up_to_date: Collection[str], *, is_confirmed: bool
 ) -> dict[str, Blame]:
-    def keeps_state(names: Collection[str]) -> bool:
+    def spares_up_to_date_replica(names: Collection[str]) -> bool:
         return not up_to_date or any(name not in names for name in up_to_date)
 
     blamed = {}
-    for name in smallest_cover(links, replicas, keeps_state):
+    for name in smallest_cover(links, replicas, spares_up_to_date_replica):
         peers = tuple(sorted({a if b == name else b for a, b in links if name in (a, b)}))
-        reason = f"it cannot exchange data with {named(peers)}"
+        reason = f"it cannot exchange data with {format_replicas(peers)}"
         blamed[name] = Blame(Fault.UNREACHABLE, reason, peers, is_confirmed=is_confirmed)
     return blamed
 
 
-def late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+def blame_late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return the replicas that were still computing when a peer timed out."""
     waiters = [report for report in reports.values() if report.failure is Failure.TIMEOUT]
     if not waiters:
         return {}
     first = min(waiters, key=lambda report: report.compute_s + report.timeout_s)
-    limit_s = first.compute_s + LATE_SHARE * first.timeout_s
+    limit_s = first.compute_s + LATE_TIMEOUT_FRACTION * first.timeout_s
     return {
         name: Blame(
             Fault.LATE,
-            f"it computes for {span(report.compute_s)} per step, so its peers time out after "
-            f"{span(first.timeout_s)}",
+            f"it computes for {format_duration(report.compute_s)} per step, so its peers time out after "
+            f"{format_duration(first.timeout_s)}",
             compute_limit_s=limit_s,
         )
         for name, report in reports.items()
@@ -126,7 +126,7 @@ def late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     }
 
 
-def _unhealed(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+def _blame_failed_heals(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     return {
         name: Blame(Fault.CANNOT_HEAL, f"it cannot heal: {report.error}")
         for name, report in reports.items()
@@ -174,7 +174,7 @@ def _greedy_cover(edges: set[frozenset[str]], names: Sequence[str]) -> tuple[str
     return tuple(cover)
 
 
-def named(names: Sequence[str]) -> str:
+def format_replicas(names: Sequence[str]) -> str:
     """Format names as ``replica a`` or ``replicas a, b``, truncating long lists."""
     more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return f"replica{'s' if len(names) > 1 else ''} {listed(names[:NAMED_MAX])}{more}"
+    return f"replica{'s' if len(names) > 1 else ''} {join_names(names[:NAMED_MAX])}{more}"

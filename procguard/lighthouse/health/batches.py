@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from procguard.lighthouse.health.attribution import named
+from procguard.lighthouse.health.attribution import format_replicas
 from procguard.wire.messages import BadBatch, Failure, StepReport, clipped
 
 ATTEMPTS_TO_SUSPECT = 5
@@ -17,7 +17,7 @@ ATTEMPTS_TO_SUSPECT = 5
 
 
 @dataclass
-class _Trial:
+class _BatchFailures:
     failed_on: set[str] = field(default_factory=set)
     attempts: int = 0
 
@@ -44,13 +44,13 @@ class Batches:
     def __init__(self) -> None:
         self.shift = 0
         self.bad: dict[int, BadBatch] = {}
-        self._trials: dict[int, _Trial] = {}
+        self._failures: dict[int, _BatchFailures] = {}
 
-    def committed(self) -> set[str]:
+    def on_commit(self) -> set[str]:
         """Reset for the next step. Return the replicas whose errors were not explained by a bad batch."""
-        trials = [trial for batch, trial in self._trials.items() if batch not in self.bad]
-        self.shift, self.bad, self._trials = 0, {}, {}
-        return {name for trial in trials for name in trial.failed_on}
+        trials = [failures for batch, failures in self._failures.items() if batch not in self.bad]
+        self.shift, self.bad, self._failures = 0, {}, {}
+        return {name for failures in trials for name in failures.failed_on}
 
     def review(self, reports: Mapping[str, StepReport], *, can_rotate: bool) -> Findings:
         """Evaluate the replicas' reports on one failed attempt at the step.
@@ -62,37 +62,37 @@ class Batches:
         for name, report in reports.items():
             batch = report.batch
             if name in succeeded:
-                if batch in self._trials and batch not in self.bad:
-                    findings.at_fault |= self._trials.pop(batch).failed_on
+                if batch in self._failures and batch not in self.bad:
+                    findings.at_fault |= self._failures.pop(batch).failed_on
             elif batch is None or not can_rotate:
                 findings.at_fault.add(name)
             else:
-                trial = self._trials.setdefault(batch, _Trial())
-                trial.failed_on.add(name)
-                trial.attempts += 1
-                self._check_batch(batch, trial, report, succeeded, len(reports), findings)
-        self.shift = self.shift + 1 if self._trials and can_rotate else 0
+                failures = self._failures.setdefault(batch, _BatchFailures())
+                failures.failed_on.add(name)
+                failures.attempts += 1
+                self._check_batch(batch, failures, report, succeeded, len(reports), findings)
+        self.shift = self.shift + 1 if self._failures and can_rotate else 0
         return findings
 
     def _check_batch(
         self,
         batch: int,
-        trial: _Trial,
+        failures: _BatchFailures,
         report: StepReport,
         succeeded: set[str],
-        size: int,
+        num_replicas: int,
         findings: Findings,
     ) -> None:
         known = self.bad.get(batch)
-        is_repeated = trial.attempts >= ATTEMPTS_TO_SUSPECT
-        is_certain = not trial.failed_on.isdisjoint(succeeded) and len(trial.failed_on) > 1
-        is_certain = is_certain or (is_repeated and size == 1)
+        is_repeated = failures.attempts >= ATTEMPTS_TO_SUSPECT
+        is_certain = not failures.failed_on.isdisjoint(succeeded) and len(failures.failed_on) > 1
+        is_certain = is_certain or (is_repeated and num_replicas == 1)
         if (is_certain or is_repeated) and (known is None or is_certain > known.is_certain):
             text = (
-                f"batch {batch} (samples {report.samples}) fails on {named(sorted(trial.failed_on))} with "
-                f"{report.error}"
+                f"batch {batch} (samples {report.samples}) fails on "
+                f"{format_replicas(sorted(failures.failed_on))} with {report.error}"
             )
             self.bad[batch] = BadBatch(batch, clipped(text), is_certain)
             findings.bad.append(self.bad[batch])
         if batch in self.bad:
-            findings.excused |= trial.failed_on
+            findings.excused |= failures.failed_on

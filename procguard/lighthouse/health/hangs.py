@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from procguard.lighthouse.health.assessment import busy_ranks, healing
+from procguard.lighthouse.health.assessment import busy_ranks, healing_replicas
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member, Trigger
-from procguard.system.progress import FIRST_STEPS, Signal
-from procguard.system.text import span
+from procguard.system.progress import WARMUP_STEPS, Signal
+from procguard.system.text import format_duration
 from procguard.wire.messages import Cause, CauseKind, Phase
 from procguard.wire.snapshot_messages import MemberState
 
-FLOOR_S = 15.0
+HANG_TIMEOUT_S_MIN = 15.0
 """A member is never evicted before it has been idle for this long."""
 
 
@@ -30,7 +30,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
             member.watchdog.skip(inf, now)
     idle_s = [member.watchdog.idle_s(now) for member in members]
     progress.shared_delay_s = max(progress.shared_delay_s, min(idle_s, default=0.0))
-    late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= FLOOR_S]
+    late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= HANG_TIMEOUT_S_MIN]
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
         # Only up-to-date peers can trigger an eviction, because the job must continue from their state.
@@ -41,8 +41,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         ]
         waited_s = max((peer.watchdog.waited_s(now) for peer in peers), default=0.0)
         waited_s = min(waited_s, member.watchdog.idle_s(now))
-        limit_s = max(progress.pace.limit_s(FLOOR_S), progress.shared_delay_s)
-        if is_starting := progress.commits < member.health.first_commit + FIRST_STEPS:
+        limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.shared_delay_s)
+        if is_starting := progress.commits < member.health.commits_at_join + WARMUP_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
         # If the job would drop below ``min_replicas``, an eviction does not unblock it and only restarts the
         # member sooner. In that case, wait at least half of the member's progress timeout.
@@ -56,7 +56,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         if member.has_auto_timeout and waited_s >= limit_s:
             # Double the startup allowance on each eviction, or a slow starter might never finish a step.
             member.health.first_steps_s *= 2 if is_starting else 1
-            text = f"left behind after its peers had waited for {span(waited_s)}"
+            text = f"left behind after its peers had waited for {format_duration(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
             if len(busy := busy_ranks(member)) == 1:
                 member_list.end_rank(busy[0], Trigger.STALLED, cause, now)
@@ -72,7 +72,7 @@ def _update_healing_watchdogs(job: Job, now: float) -> None:
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)
-    moving = set(healing(job, [slot.member for slot in slots], now))
+    moving = set(healing_replicas(job, [slot.member for slot in slots], now))
     for slot in (slot for slot in slots if slot.member.has_auto_timeout):
         waits = lowest < slot.member.step or moving - {slot.member.replica_id}
         slot.member.watchdog.step(Signal.WAIT if waits else Signal.RESUME, now, slot.group_rank)

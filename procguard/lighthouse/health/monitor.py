@@ -17,28 +17,28 @@ from statistics import median_low
 from weakref import WeakKeyDictionary
 
 from procguard.lighthouse.events import Outbox
-from procguard.lighthouse.health.aborts import abort_if_cut, abort_if_drained, abort_if_failed
+from procguard.lighthouse.health.aborts import abort_if_drained, abort_if_failed, abort_if_link_broken
 from procguard.lighthouse.health.assessment import (
     Assessment,
     assess,
     busy_ranks,
-    healing,
+    healing_replicas,
     quorum_members,
     stall_cost_s,
 )
 from procguard.lighthouse.health.attribution import Blame, Fault, Link
 from procguard.lighthouse.health.hangs import evict_hung
-from procguard.lighthouse.health.probes import Probes, reliable, ring_pairs
+from procguard.lighthouse.health.probes import Probes, confirmed_failures, ring_pairs
 from procguard.lighthouse.health.quarantine import (
     Quarantines,
     can_continue,
     can_force_heal,
     in_quarantine,
-    only_holder,
+    sole_state_holder,
 )
 from procguard.lighthouse.health.records import HealthOptions, Stall
 from procguard.lighthouse.health.review import Review, nonfinite_blames
-from procguard.lighthouse.health.stragglers import FACTOR_TO_RECOVER, find_stragglers, worth_evicting
+from procguard.lighthouse.health.stragglers import SLOWDOWN_TO_RECOVER, find_stragglers, worth_evicting
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
 from procguard.lighthouse.quorum.rules import Waiting
@@ -68,11 +68,11 @@ PROBE_ROUNDS_MAX = 8
 A rank does not accept connections during a collective, so unlimited probes could fill its listen backlog.
 """
 PROBE_PAUSE_S = 0.5
-TRANSFER_S = 1.0
+HEAL_COOLDOWN_S = 1.0
 """No probe starts if a heal has made progress this recently, because a heal may saturate the network."""
 STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
 """A member must be a straggler for at least this many seconds and this many steps before it is evicted."""
-STACK_REQUEST = 0
+STACK_TRACE_REQUEST_ID = 0
 """The reserved request ID that makes a ``Diagnose`` message ask for a stack trace instead of a probe."""
 _ALERTING = (HealthState.STALLED, HealthState.DEGRADED)
 
@@ -87,7 +87,7 @@ class Deferral(Enum):
 
 
 @dataclass
-class _Probing:
+class _ProbeState:
     """The state of a job's probing in the current step. It is reset when the job's commit count changes."""
 
     commits: int = 0
@@ -115,9 +115,11 @@ class HealthMonitor:
         self._probes = Probes(outbox, count((epoch << 20) + 1).__next__)
         self._quarantines = Quarantines(options, members, self._probes, outbox)
         self._review = Review(options, self._quarantines, outbox)
-        self._probing: WeakKeyDictionary[Job, _Probing] = WeakKeyDictionary()
+        self._probing: WeakKeyDictionary[Job, _ProbeState] = WeakKeyDictionary()
 
-    def requested(self, job: Job, member: Member, participant: Participant, now: float) -> Participant:
+    def on_quorum_request(
+        self, job: Job, member: Member, participant: Participant, now: float
+    ) -> Participant:
         """Record a quorum request. Return it without its step report, which the other members do not need."""
         record, report = member.health, participant.report
         if report is not None:
@@ -129,15 +131,15 @@ class HealthMonitor:
         if is_new:
             record.asked_at = now
             if record.quarantine is not None and report is not None:
-                self._quarantines.note_trial(member, report)
-        job.saw_step(member, participant.step, now)
+                self._quarantines.record_trial_step(member, report)
+        job.record_step(member, participant.step, now)
         return participant
 
     def eligible(self, job: Job, now: float) -> list[Member]:
         """Return the live members that are not in quarantine, sorted by replica ID."""
         if not job.health.in_quarantine:
             return job.live()
-        self._quarantines.release_for_size(job, now)
+        self._quarantines.release_for_min_replicas(job, now)
         return [member for member in job.live() if member.health.quarantine is None]
 
     def admit(
@@ -146,7 +148,7 @@ class HealthMonitor:
         """Return the participants of the next quorum, or the reason why that quorum cannot form yet."""
         health = job.health
         members = [job.members[participant.replica_id] for participant in participants]
-        holder = only_holder(job, participants)
+        holder = sole_state_holder(job, participants)
         if holder is not None and holder.request is not None:
             self._quarantines.release(job, holder, "it holds the only up-to-date state", now)
             members = sorted([*members, holder], key=lambda member: member.replica_id)
@@ -158,8 +160,8 @@ class HealthMonitor:
             self._review.run(job, members, now)
             if in_quarantine(job) != quarantined:
                 return Deferral.MEMBERS_CHANGED
-        if now < health.form_at:
-            self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
+        if now < health.backoff_until:
+            self._timers.start(Timer.BACKOFF, job, now, health.backoff_until - now)
             return Deferral.BACKOFF
         if healers := [member for member in members if member.health.must_heal]:
             source_step = max([member.step for member in members if member not in healers], default=-1)
@@ -186,7 +188,7 @@ class HealthMonitor:
         batches = job.health.batches
         return Directive(batch_shift=batches.shift, bad_batches=tuple(batches.bad.values()))
 
-    def formed(self, job: Job, quorum: Quorum, now: float) -> None:
+    def on_quorum_formed(self, job: Job, quorum: Quorum, now: float) -> None:
         """Record a new quorum. Call this while each ``Member.answer`` still holds the previous quorum."""
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
@@ -196,11 +198,11 @@ class HealthMonitor:
             each.gave_up_step and each.step == step and job.members[each.replica_id].answer is last
             for each in quorum.participants
         )
-        health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
+        health.progress.on_quorum_formed(step, len(quorum.participants), now, after_failure=has_failed)
         incumbents = set(job.previous.members if job.previous else ())
         for member in [job.members[each.replica_id] for each in quorum.participants]:
             if (member.replica_id, member.incarnation) not in incumbents:
-                member.health.first_commit = health.progress.joined_at = health.progress.commits
+                member.health.commits_at_join = health.progress.commits_at_last_join = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():
                     # Healing replaces the state that caused the non-finite gradients, so reset their count.
@@ -223,22 +225,22 @@ class HealthMonitor:
         are blocked in a step that has failed elsewhere. That step is aborted so that they can join.
         """
         members = quorum_members(job)
-        if healing(job, members, now):
+        if healing_replicas(job, members, now):
             return True
         return not job.health.is_aborted and abort_if_failed(job, members, now, self._outbox)
 
     def check(self, jobs: Sequence[Job], now: float) -> None:
         """Update the health of these jobs. The lighthouse calls this twice per second."""
-        self._probes.repeat(now)
+        self._probes.retry_pending(now)
         for job in jobs:
             members = quorum_members(job)
             self._find_outliers(job, members, now)
             self._quarantines.check(job, now)
             self._check_data_path(job, members, now)
-            self._track(job, assess(job, now), now)
+            self._record_assessment(job, assess(job, now), now)
             evict_hung(job, members, self._members, now)
 
-    def refresh(self, job: Job, now: float) -> None:
+    def refresh_stragglers(self, job: Job, now: float) -> None:
         self._find_outliers(job, quorum_members(job), now)
 
     def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
@@ -254,7 +256,7 @@ class HealthMonitor:
         limit = self._options.quarantine_after
         blamed = nonfinite_blames({m.replica_id: m.nonfinite_steps for m in members}, limit)
         if self._options.evict_stragglers and found and len(times) == len(members):
-            limit_s = FACTOR_TO_RECOVER * median_low(times.values())
+            limit_s = SLOWDOWN_TO_RECOVER * median_low(times.values())
             for name in worth_evicting(times, found, progress.step_s or 0.0, len(members) - job.min_replicas):
                 since, commits = job.members[name].health.straggler_since
                 if (
@@ -275,25 +277,25 @@ class HealthMonitor:
         health, progress = job.health, job.health.progress
         if len(members) < 2 or health.quorum is None:
             return
-        probing = self._probing.setdefault(job, _Probing())
+        probing = self._probing.setdefault(job, _ProbeState())
         if probing.commits != progress.commits:
             probing.commits, probing.rounds, probing.next_at = progress.commits, 0, 0.0
             probing.failed = frozenset()
         if self._options.quarantine_after:
-            abort_if_cut(job, members, self._outbox)
-        is_transferring = bool(healing(job, members, now, TRANSFER_S))
+            abort_if_link_broken(job, members, self._outbox)
+        is_transferring = bool(healing_replicas(job, members, now, HEAL_COOLDOWN_S))
         if not is_transferring:
             abort_if_failed(job, members, now - BLOCKED_S, self._outbox)
             abort_if_drained(job, members, now, self._outbox)
         if probing.is_running or now < probing.next_at or probing.rounds >= PROBE_ROUNDS_MAX:
             return
-        if self._is_suspicious(job, members, now) and not is_transferring:
+        if self._should_probe(job, members, now) and not is_transferring:
             probing.is_running = True
             self._probes.start(
-                ring_pairs(members), partial(self._probed, job, members, progress.commits), now
+                ring_pairs(members), partial(self._on_probe_result, job, members, progress.commits), now
             )
 
-    def _is_suspicious(self, job: Job, members: Sequence[Member], now: float) -> bool:
+    def _should_probe(self, job: Job, members: Sequence[Member], now: float) -> bool:
         progress = job.health.progress
         failures = [member.health.report.failure for member in members if member.health.report]
         if progress.failed_in_a_row > 1 and Failure.LOCAL not in failures:
@@ -308,7 +310,7 @@ class HealthMonitor:
             OVERDUE_S, OVERDUE_STEP_TIMES * (progress.step_s or 0)
         )
 
-    def _probed(
+    def _on_probe_result(
         self, job: Job, probed: Sequence[Member], commits: int, failed: frozenset[Link] | None, now: float
     ) -> None:
         probing = self._probing[job]
@@ -320,16 +322,19 @@ class HealthMonitor:
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1
         if failed is not None:
-            job.health.failed_links, job.health.probed_commits = reliable(failed, probing.failed), commits
+            job.health.failed_links, job.health.probed_commits = (
+                confirmed_failures(failed, probing.failed),
+                commits,
+            )
             if failed and not job.health.failed_links:
                 probing.next_at = now
             probing.failed = failed
             if self._options.quarantine_after:
-                abort_if_cut(job, quorum_members(job), self._outbox)
+                abort_if_link_broken(job, quorum_members(job), self._outbox)
 
-    def _track(self, job: Job, assessment: Assessment, now: float) -> None:
+    def _record_assessment(self, job: Job, assessment: Assessment, now: float) -> None:
         health, progress, state = job.health, job.health.progress, assessment.state
-        if assessment.is_excused and health.checked_at is not None:
+        if assessment.pauses_stall_detection and health.checked_at is not None:
             progress.pause(now - health.checked_at, now)
         health.checked_at = now
         is_over = state is HealthState.FINISHED or not job.members
@@ -370,24 +375,24 @@ class HealthMonitor:
         member = job.members.get(name)
         if member is not None and member.health.report is not None:
             for slot in busy_ranks(member)[:1]:
-                self._outbox.send(slot.listener_peer, Diagnose(STACK_REQUEST, ()))
+                self._outbox.send(slot.listener_peer, Diagnose(STACK_TRACE_REQUEST_ID, ()))
 
-    def vitals(self, peer: bytes, vitals: Vitals, now: float) -> None:
+    def on_vitals(self, peer: bytes, vitals: Vitals, now: float) -> None:
         """Record a rank's health metrics, such as its compute time per step."""
         if (slot := self._members.by_token.get(vitals.token)) is not None:
             slot.compute_us, slot.nonfinite_steps = vitals.compute_us, vitals.nonfinite_steps
             slot.saved = (vitals.saved, now) if vitals.saved else None
 
-    def diagnosed(self, peer: bytes, diagnosis: Diagnosis, now: float) -> None:
+    def on_diagnosis(self, peer: bytes, diagnosis: Diagnosis, now: float) -> None:
         """Record a rank's probe result, or the stack trace that was requested during a stall."""
         slot = self._members.by_token.get(diagnosis.token)
         if slot is None or not slot.member.live:
             return
         stall = self._members.jobs[slot.member.job_id].health.stall
-        if diagnosis.number != STACK_REQUEST:
+        if diagnosis.number != STACK_TRACE_REQUEST_ID:
             self._probes.receive(slot, diagnosis, now)
         elif stall is not None:
-            stall.stack, stall.stack_of = diagnosis.stack, slot.member.replica_id
+            stall.stack, stall.stack_replica_id = diagnosis.stack, slot.member.replica_id
 
     def due_for_trial(self, job: Job, now: float) -> list[Member]:
         """Return the quarantined members that have waited long enough for their next trial step."""

@@ -14,20 +14,20 @@ from dataclasses import dataclass, field
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.health.attribution import Link
 from procguard.lighthouse.members import Member, Slot
-from procguard.wire.diagnosis_messages import PROBED_MAX, Diagnose, Diagnosis
+from procguard.wire.diagnosis_messages import PROBE_TARGETS_MAX, Diagnose, Diagnosis
 from procguard.wire.snapshot_messages import MemberState
 
 ROUND_TIMEOUT_S = 6.0
-_DISTANCES = (1, -1, 2, -2, 3, -3, 4, -4)
+_NEIGHBOR_OFFSETS = (1, -1, 2, -2, 3, -3, 4, -4)
 
-Finished = Callable[[frozenset[Link] | None, float], None]
+RoundCallback = Callable[[frozenset[Link] | None, float], None]
 """Called with the failed links (None if the round was inconclusive) and the current time."""
 
 
 @dataclass
 class _ProbeRound:
     members: set[Member]
-    finished: Finished
+    on_done: RoundCallback
     expires_at: float
     pending: dict[Slot, dict[str, str]] = field(default_factory=dict)
     """For each rank that has not answered yet, its probe targets as ``{address: replica ID}``."""
@@ -41,11 +41,13 @@ def can_probe(member: Member) -> bool:
 
 def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
     """Pair each member with up to four neighbors on each side, treating the list as a ring."""
-    pairs = [(a, members[(i + step) % len(members)]) for i, a in enumerate(members) for step in _DISTANCES]
+    pairs = [
+        (a, members[(i + step) % len(members)]) for i, a in enumerate(members) for step in _NEIGHBOR_OFFSETS
+    ]
     return [(a, b) for a, b in dict.fromkeys(pairs) if a is not b]
 
 
-def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozenset[Link]:
+def confirmed_failures(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozenset[Link]:
     """Return the failed links, without those that may have been caused by a transient outage.
 
     Ranks do not probe simultaneously, so an outage that begins or ends during a round can look like one bad
@@ -66,26 +68,26 @@ def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozens
 class Probes:
     """The running probe rounds of all jobs."""
 
-    def __init__(self, outbox: Outbox, numbers: Callable[[], int]) -> None:
+    def __init__(self, outbox: Outbox, next_round_id: Callable[[], int]) -> None:
         self._outbox = outbox
-        self._numbers = numbers
+        self._next_round_id = next_round_id
         self._rounds: dict[int, _ProbeRound] = {}
 
-    def start(self, pairs: Iterable[tuple[Member, Member]], finished: Finished, now: float) -> None:
+    def start(self, pairs: Iterable[tuple[Member, Member]], on_done: RoundCallback, now: float) -> None:
         """Start a round for these (source, target) pairs. Pairs that do not support probes are skipped."""
-        probe_round = _ProbeRound(set(), finished, now + ROUND_TIMEOUT_S)
+        probe_round = _ProbeRound(set(), on_done, now + ROUND_TIMEOUT_S)
         for source, target in pairs:
             if not (can_probe(source) and can_probe(target) and target.health.request):
                 continue
             probe_round.members |= {source, target}
             for slot, rank in zip(_ranks(source), target.health.request.ranks, strict=False):
                 peers = probe_round.pending.setdefault(slot, {})
-                if len(peers) < PROBED_MAX:
+                if len(peers) < PROBE_TARGETS_MAX:
                     peers[rank.handle] = target.replica_id
         if not probe_round.pending:
-            finished(frozenset(), now)
+            on_done(frozenset(), now)
             return
-        number = self._numbers()
+        number = self._next_round_id()
         self._rounds[number] = probe_round
         self._outbox.counters["data path probes"] += 1
         self._send(number, probe_round)
@@ -101,16 +103,16 @@ class Probes:
         if not probe_round.pending:
             del self._rounds[diagnosis.number]
             is_valid = all(member.state is MemberState.ALIVE for member in probe_round.members)
-            probe_round.finished(frozenset(probe_round.failed) if is_valid else None, now)
+            probe_round.on_done(frozenset(probe_round.failed) if is_valid else None, now)
 
-    def repeat(self, now: float) -> None:
+    def retry_pending(self, now: float) -> None:
         """Resend unanswered probe requests, and end the rounds that have timed out or lost a member."""
         for number, probe_round in list(self._rounds.items()):
             if now < probe_round.expires_at and all(member.live for member in probe_round.members):
                 self._send(number, probe_round)
             else:
                 del self._rounds[number]
-                probe_round.finished(None, now)
+                probe_round.on_done(None, now)
 
     def _send(self, number: int, probe_round: _ProbeRound) -> None:
         for slot, peers in probe_round.pending.items():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from procguard.system.progress import FIRST_STEPS, Pace
+from procguard.system.progress import WARMUP_STEPS, StepTimeEstimator
 from procguard.wire.snapshot_messages import ThroughputSample
 
 STALL_FLOOR_S = 10.0
@@ -71,9 +71,9 @@ class Progress:
     """
 
     def __init__(self, stall_timeout_s: float = 0.0) -> None:
-        self.step = self.commits = self.failed_steps = self.joined_at = 0
+        self.step = self.commits = self.failed_steps = self.commits_at_last_join = 0
         self.committed_at: float | None = None
-        self._fixed_s = stall_timeout_s
+        self._fixed_timeout_s = stall_timeout_s
         self._productive_s = self._available_s = 0.0
         self.end_run()
 
@@ -82,8 +82,8 @@ class Progress:
         self.has_committed = False
         self.failed_in_a_row = self.replicas = self.full_size = 0
         self._gap_start: float | None = None
-        self._is_disturbed = False
-        self.pace = Pace()
+        self._is_disrupted = False
+        self.pace = StepTimeEstimator()
         self.shared_delay_s = 0.0
 
     @property
@@ -96,7 +96,7 @@ class Progress:
         self.step, self.replicas, self.full_size = step, replicas, replicas
         self._gap_start = now
 
-    def formed(self, step: int, replicas: int, now: float, *, after_failure: bool) -> None:
+    def on_quorum_formed(self, step: int, replicas: int, now: float, *, after_failure: bool) -> None:
         """Record a new quorum that starts at ``step``, which may roll the job back."""
         self.step, self.replicas = step, replicas
         self.full_size = max(self.full_size, replicas)
@@ -105,33 +105,35 @@ class Progress:
         if after_failure:
             self.failed_steps += 1
             self.failed_in_a_row += 1
-            self._is_disturbed = True
+            self._is_disrupted = True
 
-    def disturb(self) -> None:
+    def mark_disrupted(self) -> None:
         """Exclude the current step from the step time estimate, and count its delay as lost time."""
-        self._is_disturbed = True
+        self._is_disrupted = True
 
     def pause(self, duration_s: float, now: float) -> None:
         """Exclude ``duration_s`` from the current step's time, for example for a state transfer."""
         if self._gap_start is not None:
             self._gap_start = min(now, self._gap_start + duration_s)
 
-    def saw(self, step: int, now: float) -> None:
+    def record_step(self, step: int, now: float) -> None:
         """Record that a replica in the current quorum has reached ``step``."""
         steps = step - self.step
         if steps <= 0 or self._gap_start is None:
             return
         gap_s = productive_s = now - self._gap_start
-        if self._is_disturbed or (gap_s > (self._fixed_s or STALL_FLOOR_S) and gap_s > self.stall_after_s):
+        if self._is_disrupted or (
+            gap_s > (self._fixed_timeout_s or STALL_FLOOR_S) and gap_s > self.stall_after_s
+        ):
             productive_s = min(gap_s, steps * (self.step_s or 0.0))
-        if not self._is_disturbed:
-            self.pace.observe(gap_s, steps, is_first=self.commits < self.joined_at + FIRST_STEPS)
+        if not self._is_disrupted:
+            self.pace.observe(gap_s, steps, is_warmup=self.commits < self.commits_at_last_join + WARMUP_STEPS)
         self._productive_s += productive_s * min(self.replicas, self.full_size)
         self._available_s += gap_s * self.full_size
         self.step, self.commits = step, self.commits + steps
         self._gap_start = self.committed_at = now
         self.shared_delay_s = 0.0
-        self.has_committed, self._is_disturbed, self.failed_in_a_row = True, False, 0
+        self.has_committed, self._is_disrupted, self.failed_in_a_row = True, False, 0
 
     @property
     def step_s(self) -> float | None:
@@ -141,11 +143,11 @@ class Progress:
     @property
     def stall_after_s(self) -> float:
         """The time without a commit after which the job counts as stalled."""
-        if self._fixed_s:
-            return self._fixed_s
+        if self._fixed_timeout_s:
+            return self._fixed_timeout_s
         if self.step_s is None:
             return WARM_UP_FLOOR_S if self.failed_steps else FIRST_STEP_S
-        return self.pace.limit_s(STALL_FLOOR_S if self.pace.steps >= FIRST_STEPS else WARM_UP_FLOOR_S)
+        return self.pace.timeout_s(STALL_FLOOR_S if self.pace.steps >= WARMUP_STEPS else WARM_UP_FLOOR_S)
 
     def gap_s(self, now: float) -> float:
         """Return the time since the last commit (or the first quorum, if there is none), excluding pauses."""
@@ -154,7 +156,7 @@ class Progress:
     def goodput(self, now: float) -> float | None:
         """Return the fraction of time spent on useful training, averaged over ``full_size`` replicas."""
         gap_s = self.gap_s(now)
-        lost_s = gap_s if self._is_disturbed or gap_s > self.stall_after_s else 0.0
+        lost_s = gap_s if self._is_disrupted or gap_s > self.stall_after_s else 0.0
         available_s = self._available_s + lost_s * self.full_size
         return min(1.0, self._productive_s / available_s) if self.commits and available_s > 0 else None
 

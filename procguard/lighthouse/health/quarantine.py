@@ -27,8 +27,8 @@ from procguard.lighthouse.health.probes import Probes
 from procguard.lighthouse.health.records import HealthOptions, Quarantine
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
-from procguard.system.text import span
-from procguard.wire.diagnosis_messages import PROBED_MAX
+from procguard.system.text import format_duration
+from procguard.wire.diagnosis_messages import PROBE_TARGETS_MAX
 from procguard.wire.messages import Failure, Participant, StepReport
 from procguard.wire.snapshot_messages import HealthIncidentKind
 
@@ -46,15 +46,15 @@ def mark_current(job: Job, members: Sequence[Member]) -> None:
     A member that was current stays current if it is only one step behind. This happens when a connection
     breaks mid-collective and only some members commit. The others can simply repeat the step.
     """
-    newest = max([_state(member) for member in members])
-    claimed = dict(job.previous.members) if job.claimed and job.previous else {}
+    newest = max([_state_version(member) for member in members])
+    claimed = dict(job.previous.members) if job.is_quorum_restored and job.previous else {}
     for member in members:
-        state = _state(member)
+        state = _state_version(member)
         was_current = member.health.is_current or claimed.get(member.replica_id) == member.incarnation
         member.health.is_current = state == newest or (was_current and state[0] == newest[0] - 1)
 
 
-def _state(member: Member) -> tuple[int, int]:
+def _state_version(member: Member) -> tuple[int, int]:
     request = member.health.request
     return (request.step, request.committed_in) if request else (0, 0)
 
@@ -83,7 +83,7 @@ def in_quarantine(job: Job) -> list[Member]:
     return members
 
 
-def cleared_by(job: Job, name: str) -> list[Member]:
+def quarantined_because_of(job: Job, name: str) -> list[Member]:
     """Return the quarantined members whose only fault is a bad link to the replica ``name``.
 
     A bad link between A and B can be blamed on either end. If A is quarantined and B then fails to reach C
@@ -97,14 +97,17 @@ def cleared_by(job: Job, name: str) -> list[Member]:
     ]
 
 
-def explain(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+def assign_blame(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return the members to blame for a failed step, based on their reports and on known bad links."""
-    cleared = {member.replica_id: cleared_by(job, member.replica_id) for member in members}
+    cleared = {member.replica_id: quarantined_because_of(job, member.replica_id) for member in members}
     # In a tie, blame the member whose bad links got the most peers quarantined.
     names = sorted(cleared, key=lambda name: len(cleared[name]))
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(
-        reports, names, [link for link in job.health.cut if set(link) <= set(names)], _names(current)
+        reports,
+        names,
+        [link for link in job.health.current_failed_links if set(link) <= set(names)],
+        _names(current),
     )
 
 
@@ -122,7 +125,7 @@ class Quarantines:
         for member in [member for member in members if member.replica_id in blamed]:
             name, blame = member.replica_id, blamed[member.replica_id]
             others = [other for other in members if other is not member]
-            cleared = cleared_by(job, name) if blame.fault is Fault.UNREACHABLE else []
+            cleared = quarantined_because_of(job, name) if blame.fault is Fault.UNREACHABLE else []
             if can_continue(job, [*others, *cleared]):
                 self._quarantine(job, member, blame._replace(peers=(*blame.peers, *_names(cleared))), now)
                 members = others
@@ -162,11 +165,12 @@ class Quarantines:
         strikes = quarantine.strikes if is_first_period else record.strikes
         doublings = min(record.strikes, self._options.quarantine_probes) - 1
         quarantine.probe_at = now + min(quarantine.backoff_s * 2**doublings, BACKOFF_S_MAX)
-        if strikes > self._options.quarantine_probes and _is_superseded(job, member):
+        if strikes > self._options.quarantine_probes and _is_expendable(job, member):
             quarantine.is_final = True
             text = (
-                f"Replica {member.replica_id} still fails after {span(now - quarantine.incident.began_at)} "
-                f"in quarantine and must exit: {quarantine.blame.reason}"
+                f"Replica {member.replica_id} still fails after "
+                f"{format_duration(now - quarantine.incident.began_at)} in quarantine and must exit: "
+                f"{quarantine.blame.reason}"
             )
             self._outbox.log(text, job.job_id, member.replica_id, logging.WARNING)
 
@@ -182,12 +186,12 @@ class Quarantines:
         record.errors = 0
         if quarantine.blame.fault is not Fault.ERROR:
             record.score = self._options.quarantine_after - 1
-        self._members.changed(job.job_id)
+        self._members.mark_changed(job.job_id)
         text = f"Replica {member.replica_id} is readmitted: {why}"
         step = job.health.progress.step
         self._outbox.alert("replica_readmitted", text, job.job_id, member.replica_id, step, logging.INFO)
 
-    def release_for_size(self, job: Job, now: float) -> None:
+    def release_for_min_replicas(self, job: Job, now: float) -> None:
         """Readmit members if the job would otherwise have fewer than ``min_replicas``."""
         members = in_quarantine(job)
         if not members:
@@ -197,12 +201,12 @@ class Quarantines:
             # No healthy member has requested a quorum, so the job may be finishing. Readmit no one yet.
             return
         missing = max(1, job.min_replicas) - len(others)
-        candidates = [m for m in members if not _is_final(m) and not _has_finished_without(job, m)]
+        candidates = [m for m in members if not _must_exit(m) and not _has_finished_without(job, m)]
         if 0 < missing <= len(candidates):
             for member in sorted(candidates, key=lambda member: member.health.strikes)[:missing]:
                 self.release(job, member, "the job has too few replicas without it", now)
 
-    def note_trial(self, member: Member, report: StepReport) -> None:
+    def record_trial_step(self, member: Member, report: StepReport) -> None:
         quarantine = member.health.quarantine
         assert quarantine is not None
         limit_s = quarantine.blame.compute_limit_s
@@ -219,7 +223,7 @@ class Quarantines:
             if quarantine.is_final or quarantine.is_probing or now < quarantine.probe_at:
                 continue
             can_compute = quarantine.blame.fault is Fault.ERROR and quarantine.has_passed_trial
-            if quarantine.trial_failed and not can_compute and self._may_be_corrupt(job, member):
+            if quarantine.trial_failed and not can_compute and self._should_try_healing(job, member):
                 member.health.has_healed_for_errors |= quarantine.blame.fault is Fault.ERROR
                 self.release(job, member, "it loads a peer's state, in case its own is corrupt", now)
             elif quarantine.trial_failed and not can_compute:
@@ -227,11 +231,11 @@ class Quarantines:
             elif can_compute or quarantine.clean_steps >= CLEAN_STEPS_MIN:
                 quarantine.is_probing = True
                 peers = sorted(quorum_members(job), key=lambda m: m.replica_id not in quarantine.blame.peers)
-                peers = [peer for peer in peers if peer is not member][:PROBED_MAX]
+                peers = [peer for peer in peers if peer is not member][:PROBE_TARGETS_MAX]
                 pairs = [pair for peer in peers for pair in ((member, peer), (peer, member))]
-                self._probes.start(pairs, partial(self._probed, job, member, quarantine), now)
+                self._probes.start(pairs, partial(self._on_probe_result, job, member, quarantine), now)
 
-    def _may_be_corrupt(self, job: Job, member: Member) -> bool:
+    def _should_try_healing(self, job: Job, member: Member) -> bool:
         """Return whether a member whose trial steps fail should be readmitted so that it can heal.
 
         Trial steps use the member's own state, so they can never succeed if that state is corrupt.
@@ -246,11 +250,11 @@ class Quarantines:
         if quarantine.blame.fault is Fault.ERROR:
             is_nonfinite = member.health.report is not None and member.health.report.nonfinite_steps > 0
             is_due = is_nonfinite or quarantine.strikes >= self._options.quarantine_probes
-            return is_due and not member.health.has_healed_for_errors and _has_source(job, member)
+            return is_due and not member.health.has_healed_for_errors and _has_peer_ahead(job, member)
         is_due = member.health.strikes <= self._options.quarantine_probes
-        return quarantine.blame.fault is Fault.NONFINITE and is_due and _has_source(job, member)
+        return quarantine.blame.fault is Fault.NONFINITE and is_due and _has_peer_ahead(job, member)
 
-    def _probed(
+    def _on_probe_result(
         self, job: Job, member: Member, quarantine: Quarantine, failed: frozenset[Link] | None, now: float
     ) -> None:
         quarantine.is_probing = False
@@ -275,21 +279,21 @@ class Quarantines:
                 member.health.score = member.health.strikes = 0
 
 
-def only_holder(job: Job, participants: Sequence[Participant]) -> Member | None:
+def sole_state_holder(job: Job, participants: Sequence[Participant]) -> Member | None:
     """Return a quarantined member whose state is newer than that of all these participants, if any."""
     members = [job.members[participant.replica_id] for participant in participants]
-    quarantined = [member for member in in_quarantine(job) if not _is_final(member)]
+    quarantined = [member for member in in_quarantine(job) if not _must_exit(member)]
     mark_current(job, [*members, *quarantined])
     if any(member.health.is_current for member in members):
         return None
-    return max(quarantined, key=_state)
+    return max(quarantined, key=_state_version)
 
 
 def _names(members: Sequence[Member]) -> list[str]:
     return [member.replica_id for member in members]
 
 
-def _is_final(member: Member) -> bool:
+def _must_exit(member: Member) -> bool:
     return member.health.quarantine is not None and member.health.quarantine.is_final
 
 
@@ -303,10 +307,10 @@ def _has_finished_without(job: Job, member: Member) -> bool:
     return is_over and any(left_gracefully(other) and other.step > member.step for other in others)
 
 
-def _has_source(job: Job, member: Member) -> bool:
+def _has_peer_ahead(job: Job, member: Member) -> bool:
     return any(m.health.quarantine is None and m.step > member.step for m in job.live())
 
 
-def _is_superseded(job: Job, member: Member) -> bool:
+def _is_expendable(job: Job, member: Member) -> bool:
     """Return whether the job no longer needs the state of ``member``."""
-    return _has_source(job, member) or _has_finished_without(job, member)
+    return _has_peer_ahead(job, member) or _has_finished_without(job, member)

@@ -106,7 +106,7 @@ class MemberHealth:
     """Extra errors tolerated beyond ``quarantine_after``, because the member has recovered before."""
     is_at_fault: bool = False
     """Whether the member itself, rather than its training data, is known to cause its errors."""
-    missed: tuple[int, StepReport] | None = None
+    missed_quorum: tuple[int, StepReport] | None = None
     """Set if a peer timed out in a step and the next quorum formed without this member.
 
     Holds the ID of the quorum in which the timeout occurred, and the peer's step report.
@@ -129,7 +129,7 @@ class MemberHealth:
     """The time and the job's commit count when the member became a straggler."""
     eviction: Blame | None = None
     """If set, the member will be quarantined for this reason when the next quorum forms."""
-    first_commit: float = -inf
+    commits_at_join: float = -inf
     """The job's commit count when the member joined its first quorum, or ``-inf`` if unknown."""
     first_steps_s: float = FIRST_STEPS_S
     """The minimum hang timeout for the member's warm-up steps. It doubles if the member exceeds it.
@@ -149,7 +149,7 @@ class Stall:
     This excludes any recovery that was still in progress.
     """
     stack: str = ""
-    stack_of: str = ""
+    stack_replica_id: str = ""
 
 
 @dataclass(eq=False)
@@ -170,7 +170,7 @@ class JobHealth:
     """Whether the members of ``quorum`` were told to abort because one of them failed the step."""
     reviewed_commits: int = 0
     """The job's commit count when step reports were last checked."""
-    form_at: float = -inf
+    backoff_until: float = -inf
     """No quorum forms before this time. Used to back off while steps keep failing."""
     failure: str = ""
     """The cause of the most recent failed step."""
@@ -195,6 +195,6 @@ class JobHealth:
         return incident
 
     @property
-    def cut(self) -> frozenset[Link]:
+    def current_failed_links(self) -> frozenset[Link]:
         """``failed_links``, or an empty set if the job has committed a step since they were probed."""
         return self.failed_links if self.probed_commits == self.progress.commits else frozenset()

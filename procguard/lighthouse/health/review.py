@@ -15,8 +15,8 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from procguard.lighthouse.events import Outbox
-from procguard.lighthouse.health.attribution import Blame, Fault, late, named
-from procguard.lighthouse.health.quarantine import Quarantines, explain
+from procguard.lighthouse.health.attribution import Blame, Fault, blame_late, format_replicas
+from procguard.lighthouse.health.quarantine import Quarantines, assign_blame
 from procguard.lighthouse.health.records import HealthOptions, MemberHealth
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.messages import Failure, StepReport
@@ -24,9 +24,9 @@ from procguard.wire.snapshot_messages import HealthIncidentKind
 
 CREDIT_PER_COMMIT = 0.25
 EXTRA_ERRORS_MAX = 100
-BACKOFF_AFTER = 3
+BACKOFF_AFTER_FAILURES = 3
 BACKOFF_FIRST_S = 0.05
-BACKOFF_LAST_S = 1.0
+BACKOFF_MAX_S = 1.0
 """Must stay below 2 seconds, because a client reconnects if it gets no reply for that long."""
 _NO_STEP = StepReport()
 
@@ -55,28 +55,28 @@ class Review:
         """Quarantine members that keep failing. Call this once before each quorum, with its ``members``."""
         health, last = job.health, job.health.quorum
         assert last is not None
-        returned = [member for member in members if member.answer is last]
-        self._credit_commits(job, returned)
+        survivors = [member for member in members if member.answer is last]
+        self._credit_commits(job, survivors)
         reports = {  # ignore stale reports from earlier quorums
             member.replica_id: report if report.quorum == last.quorum_id.packed else _NO_STEP
-            for member in returned
+            for member in survivors
             if (report := member.health.report) is not None
         }
-        blamed = {m.replica_id: m.health.eviction for m in returned if m.health.eviction is not None}
+        blamed = {m.replica_id: m.health.eviction for m in survivors if m.health.eviction is not None}
         if any(report.nonfinite_steps for report in reports.values()):
             blamed |= nonfinite_blames({n: r.nonfinite_steps for n, r in reports.items()}, self._limit)
-        if health.cut or any(report.failure for report in reports.values()):
-            blamed |= self._failed_step(job, returned, reports, now)
-        blamed |= self._late_arrivals(members)
+        if health.current_failed_links or any(report.failure for report in reports.values()):
+            blamed |= self._score_failed_step(job, survivors, reports, now)
+        blamed |= self._score_late_arrivals(members)
         for member in members:
             member.health.eviction = None
         health.failed_links = frozenset()
         remaining = self._quarantines.impose(job, members, blamed, now) if blamed and self._limit else members
         failures = {report.failure for report in reports.values()}
         fails_quickly = Failure.LOCAL in failures or failures == {Failure.PEER}
-        repeats = health.progress.failed_in_a_row - BACKOFF_AFTER
-        if fails_quickly and repeats >= 0 and len(remaining) == len(returned) == len(last.participants):
-            health.form_at = now + min(BACKOFF_LAST_S, BACKOFF_FIRST_S * 2 ** min(repeats, 10))
+        repeats = health.progress.failed_in_a_row - BACKOFF_AFTER_FAILURES
+        if fails_quickly and repeats >= 0 and len(remaining) == len(survivors) == len(last.participants):
+            health.backoff_until = now + min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2 ** min(repeats, 10))
 
     def _credit_commits(self, job: Job, members: Sequence[Member]) -> None:
         health = job.health
@@ -86,7 +86,7 @@ class Review:
         )
         if not commits:
             return
-        at_fault = health.batches.committed()
+        at_fault = health.batches.on_commit()
         assert health.quorum is not None
         first_step = max([participant.step for participant in health.quorum.participants])
         for member in members:
@@ -109,22 +109,22 @@ class Review:
         record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
         record.errors, record.has_healed_for_errors = 0, False
 
-    def _late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
+    def _score_late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
         """Blame members that missed a quorum because they were slow, and return those to quarantine."""
         over_limit = {}
         for member in members:
             record = member.health
-            missed, record.missed = record.missed, None
+            missed, record.missed_quorum = record.missed_quorum, None
             if missed is None or record.report is None or record.report.quorum != missed[0]:
                 continue
-            blame = late({"": missed[1], member.replica_id: record.report}).get(member.replica_id)
+            blame = blame_late({"": missed[1], member.replica_id: record.report}).get(member.replica_id)
             record.score += blame is not None
             if blame is not None and record.score >= self._limit:
                 over_limit[member.replica_id] = blame
         return over_limit
 
-    def _failed_step(
-        self, job: Job, returned: Sequence[Member], reports: Mapping[str, StepReport], now: float
+    def _score_failed_step(
+        self, job: Job, survivors: Sequence[Member], reports: Mapping[str, StepReport], now: float
     ) -> dict[str, Blame]:
         """Assign blame for a failed step, and return the members to quarantine.
 
@@ -132,20 +132,20 @@ class Review:
         """
         last = job.health.quorum
         assert last is not None
-        excused = self._review_batches(job, reports, can_rotate=len(reports) == len(returned), now=now)
-        blamed = explain(job, returned, reports)
+        excused = self._review_batches(job, reports, can_rotate=len(reports) == len(survivors), now=now)
+        blamed = assign_blame(job, survivors, reports)
         # If a member dropped out, its peers are bound to fail, so blame them only for local errors.
-        if len(returned) < len(last.participants):
+        if len(survivors) < len(last.participants):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
-                    member.health.missed = last.quorum_id.packed, waiter
+                    member.health.missed_quorum = last.quorum_id.packed, waiter
         # If any member healed (loaded a peer's state), the source of that state works. Other heals may have
         # failed only because the source was busy, so do not blame those members.
-        if _any_member_has_healed(job, returned):
+        if _any_member_has_healed(job, survivors):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
-        self._describe(job, reports, blamed, now)
+        self._record_failure_cause(job, reports, blamed, now)
         over_limit = {}
         for name, blame in blamed.items():
             record = job.members[name].health
@@ -183,7 +183,7 @@ class Review:
                 )
         return {name for name, report in reports.items() if report.batch in job.health.batches.bad}
 
-    def _describe(
+    def _record_failure_cause(
         self, job: Job, reports: Mapping[str, StepReport], blamed: Mapping[str, Blame], now: float
     ) -> None:
         health = job.health
@@ -192,20 +192,20 @@ class Review:
         if bad := [bad.text for bad in health.batches.bad.values() if bad.is_certain]:
             health.failure = bad[0]
         elif blamed:
-            health.failure = f"{named(sorted(blamed))}: {blamed[min(blamed)].reason}"
+            health.failure = f"{format_replicas(sorted(blamed))}: {blamed[min(blamed)].reason}"
         elif worst is not None:
             health.failure = f"all replicas fail with {worst.error}" if is_shared else worst.error
         if is_shared:
             self._quarantines.release_for_shared_error(job, now)
-        if health.progress.failed_in_a_row == BACKOFF_AFTER:
+        if health.progress.failed_in_a_row == BACKOFF_AFTER_FAILURES:
             text = f"Steps of job {job.job_id} keep failing: {health.failure}"
             self._outbox.log(text, job.job_id, level=logging.WARNING)
 
 
-def _any_member_has_healed(job: Job, returned: Sequence[Member]) -> bool:
+def _any_member_has_healed(job: Job, survivors: Sequence[Member]) -> bool:
     last = job.health.quorum
     assert last is not None
     start = max([participant.step for participant in last.participants])
     behind = {participant.replica_id for participant in last.participants if participant.step < start}
-    reports = [member.health.report for member in returned if member.replica_id in behind or not start]
+    reports = [member.health.report for member in survivors if member.replica_id in behind or not start]
     return any(report is not None and report.has_healed for report in reports)

@@ -7,8 +7,8 @@ from statistics import median_low
 
 from procguard.wire.snapshot_messages import StragglerView
 
-FACTOR_MIN = 1.25
-FACTOR_TO_RECOVER = 1.15
+SLOWDOWN_MIN = 1.25
+SLOWDOWN_TO_RECOVER = 1.15
 EXCESS_S_MIN = 0.002
 """A straggler must be at least this much slower than the median. Smaller differences are noise."""
 COST_MIN = 0.02
@@ -17,7 +17,7 @@ SPEEDUP_MIN = 1.1
 
 
 def find_stragglers(
-    compute_s: Mapping[str, float], step_s: float, known: Collection[str] = ()
+    compute_s: Mapping[str, float], step_s: float, current_stragglers: Collection[str] = ()
 ) -> dict[str, StragglerView]:
     """Return the stragglers, given each replica's compute time per step.
 
@@ -31,14 +31,14 @@ def find_stragglers(
     for name, seconds in compute_s.items():
         factor, excess_s = seconds / usual_s, seconds - usual_s
         cost = excess_s / max(step_s, seconds)
-        is_slow = factor >= (FACTOR_TO_RECOVER if name in known else FACTOR_MIN)
+        is_slow = factor >= (SLOWDOWN_TO_RECOVER if name in current_stragglers else SLOWDOWN_MIN)
         if is_slow and excess_s >= EXCESS_S_MIN and cost >= COST_MIN:
             found[name] = StragglerView(factor, cost)
     return found
 
 
 def worth_evicting(
-    compute_s: Mapping[str, float], stragglers: Collection[str], step_s: float, evictable: int
+    compute_s: Mapping[str, float], stragglers: Collection[str], step_s: float, max_evictions: int
 ) -> list[str]:
     """Return the stragglers to evict to maximize throughput, or none if the gain is below ``SPEEDUP_MIN``."""
     slowest_first = sorted(compute_s, key=compute_s.__getitem__, reverse=True)
@@ -48,5 +48,5 @@ def worth_evicting(
     def rate(evicted: int) -> float:
         return (len(compute_s) - evicted) / (compute_s[slowest_first[evicted]] + overhead_s)
 
-    best = max(range(min(len(stragglers), max(0, evictable)) + 1), key=rate)
+    best = max(range(min(len(stragglers), max(0, max_evictions)) + 1), key=rate)
     return slowest_first[:best] if rate(best) >= SPEEDUP_MIN * rate(0) else []

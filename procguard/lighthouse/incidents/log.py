@@ -30,7 +30,7 @@ from procguard.wire.snapshot_messages import CostView, IncidentView
 
 INCIDENTS_MAX = 200
 """The number of incidents kept per job. Older incidents still count toward the job's totals."""
-KEPT_S = 86400.0
+RETENTION_S = 86400.0
 """How long the lighthouse remembers a job that has no members, measured from its last failure."""
 TEXT_MAX = 500
 """Failure messages are truncated to this length, because every status reply includes all incidents."""
@@ -46,11 +46,11 @@ class Incident:
     notified_at: float
     silent_s: float
     """The time from the member's last heartbeat to the notification."""
-    told_count: int
-    costs: bool
+    notified_ranks: int
+    was_in_quorum: bool
     """Whether the member was in the last quorum. If not, no loss is charged to this incident."""
     quorum_at: float | None = None
-    done_before: int = 0
+    executed_at_quorum: int = 0
     """The job's count of executed steps when the first quorum after this incident formed."""
     step_at: float | None = None
     """When the job first committed a step in a quorum that formed after the incident."""
@@ -73,17 +73,17 @@ class Incident:
             self.hosts,
             now - self.notified_at,
             self.silent_s,
-            self.told_count,
-            self._after(self.quorum_at),
-            self._after(self.step_at),
+            self.notified_ranks,
+            self._since_notification(self.quorum_at),
+            self._since_notification(self.step_at),
             self.next_step,
             self.steps_lost,
             self.seconds_lost + pending_s,
-            self._after(self.healed_at),
+            self._since_notification(self.healed_at),
             self.healed_steps,
         )
 
-    def _after(self, at: float | None) -> float | None:
+    def _since_notification(self, at: float | None) -> float | None:
         return None if at is None else at - self.notified_at
 
 
@@ -104,130 +104,138 @@ class IncidentLog:
 
         self._quorum: Quorum | None = None
         """The last quorum that this lighthouse formed."""
-        self._claim: QuorumClaim | None = None
-        self._members: frozenset[tuple[str, Incarnation]] = frozenset()
-        self._first_step = 0
-        self._steps = 0
-        self._done = self._first_done = 0
+        self._cached_quorum: QuorumClaim | None = None
+        self._cached_quorum_members: frozenset[tuple[str, Incarnation]] = frozenset()
+        self._quorum_start_step = 0
+        self._committed_step = 0
+        self._executed_steps = self._executed_at_quorum = 0
         """Steps executed so far. Unlike ``_committed_step``, this count does not decrease on a rollback."""
         self._progress_at = 0.0
         """When the last step was reported or the last quorum formed."""
-        self._asked_at: float | None = None
+        self._requested_at: float | None = None
         """When a member last requested a new quorum after a successful step."""
         self._discarded_step: int | None = None
         """The highest step that was discarded in the last quorum, if any."""
 
-        self._since: float | None = None
+        self._run_started_at: float | None = None
         """When the current run started, or None between runs."""
         self._empty_since: float | None = None
         """When the job lost its last member."""
-        self._observed_s = 0.0
+        self._earlier_runs_s = 0.0
         self._times = StepTimes()
 
     # --- events
 
-    def ended(
+    def record_incident(
         self,
         notice: Notice,
-        last: QuorumClaim | None,
+        last_quorum: QuorumClaim | None,
         now: float,
         *,
         silent_s: float = 0.0,
-        told_count: int = 0,
+        notified_ranks: int = 0,
         hosts: tuple[str, ...] = (),
     ) -> None:
         """Open an incident for the failure or departure that ``notice`` announces."""
-        was_in = self._was_in(notice, last)
+        was_in = self._was_in_quorum(notice, last_quorum)
         if notice.left:
             self._departures += 1
             if was_in:
-                self._stepped(notice.replica_id, notice.step, now)
+                self._record_commit(notice.replica_id, notice.step, now)
         else:
             self._failures += 1
         notice = notice._replace(cause=notice.cause._replace(text=notice.cause.text[:TEXT_MAX]))
         number = self._failures + self._departures
-        incident = Incident(number, notice, hosts, now, silent_s, told_count, was_in)
+        incident = Incident(number, notice, hosts, now, silent_s, notified_ranks, was_in)
         self._incidents.append(incident)
         self._open.append(incident)
         self._unhealed.setdefault(notice.replica_id, []).append(incident)
         if len(self._incidents) > INCIDENTS_MAX:
             self._drop(self._incidents.popleft())
 
-    def all_ended(self, gracefully: bool, now: float) -> None:
+    def record_no_members(self, gracefully: bool, now: float) -> None:
         """Record that the last member is gone. If it left gracefully, this ends the run."""
         if self._empty_since is None:
             self._empty_since = now
-        if gracefully and self._since is not None:
-            self._observed_s = self._observed(now)
-            self._since = self._quorum = self._asked_at = None
-            self._steps = 0
+        if gracefully and self._run_started_at is not None:
+            self._earlier_runs_s = self._observed(now)
+            self._run_started_at = self._quorum = self._requested_at = None
+            self._committed_step = 0
             self._open.clear()
             self._unhealed.clear()
 
-    def stepped(self, replica_id: str, step: int, answer: Quorum | None, now: float) -> None:
-        if (step > self._steps or self._unhealed) and answer is self._quorum:
-            self._stepped(replica_id, step, now)
+    def record_heartbeat(self, replica_id: str, step: int, sender_quorum: Quorum | None, now: float) -> None:
+        if (step > self._committed_step or self._unhealed) and sender_quorum is self._quorum:
+            self._record_commit(replica_id, step, now)
 
-    def requested(self, participant: Participant, answer: Quorum | None, now: float) -> None:
-        if answer is not self._quorum:
+    def record_request(self, participant: Participant, sender_quorum: Quorum | None, now: float) -> None:
+        if sender_quorum is not self._quorum:
             return
         if participant.gave_up_step:
-            if participant.step >= self._first_step:  # a member that was still healing loses no step
+            if participant.step >= self._quorum_start_step:  # a member that was still healing loses no step
                 self._discarded_step = max(participant.step, self._discarded_step or 0)
-        elif participant.step > self._first_step:
-            self._stepped(participant.replica_id, participant.step, now)
-            self._asked_at = now
+        elif participant.step > self._quorum_start_step:
+            self._record_commit(participant.replica_id, participant.step, now)
+            self._requested_at = now
 
-    def formed(self, quorum: Quorum, now: float) -> None:
+    def record_quorum(self, quorum: Quorum, now: float) -> None:
         """Record a quorum, whether or not its members have changed."""
         step = max([participant.step for participant in quorum.participants])
-        if self._since is None:
-            self._since, self._times = now, StepTimes()
+        if self._run_started_at is None:
+            self._run_started_at, self._times = now, StepTimes()
         self._empty_since = None
         if self._open:
             self._charge(step, now)
-        if step < self._steps:
+        if step < self._committed_step:
             self._times.roll_back(step)
-        self._done += max(0, step - self._steps)
+        self._executed_steps += max(0, step - self._committed_step)
         for incident in self._open:
             if incident.quorum_at is None:
-                incident.quorum_at, incident.done_before = now, self._done
-        self._quorum, self._first_step, self._steps, self._first_done = quorum, step, step, self._done
-        self._progress_at, self._asked_at, self._discarded_step = now, None, None
-        self._times.note(step, self._productive_s(now))
+                incident.quorum_at, incident.executed_at_quorum = now, self._executed_steps
+        self._quorum, self._quorum_start_step, self._committed_step, self._executed_at_quorum = (
+            quorum,
+            step,
+            step,
+            self._executed_steps,
+        )
+        self._progress_at, self._requested_at, self._discarded_step = now, None, None
+        self._times.record(step, self._productive_s(now))
 
-    def _was_in(self, notice: Notice, last: QuorumClaim | None) -> bool:
-        if last is not self._claim:
-            self._claim, self._members = last, frozenset(last.members if last else ())
-        return (notice.replica_id, notice.incarnation) in self._members
+    def _was_in_quorum(self, notice: Notice, last_quorum: QuorumClaim | None) -> bool:
+        if last_quorum is not self._cached_quorum:
+            self._cached_quorum, self._cached_quorum_members = (
+                last_quorum,
+                frozenset(last_quorum.members if last_quorum else ()),
+            )
+        return (notice.replica_id, notice.incarnation) in self._cached_quorum_members
 
-    def _stepped(self, replica_id: str, step: int, now: float) -> None:
-        if step > self._steps:
+    def _record_commit(self, replica_id: str, step: int, now: float) -> None:
+        if step > self._committed_step:
             # After a lighthouse restart, a run starts with reported steps instead of a quorum.
-            if self._since is None and self._steps:
-                self._since = now
-            self._done += step - self._steps
-            self._steps, self._progress_at = step, now
-            self._times.note(step, self._productive_s(now))
-        if self._quorum is None or step <= self._first_step:
+            if self._run_started_at is None and self._committed_step:
+                self._run_started_at = now
+            self._executed_steps += step - self._committed_step
+            self._committed_step, self._progress_at = step, now
+            self._times.record(step, self._productive_s(now))
+        if self._quorum is None or step <= self._quorum_start_step:
             return
         for incident in self._unhealed.pop(replica_id, ()):
             incident.healed_at = now
-            incident.healed_steps = self._first_done + 1 - incident.done_before
+            incident.healed_steps = self._executed_at_quorum + 1 - incident.executed_at_quorum
         for incident in self._open:
             if incident.quorum_at is not None:
-                incident.step_at, incident.next_step = now, self._first_step + 1
+                incident.step_at, incident.next_step = now, self._quorum_start_step + 1
         self._open = [incident for incident in self._open if incident.step_at is None]
 
     # --- cost accounting
 
     def _charge(self, step: int, now: float) -> None:
         """Charge recent losses to the open incidents when a new quorum starts at ``step``."""
-        charged = [incident for incident in self._open if incident.costs]
+        charged = [incident for incident in self._open if incident.was_in_quorum]
         if not charged:
             return
-        steps = max(int(self._discarded_step is not None), self._steps - step)
-        if step < self._steps:
+        steps = max(int(self._discarded_step is not None), self._committed_step - step)
+        if step < self._committed_step:
             seconds = self._productive_s(now) - self._times.seconds_at(step)
         # All replicas discarded the step.
         elif self._discarded_step == step:
@@ -242,13 +250,17 @@ class IncidentLog:
 
     def _idle_s(self, now: float) -> float:
         """Return how long the members have been without a usable quorum."""
-        return self._clock(now) - (self._progress_at if self._asked_at is None else self._asked_at)
+        return self._last_active_at(now) - (
+            self._progress_at if self._requested_at is None else self._requested_at
+        )
 
-    def _clock(self, now: float) -> float:
+    def _last_active_at(self, now: float) -> float:
         return now if self._empty_since is None else self._empty_since
 
     def _observed(self, now: float) -> float:
-        return self._observed_s + (0.0 if self._since is None else self._clock(now) - self._since)
+        return self._earlier_runs_s + (
+            0.0 if self._run_started_at is None else self._last_active_at(now) - self._run_started_at
+        )
 
     def _productive_s(self, now: float) -> float:
         """Return the observed time minus the time that is known to be lost."""
@@ -267,12 +279,14 @@ class IncidentLog:
 
     def observed_s(self, at: float) -> float:
         """Return the job's observed time as of ``at``, which must be within the current run."""
-        return self._observed_s + (0.0 if self._since is None else min(at, self._clock(at)) - self._since)
+        return self._earlier_runs_s + (
+            0.0 if self._run_started_at is None else min(at, self._last_active_at(at)) - self._run_started_at
+        )
 
     def is_worth_keeping(self, now: float) -> bool:
         """Return whether the job has trained and had a recent failure, so that its log should be kept."""
         failed_at = [incident.notified_at for incident in self._incidents if not incident.notice.left]
-        return self._observed_s > 0 and bool(failed_at) and now - failed_at[-1] < KEPT_S
+        return self._earlier_runs_s > 0 and bool(failed_at) and now - failed_at[-1] < RETENTION_S
 
     def views(self, now: float) -> tuple[IncidentView, ...]:
         """Return the incidents, newest first."""
@@ -282,7 +296,7 @@ class IncidentLog:
 
     def _pending_s(self, incident: Incident, now: float) -> float:
         """Return how long the job has waited for a quorum since ``incident``, or 0 once one has formed."""
-        waits = incident.costs and incident.quorum_at is None and incident in self._open
+        waits = incident.was_in_quorum and incident.quorum_at is None and incident in self._open
         return self._idle_s(now) if waits else 0.0
 
     def cost(self, now: float) -> CostView:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
-MARKS_MAX = 1_000
+SAMPLES_MAX = 1_000
 
 
 class StepTimes:
@@ -21,14 +21,14 @@ class StepTimes:
         self._stride = 1
         self._last = (0, 0.0)
 
-    def note(self, step: int, seconds: float) -> None:
+    def record(self, step: int, seconds: float) -> None:
         """Record that the first ``step`` steps took ``seconds`` in total."""
         self._last = step, seconds
         if self._steps and step < self._steps[-1] + self._stride:
             return
         self._steps.append(step)
         self._seconds.append(seconds)
-        if len(self._steps) > MARKS_MAX:
+        if len(self._steps) > SAMPLES_MAX:
             self._steps, self._seconds = self._steps[::2], self._seconds[::2]
             self._stride *= 2
 

@@ -17,7 +17,7 @@ from procguard.wire.snapshot_messages import MemberState
 
 LAUNCHER_SILENCE_S = 15.0
 """If a launcher sends no report for this long, its replica groups no longer count as running."""
-SUSPICION_S = 600.0
+UNRESPONSIVE_GRACE_S = 600.0
 """How long to wait for an unresponsive replica or launcher, which may only be paused or disconnected."""
 
 
@@ -55,7 +55,7 @@ class Launch:
         self.synced: set[Member] = set()
         self.synced_at_finish: set[Member] = set()
         self.nodes: dict[int, Node] = {}
-        self.informed: set[tuple[int, str]] = set()
+        self.notified_groups: set[tuple[int, str]] = set()
         self.has_trained = False
         self.previous_phase: JobRecord | None = None
         self.previous_step = 0
@@ -88,16 +88,17 @@ class Launch:
     def peer_step(self, member: Member) -> int:
         """Return the newest step that a healthy peer of ``member`` has reached."""
         return max(
-            [peer.step for peer in self.holders.values() if peer is not member and _is_safe(peer)], default=0
+            [peer.step for peer in self.holders.values() if peer is not member and _is_healthy(peer)],
+            default=0,
         )
 
-    def replaceable_below(self, member: Member) -> int:
+    def recoverable_step_bound(self, member: Member) -> int:
         """Return an exclusive upper bound on the steps that ``member`` could recover from a healthy peer.
 
         For example, if a peer is at step 10 and waiting for a quorum, the bound is 11. If that peer is not
         waiting, the bound is 10, because it may be stuck in the same step as ``member``.
         """
-        peers = [peer for peer in self.holders.values() if peer is not member and _is_safe(peer)]
+        peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
 
     def depends_on(self, member: Member) -> bool:
@@ -111,38 +112,39 @@ class Launch:
         step = max([member.step, *[slot.step for slot in member.slots.values()]])
         return self.peer_step(member) < max(step - 1, min(step, 1))
 
-    def awaits_finisher(self, now: float, apart_from: int) -> bool:
+    def awaits_exit_code(self, now: float, exclude_node: int) -> bool:
         """Return whether a group on another node has finished training but has not reported its exit code.
 
         The job's result depends on that exit code.
         """
         return any(
-            rank != apart_from
-            and now - node.reported_at < SUSPICION_S
+            rank != exclude_node
+            and now - node.reported_at < UNRESPONSIVE_GRACE_S
             and any(map(self.record.awaits_exit_of, node.running))
             for rank, node in self.nodes.items()
         )
 
-    def is_running(self, now: float, apart_from: int | None = None) -> bool:
+    def is_running(self, now: float, exclude_node: int | None = None) -> bool:
         """Return whether any replica is running or will be restarted.
 
         The report from the launcher of ``exclude_node`` is ignored.
         """
         for rank, node in self.nodes.items():
-            if node.running and rank != apart_from and now - node.reported_at < LAUNCHER_SILENCE_S:
+            if node.running and rank != exclude_node and now - node.reported_at < LAUNCHER_SILENCE_S:
                 return True
         if self.nodes and self.record.is_final:
             # After training ends, only the launchers know whether a replica's script is still running.
             return False
         return any(member.live for member in self.members.values()) or any(
-            self.is_holder(each) and now - each.state_since < SUSPICION_S for each in self.holders.values()
+            self.is_holder(each) and now - each.state_since < UNRESPONSIVE_GRACE_S
+            for each in self.holders.values()
         )
 
     def view(self, now: float) -> OutcomeView:
         return self.current_record().view(is_running=self.is_running(now))
 
 
-def _is_safe(member: Member) -> bool:
+def _is_healthy(member: Member) -> bool:
     if member.state is not MemberState.ALIVE or member.is_restarting or not member.complete:
         return False
     return not any(slot.stopped for slot in member.slots.values())

@@ -13,7 +13,7 @@ from procguard.exit_codes import DONE
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
-from procguard.lighthouse.outcome.launch import SUSPICION_S, Launch, Node
+from procguard.lighthouse.outcome.launch import UNRESPONSIVE_GRACE_S, Launch, Node
 from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus, OutcomeView
 
@@ -56,9 +56,14 @@ class Launchers:
         view = launch.view(now)
         launch.ended_at = min(launch.ended_at, now) if view.is_final else inf
         obsolete = [group.group for group in report.groups if self._is_obsolete(launch, view, group, now)]
-        others_run = launch.is_running(now, report.node_rank) or launch.awaits_finisher(now, report.node_rank)
-        if _exits_informed(view, report, others_run) and len(launch.informed) < GROUPS_KEPT_MAX:
-            launch.informed.update([(report.node_rank, group.group) for group in report.groups])
+        others_run = launch.is_running(now, report.node_rank) or launch.awaits_exit_code(
+            now, report.node_rank
+        )
+        if (
+            _is_exiting_after_job_end(view, report, others_run)
+            and len(launch.notified_groups) < GROUPS_KEPT_MAX
+        ):
+            launch.notified_groups.update([(report.node_rank, group.group) for group in report.groups])
         self._outbox.send(
             peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), others_run)
         )
@@ -75,16 +80,16 @@ class Launchers:
             launches.forget(report.job_id, report.launch_id)
         is_unknown = named is None
         is_new = is_unknown and report.known is None
-        if is_new and report.may_be_late and latest is not None and _missed_end(latest, report):
+        if is_new and report.may_be_late and latest is not None and _node_missed_job_end(latest, report):
             latest.waiting_since = min(latest.waiting_since, now)
             if not latest.is_running(now) and now - latest.waiting_since < self._join_timeout_s:
                 return None
             latest.waiting_since = inf
-            launches.name(report.job_id, report.launch_id, latest)
+            launches.register_id(report.job_id, report.launch_id, latest)
         # A restarted lighthouse has forgotten the launch IDs.
         elif report.known is not None and is_unknown and latest is not None:
-            launches.name(report.job_id, report.launch_id, latest)
-        return launches.open(report.job_id, report.launch_id)
+            launches.register_id(report.job_id, report.launch_id, latest)
+        return launches.get_or_create(report.job_id, report.launch_id)
 
     def _is_obsolete(self, launch: Launch, view: OutcomeView, group: GroupReport, now: float) -> bool:
         """Return whether a group can be stopped, because the job has ended and needs nothing more from it."""
@@ -100,7 +105,7 @@ class Launchers:
         # final step and is waiting for the launch's first quorum.
         if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
-        if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
+        if not member.live and now - max(member.state_since, launch.ended_at) > UNRESPONSIVE_GRACE_S:
             return True  # an evicted replica has had enough time to save its state
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
@@ -134,7 +139,7 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
     return not is_replacement
 
 
-def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
+def _is_exiting_after_job_end(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
     """Return whether a launcher is about to exit because the job has ended.
 
     If so, the next launcher on the same node may begin a new launch.
@@ -152,7 +157,7 @@ def _is_requeued(launch: Launch, now: float) -> bool:
     return is_stopped and not launch.is_running(now)
 
 
-def _missed_end(launch: Launch, report: LaunchReport) -> bool:
+def _node_missed_job_end(launch: Launch, report: LaunchReport) -> bool:
     record = launch.current_record()
-    is_informed = any((report.node_rank, group.group) in launch.informed for group in report.groups)
+    is_informed = any((report.node_rank, group.group) in launch.notified_groups for group in report.groups)
     return record.is_final and bool(record.finishers) and record.replicas > 0 and not is_informed

@@ -40,12 +40,12 @@ JOBS_KEPT_MAX = 2_000
 IDS_KEPT_MAX = 20_000
 RECONNECT_S = 12.0
 """How long a disconnected member may take to reconnect. Members retry at least every 10 seconds."""
-_UNKNOWN = Provenance()
-_UNSTATED = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
+_NO_PROVENANCE = Provenance()
+_DEFAULT_LEAVE_REASONS = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
 """The reason to assume if a replica leaves without giving one, indexed by ``StopScope``."""
 
 
-class Start(NamedTuple):
+class QuorumStart(NamedTuple):
     """Tells a new quorum's members whether the job has rolled back or has already ended.
 
     The default values mean that training continues normally.
@@ -56,9 +56,9 @@ class Start(NamedTuple):
         description: what happened, for logs and error messages.
     """
 
-    lost_step: int = 0
+    reached_step: int = 0
     is_late: bool = False
-    loss: str = ""
+    description: str = ""
 
 
 class Launches:
@@ -74,25 +74,25 @@ class Launches:
     def find(self, job_id: str, launch_id: str) -> Launch | None:
         return self._by_id.get((job_id, launch_id))
 
-    def name(self, job_id: str, launch_id: str, launch: Launch) -> None:
-        _keep(self._by_id, (job_id, launch_id), launch, IDS_KEPT_MAX)
+    def register_id(self, job_id: str, launch_id: str, launch: Launch) -> None:
+        _insert_bounded(self._by_id, (job_id, launch_id), launch, IDS_KEPT_MAX)
 
     def forget(self, job_id: str, launch_id: str) -> None:
         del self._by_id[job_id, launch_id]
 
-    def open(self, job_id: str, launch_id: str) -> Launch:
+    def get_or_create(self, job_id: str, launch_id: str) -> Launch:
         launch = self.find(job_id, launch_id)
         if launch is None:
             launch = self.latest.get(job_id)
             outcome = launch.current_record().outcome(is_running=True) if launch else None
             if launch is None or outcome is not JobOutcome.RUNNING:
                 launch = self._begin(job_id, launch)
-            self.name(job_id, launch_id, launch)
+            self.register_id(job_id, launch_id, launch)
         return launch
 
     def _begin(self, job_id: str, previous: Launch | None) -> Launch:
         launch = Launch(previous)
-        _keep(self.latest, job_id, launch, JOBS_KEPT_MAX)
+        _insert_bounded(self.latest, job_id, launch, JOBS_KEPT_MAX)
         return launch
 
     # --- members
@@ -109,21 +109,24 @@ class Launches:
                 launch.holders[member.replica_id] = member
                 member.step, member.is_restarting = last.step, last.is_restarting
         if is_new:
-            origin, departure = member.provenance or _UNKNOWN, launch.record.departures.get(member.group)
+            origin, departure = (
+                member.provenance or _NO_PROVENANCE,
+                launch.record.departures.get(member.group),
+            )
             # Only a launcher can tell a crash from a deliberate exit. Without one, assume a deliberate exit.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
-            launch.current_record().returned(member.group, retracts=not has_crashed)
+            launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
         self._assign(member, launch)
         job.launch = self.latest.get(job.job_id, launch)
 
     def _launch_of(self, job_id: str, member: Member, *, is_new: bool) -> Launch:
-        origin = member.provenance or _UNKNOWN
+        origin = member.provenance or _NO_PROVENANCE
         launch = self.latest.get(job_id)
         if origin.launch_id:
             if launch is not None and not is_new and self.find(job_id, origin.launch_id) is None:
                 # A restarted lighthouse has forgotten the launch IDs.
-                self.name(job_id, origin.launch_id, launch)
-            launch = self.open(job_id, origin.launch_id)
+                self.register_id(job_id, origin.launch_id, launch)
+            launch = self.get_or_create(job_id, origin.launch_id)
         if launch is None:
             return self._begin(job_id, None)
         if not is_new or not _begins_next_launch(launch, member.group, origin):
@@ -137,7 +140,7 @@ class Launches:
 
     def _assign(self, member: Member, launch: Launch) -> None:
         member.launch, launch.record.has_members = launch, True
-        _keep(launch.members, member.group, member, GROUPS_KEPT_MAX)
+        _insert_bounded(launch.members, member.group, member, GROUPS_KEPT_MAX)
 
     def departed(self, member: Member, reason: LeaveReason) -> None:
         """Record that a rank has left or exited. The first rank's ``reason`` applies to the whole replica."""
@@ -145,7 +148,7 @@ class Launches:
         if launch is None or member.has_exited:
             return
         missed_drain = bool(member.stop_reason) and member.stop_sent_step is None
-        reason = reason or _UNSTATED[0 if missed_drain else member.stops]
+        reason = reason or _DEFAULT_LEAVE_REASONS[0 if missed_drain else member.stop_scope]
         was_holder, member.has_exited = launch.is_holder(member), True
         record = launch.current_record()
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
@@ -156,12 +159,14 @@ class Launches:
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
             launch.synced_at_finish = launch.synced
-        attempt = (member.provenance or _UNKNOWN).attempt
+        attempt = (member.provenance or _NO_PROVENANCE).attempt
         record.depart(Departure(member.group, reason, member.step, attempt))
 
     # --- quorums
 
-    def review(self, job: Job, participants: Sequence[Participant], now: float) -> Start | Waiting:
+    def admit_quorum(
+        self, job: Job, participants: Sequence[Participant], now: float
+    ) -> QuorumStart | Waiting:
         """Decide whether a quorum may form now. Unless the result is ``Waiting``, the caller must form it."""
         members = [job.members[each.replica_id] for each in participants]
         launch = self._launch_for(job, members)
@@ -189,7 +194,7 @@ class Launches:
         latest = self.latest.get(job.job_id) or self._begin(job.job_id, None)
         steps: dict[Launch, int] = {}
         for member in members:
-            is_tied = (member.provenance or _UNKNOWN).launch_id or (
+            is_tied = (member.provenance or _NO_PROVENANCE).launch_id or (
                 member.request and member.request.round > 1
             )
             launch = member.launch if member.launch and is_tied else latest
@@ -205,7 +210,7 @@ class Launches:
 
     def _reject_late(
         self, job: Job, launch: Launch, members: Sequence[Member], now: float
-    ) -> Start | Waiting:
+    ) -> QuorumStart | Waiting:
         record = launch.record
         if all(map(_may_begin_a_run, members)) and _may_wait(launch, members, self._join_timeout_s, now):
             missing = tuple([each.group for each in record.finishers][:MISSING_NAMED_MAX])
@@ -215,7 +220,7 @@ class Launches:
         names = ", ".join([member.replica_id for member in members[:NAMED_MAX]])
         message = f"Job {job.job_id} {text}, so it rejects replicas that came back afterward: {names}"
         self._outbox.log(message, job.job_id, level=logging.WARNING)
-        return Start(record.step, is_late=True, loss=text)
+        return QuorumStart(record.step, is_late=True, description=text)
 
     def _await_holders(
         self, job: Job, launch: Launch, members: Sequence[Member], step: int, now: float
@@ -231,15 +236,17 @@ class Launches:
         missing = tuple([each.replica_id for each in absent[:MISSING_NAMED_MAX]])
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, len(members), len(members) + 1, missing)
 
-    def _start(self, job: Job, launch: Launch, members: Sequence[Member], step: int, lost: int) -> Start:
-        record, start = launch.record, Start()
+    def _start(
+        self, job: Job, launch: Launch, members: Sequence[Member], step: int, lost: int
+    ) -> QuorumStart:
+        record, start = launch.record, QuorumStart()
         record.resumed(step, lost, _why_lost(launch, members, step) if lost else "")
         if lost:
-            start = Start(step + lost, loss=clipped(f"lost {lost} steps: it {record.last_loss}"))
-            self._outbox.alert("steps_lost", f"Job {job.job_id} {start.loss}", job.job_id, "", step)
+            start = QuorumStart(step + lost, description=clipped(f"lost {lost} steps: it {record.last_loss}"))
+            self._outbox.alert("steps_lost", f"Job {job.job_id} {start.description}", job.job_id, "", step)
         elif launch.previous_step and not step:
             text = f"finished at step {launch.previous_step} before, and now starts a new run from step 0"
-            start = Start(launch.previous_step, loss=text)
+            start = QuorumStart(launch.previous_step, description=text)
             self._outbox.log(f"Job {job.job_id} {text}", job.job_id, level=logging.WARNING)
         launch.holders = {member.replica_id: member for member in members}
         launch.synced = {each for each in members if 0 < step <= each.step or each in launch.synced}
@@ -251,7 +258,7 @@ class Launches:
                 self._assign(member, launch)
         if launch is not job.launch:
             job.launch = launch
-            _keep(self.latest, job.job_id, launch, JOBS_KEPT_MAX)
+            _insert_bounded(self.latest, job.job_id, launch, JOBS_KEPT_MAX)
         return start
 
 
@@ -289,7 +296,7 @@ def _is_phase_behind(launch: Launch, last: Departure) -> bool:
 
 
 def _may_begin_a_run(member: Member) -> bool:
-    origin = member.provenance or _UNKNOWN
+    origin = member.provenance or _NO_PROVENANCE
     return (
         not (origin.launch_id or origin.is_restart)
         and member.request is not None
@@ -326,7 +333,7 @@ def _why_lost(launch: Launch, members: Sequence[Member], step: int) -> str:
     return "no running replica has the newer state" + (f" ({'; '.join(causes)})" if causes else "")
 
 
-def _keep(table: dict[Any, Any], key: Any, value: Any, count_max: int) -> None:
+def _insert_bounded(table: dict[Any, Any], key: Any, value: Any, count_max: int) -> None:
     """Insert an entry, and evict the oldest one if the table is full."""
     table.pop(key, None)
     table[key] = value

@@ -59,10 +59,10 @@ class JobRecord:
             del self.departures[next(iter(self.departures))]
         if departure.reason in GRACEFUL:
             self.step = max(self.step, departure.step)
-        if departure.reason in STOPS and self._stopped_at < self.step and self._all_stop():
+        if departure.reason in STOPS and self._stopped_at < self.step and self._is_job_wide_stop():
             self._stopped_at = self.step
 
-    def returned(self, group: str, *, retracts: bool = False) -> None:
+    def restarted(self, group: str, *, revoke_finish: bool = False) -> None:
         """Record that a group has restarted. If its previous exit code is unknown, assume that it failed.
 
         Args:
@@ -70,7 +70,7 @@ class JobRecord:
                 job normally, but then deliberately exited with an error.
         """
         if (last := self.departures.get(group)) is not None:
-            if retracts and last.reason is LeaveReason.FINISHED:
+            if revoke_finish and last.reason is LeaveReason.FINISHED:
                 last = last._replace(reason=LeaveReason.FAILED)
             exit_code = FAILED if last.exit_code is None else last.exit_code
             self.departures[group] = last._replace(exit_code=exit_code, has_returned=True)
@@ -169,12 +169,12 @@ class JobRecord:
         """Return the outcome, given whether any replica is running or about to be restarted."""
         if self.finishers:
             return JobOutcome.FINISHED
-        if self._is_stopped or (self._stoppers and not is_running):
+        if self._is_stopped or (self._stop_departures and not is_running):
             return JobOutcome.STOPPED
         return JobOutcome.RUNNING if is_running else JobOutcome.FAILED
 
     def view(self, *, is_running: bool) -> OutcomeView:
-        decisive = sorted(self.finishers or self._stoppers, key=_successful_first)
+        decisive = sorted(self.finishers or self._stop_departures, key=_successful_first)
         return OutcomeView(
             self.outcome(is_running=is_running),
             self.step,
@@ -188,12 +188,12 @@ class JobRecord:
         return departure.reason in GRACEFUL and departure.step >= self.step
 
     @property
-    def _stoppers(self) -> list[Departure]:
+    def _stop_departures(self) -> list[Departure]:
         return [each for each in self.departures.values() if each.reason in STOPS and self._is_decisive(each)]
 
-    def _all_stop(self) -> bool:
+    def _is_job_wide_stop(self) -> bool:
         """Return whether a stop was requested for the whole job, or separately for every replica."""
-        reasons = {each.reason for each in self._stoppers}
+        reasons = {each.reason for each in self._stop_departures}
         stopped = sum(each.reason in STOPS and not each.has_returned for each in self.departures.values())
         return LeaveReason.JOB_STOPPED in reasons or (bool(reasons) and 0 < self.replicas <= stopped)
 

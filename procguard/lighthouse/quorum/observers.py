@@ -31,7 +31,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF
 
-WAIT_STEP_TIMES = 3.0
+EXTRA_WAIT_STEPS = 3.0
 
 
 class _Request(NamedTuple):
@@ -59,7 +59,9 @@ class Observers:
         self._wait_s, self._members, self._ids, self._outbox = wait_s, members, ids, outbox
         self._records: WeakKeyDictionary[Job, _Record] = WeakKeyDictionary()
 
-    def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
+    def handle_request(
+        self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float
+    ) -> bool:
         """Handle a quorum request if it is part of a state transfer to an observer.
 
         Return False for a regular request, which the caller must handle. ``peer`` is the connection to reply
@@ -71,7 +73,7 @@ class Observers:
         if record is None:
             return False
         if member in record.answers and participant.round <= record.answers[member][0]:
-            self.repeat(member, peer, participant.round)
+            self.resend_reply(member, peer, participant.round)
             return True
         record.answers.pop(member, None)
         earlier = record.waiting.pop(member, None)
@@ -82,12 +84,12 @@ class Observers:
             record.waiting[member] = _Request(
                 participant, earlier.asked_at if earlier else now, now + request.ttl_s
             )
-            self._members.changed(job.job_id)  # schedule a check of the observer's timeout
+            self._members.mark_changed(job.job_id)  # schedule a check of the observer's timeout
             if earlier is not None:
                 self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, 0, 1, ()))
         return observes
 
-    def repeat(self, member: Member, peer: bytes, round: int) -> None:
+    def resend_reply(self, member: Member, peer: bytes, round: int) -> None:
         """Resend the reply to the member's request number ``round``, if that reply was a transfer quorum."""
         record = self._records.get(self._members.jobs[member.job_id])
         if record is not None and member in record.answers and record.answers[member][0] == round:
@@ -96,9 +98,9 @@ class Observers:
     def are_waiting(self, job: Job) -> bool:
         """Return whether an observer is waiting for the job to reach a step boundary."""
         record = self._records.get(job)
-        return record is not None and any(_ahead_of(job, *each) for each in record.waiting.items())
+        return record is not None and any(_sources_for(job, *each) for each in record.waiting.items())
 
-    def answer(self, job: Job, now: float, *, could_form: bool) -> list[Member]:
+    def start_transfers(self, job: Job, now: float, *, can_form_quorum: bool) -> list[Member]:
         """Send a transfer quorum to the observers whose sources are ready, and return those sources.
 
         Args:
@@ -111,27 +113,29 @@ class Observers:
         served: list[Member] = []
         sources: dict[Member, Participant] = {}
         for member, request in list(record.waiting.items()):
-            ahead = _ahead_of(job, member, request)
+            ahead = _sources_for(job, member, request)
             ready = {each: each.request for each in ahead if each.request and not each.request.stops}
             if not member.live or now >= request.expires_at:
                 del record.waiting[member]
-            elif ready and (could_form or len(ready) == len(ahead)):
+            elif ready and (can_form_quorum or len(ready) == len(ahead)):
                 served.append(member)
                 sources |= ready
-            elif not ahead or job.shrink_only or self._has_waited(job, request, now):
+            elif not ahead or job.shrink_only or self._has_timed_out(job, request, now):
                 # No source is available. List the up-to-date replicas without their addresses, so that the
                 # observer learns the job's step but does not try to fetch their state.
-                busy = [each.health.request._replace(ranks=()) for each in ahead if each.health.request]
-                self._send(job, record, [member], {}, busy)
+                unavailable_sources = [
+                    each.health.request._replace(ranks=()) for each in ahead if each.health.request
+                ]
+                self._send(job, record, [member], {}, unavailable_sources)
         newest = max([(each.step, each.committed_in) for each in sources.values()], default=None)
         sources = {m: each for m, each in sources.items() if (each.step, each.committed_in) == newest}
         if served:
             self._send(job, record, served, sources, [])
         return list(sources)
 
-    def _has_waited(self, job: Job, request: _Request, now: float) -> bool:
+    def _has_timed_out(self, job: Job, request: _Request, now: float) -> bool:
         progress = job.health.progress
-        limit_s = self._wait_s + WAIT_STEP_TIMES * (progress.step_s or 0.0)
+        limit_s = self._wait_s + EXTRA_WAIT_STEPS * (progress.step_s or 0.0)
         return min(now - request.asked_at, progress.gap_s(now)) > limit_s
 
     def _send(
@@ -140,14 +144,14 @@ class Observers:
         record: _Record,
         observers: list[Member],
         sources: dict[Member, Participant],
-        busy: list[Participant],
+        unavailable_sources: list[Participant],
     ) -> None:
         requesting = sources | {member: record.waiting.pop(member).participant for member in observers}
         participants = [
             each._replace(
                 data=split_checksum(each.data)[0], stops=StopScope.NONE, stop_reason="", report=None
             )
-            for each in sorted([*requesting.values(), *busy], key=lambda each: each.replica_id)
+            for each in sorted([*requesting.values(), *unavailable_sources], key=lambda each: each.replica_id)
         ]
         directive = Directive(observers=tuple([member.replica_id for member in observers]))
         quorum = Quorum(QuorumId(0, 0), job.job_id, tuple(participants), directive=directive)
@@ -156,7 +160,7 @@ class Observers:
         self._outbox.effects.append(SendMessage(peers, QuorumFormed(self._ids.epoch, quorum)))
 
 
-def _ahead_of(job: Job, observer: Member, request: _Request) -> list[Member]:
+def _sources_for(job: Job, observer: Member, request: _Request) -> list[Member]:
     if job.previous is None:
         return []
     return [

@@ -15,7 +15,7 @@ from procguard.lighthouse.health.monitor import Deferral, HealthMonitor
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
-from procguard.lighthouse.outcome.launches import Start
+from procguard.lighthouse.outcome.launches import QuorumStart
 from procguard.lighthouse.quorum.observers import Observers
 from procguard.lighthouse.quorum.rules import (
     Conditions,
@@ -23,11 +23,11 @@ from procguard.lighthouse.quorum.rules import (
     MemberStatus,
     Waiting,
     decide,
-    formed_by_all,
+    decide_fast_path,
 )
-from procguard.lighthouse.quorum.standing import DEFINITE_ENDS, StandingQuorum
-from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
-from procguard.system.text import listed
+from procguard.lighthouse.quorum.standing import CONFIRMED_EXIT_CAUSES, StandingQuorum
+from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
+from procguard.system.text import join_names
 from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import (
     Ack,
@@ -48,7 +48,7 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF
 from procguard.wire.snapshot_messages import MemberState
 
-RANKS_SENT_PER_S = 4_000_000
+RANK_ENTRIES_PER_S = 4_000_000
 """A conservative estimate of how many rank entries per second the lighthouse can send.
 
 A quorum message contains one entry of about 100 bytes per rank, so this rate uses under half of a 10 Gbit/s
@@ -98,14 +98,14 @@ class QuorumRequests:
             self._outbox.counters["quorum requests that do not speak for every rank"] += 1
             return
         job = self._members.jobs[member.job_id]
-        if self._observers.take(job, member, peer, request, now):
+        if self._observers.handle_request(job, member, peer, request, now):
             return
         is_outdated = participant.round < (member.request.round if member.request else member.answered_round)
         if not is_outdated:  # a stale request may come from a connection that has since closed
             member.request_peer = peer
         if participant.round == member.answered_round and member.answer is not None:
             to = peer, self._ids.epoch
-            if to != member.answered_to or now >= member.answered_at + _sending_s(member.answer):
+            if to != member.answered_to or now >= member.answered_at + _estimate_send_time_s(member.answer):
                 member.answered_to, member.answered_at = to, now
                 self._outbox.send(peer, QuorumFormed(self._ids.epoch, member.answer))
             return
@@ -115,24 +115,30 @@ class QuorumRequests:
         if not request.ttl_s:
             self._withdraw(peer, member, request, now)
             return
-        participant = self._health.requested(job, member, participant, now)
+        participant = self._health.on_quorum_request(job, member, participant, now)
         is_new = member.request is None
         if is_new:
             member.begin_request(participant, now)
             job.requests_missing -= 1
-        self._outbox.defer(self._note_request, job, member, request, member.answer, is_new, now)
+        self._outbox.defer(self._record_request, job, member, request, member.answer, is_new, now)
         member.has_requested = True
         member.request, member.request_expires_at = participant, now + request.ttl_s
         member.step = participant.step
-        if job.requests_missing <= 0 or participant.shrink_only or job.stands:
-            self._members.changed(job.job_id)
+        if job.requests_missing <= 0 or participant.shrink_only or job.has_standing_quorum:
+            self._members.mark_changed(job.job_id)
 
-    def _note_request(
-        self, job: Job, member: Member, request: QuorumRequest, last: Quorum | None, is_new: bool, now: float
+    def _record_request(
+        self,
+        job: Job,
+        member: Member,
+        request: QuorumRequest,
+        last_answer: Quorum | None,
+        is_new: bool,
+        now: float,
     ) -> None:
         self._timers.start(Timer.REQUEST, member, now, request.ttl_s)
         if is_new:
-            job.incidents.requested(request.participant, last, now)
+            job.incidents.record_request(request.participant, last_answer, now)
 
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Cancel a member's quorum request, and acknowledge it so that the member can leave the job."""
@@ -140,14 +146,14 @@ class QuorumRequests:
         # Keep the stop request with the wider scope: stopping the whole job overrides stopping one replica.
         if participant.stops:
             stops, reason = max(
-                (member.stops, member.stop_reason), (participant.stops, participant.stop_reason)
+                (member.stop_scope, member.stop_reason), (participant.stops, participant.stop_reason)
             )
-            member.stops, member.stop_reason, member.stop_sent_step = stops, reason, participant.step
-            self._members.changed(member.job_id)
+            member.stop_scope, member.stop_reason, member.stop_sent_step = stops, reason, participant.step
+            self._members.mark_changed(member.job_id)
             if stops is StopScope.JOB:  # peers receive the stop request with their next quorum
                 for other in self._members.jobs[member.job_id].live():
-                    if other.stops is not StopScope.JOB and not other.is_leaving:
-                        other.stops, other.stop_reason, other.stop_sent_step = stops, reason, None
+                    if other.stop_scope is not StopScope.JOB and not other.is_leaving:
+                        other.stop_scope, other.stop_reason, other.stop_sent_step = stops, reason, None
         self._outbox.defer(self._timers.stop, Timer.REQUEST, member)
         self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
         if member.request is not None:
@@ -158,25 +164,25 @@ class QuorumRequests:
         slot = self._members.by_token.get(wanted.token)
         if slot is None or slot.member.incarnation != wanted.incarnation:
             return
-        self._observers.repeat(slot.member, peer, wanted.round)
+        self._observers.resend_reply(slot.member, peer, wanted.round)
         if slot.member.answer is not None and slot.member.answered_round == wanted.round:
             self._outbox.send(peer, QuorumFormed(self._ids.epoch, slot.member.answer))
 
     def expire(self, member: Member, now: float) -> None:
         """Drop a member's quorum request after it has timed out or been withdrawn."""
         member.end_request(now)
-        self._members.changed(member.job_id)
+        self._members.mark_changed(member.job_id)
 
     # --- the standing quorum
 
-    def watch_standing(self, job: Job, now: float) -> None:
+    def poll_standing_quorum(self, job: Job, now: float) -> None:
         """Track the standing quorum's step, and schedule ``decide`` if a new quorum may be needed."""
         standing = job.standing
         if standing is None:
             return
-        standing.observe_step(_step_of(job, standing), now)
+        standing.observe_step(_max_reported_step(job, standing), now)
         if _pending_requests(job) or _has_departing_member(job, standing):
-            self._members.changed(job.job_id)
+            self._members.mark_changed(job.job_id)
 
     def invalidate_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
         """Invalidate the standing quorum if there is a new quorum request or a member has to stop.
@@ -188,15 +194,15 @@ class QuorumRequests:
         steps = [
             participant.step
             for participant in requesting
-            if standing.has(participant.replica_id, participant.incarnation)
+            if standing.has_member(participant.replica_id, participant.incarnation)
         ]
         has_joiner = bool(requesting) or self._observers.are_waiting(job)
         regroup = None
         if steps:
             regroup = standing.on_member_request(min(steps), now)
         elif (has_joiner and not job.shrink_only) or _has_departing_member(job, standing):
-            regroup = standing.schedule_regroup(_step_of(job, standing), now)
-        if regroup is not None and not standing.is_end_published and len(steps) < len(standing.members):
+            regroup = standing.schedule_regroup(_max_reported_step(job, standing), now)
+        if regroup is not None and not standing.is_departure_published and len(steps) < len(standing.members):
             job.notices.regroup(regroup)
 
     # --- decisions
@@ -206,34 +212,34 @@ class QuorumRequests:
         standing = job.standing
         conditions = Conditions(
             job.min_replicas,
-            self._timers.runs(Timer.SETTLE),
-            job.claimed and not _previous_quorum_is_gone(job),
+            self._timers.is_running(Timer.SETTLE),
+            job.is_quorum_restored and not _previous_quorum_is_gone(job),
             job.join_timeout_expired,
-            quorum_stands=standing is not None and standing.may_be_training(now),
+            is_quorum_in_use=standing is not None and standing.may_be_training(now),
         )
-        live = [member for member in self._health.eligible(job, now) if not member.is_regathering]
-        outcome = formed_by_all(
+        live = [member for member in self._health.eligible(job, now) if not member.is_rejoining]
+        outcome = decide_fast_path(
             [m.request if m.state is MemberState.ALIVE else None for m in live], conditions
         ) or decide(self._statuses(job, live, now), job.previous, conditions)
         job.join_timeout_expired = False
-        if sources := self._observers.answer(job, now, could_form=isinstance(outcome, Formed)):
+        if sources := self._observers.start_transfers(job, now, can_form_quorum=isinstance(outcome, Formed)):
             for member in sources:
                 member.end_request(now)
                 self._timers.stop(Timer.REQUEST, member)
-            self._wait(job, None, now)
+            self._set_waiting(job, None, now)
         elif not isinstance(outcome, Formed):
-            self._wait(job, outcome, now)
+            self._set_waiting(job, outcome, now)
         elif isinstance(admitted := self._health.admit(job, outcome.participants, now), list):
-            start = self._members.launches.review(job, admitted, now)
+            start = self._members.launches.admit_quorum(job, admitted, now)
             if isinstance(start, Waiting):
-                self._wait(job, start, now)
+                self._set_waiting(job, start, now)
             else:
                 self._form(job, Formed(tuple(admitted), outcome.excluded), start, now)
         elif admitted is Deferral.MEMBERS_CHANGED:
             job.join_timeout_expired = conditions.join_timeout_expired
             self.decide(job, now)
         else:
-            self._wait(job, admitted if isinstance(admitted, Waiting) else None, now)
+            self._set_waiting(job, admitted if isinstance(admitted, Waiting) else None, now)
 
     def answer_quarantined(self, job: Job, now: float) -> None:
         """Tell replicas that are quarantined as unhealthy to run a test step on their own, or to exit."""
@@ -241,17 +247,24 @@ class QuorumRequests:
             assert member.request is not None
             directive = self._health.trial_directive(member)
             trial = Quorum(
-                QuorumId(0, 0), job.job_id, _with_stops(job, [member.request]), directive=directive
+                QuorumId(0, 0), job.job_id, _with_stop_requests(job, [member.request]), directive=directive
             )
             self._answer(job, trial, now)
             self._timers.stop(Timer.REQUEST, member)
 
-    def _wait(self, job: Job, waiting: Waiting | None, now: float) -> None:
+    def _set_waiting(self, job: Job, waiting: Waiting | None, now: float) -> None:
         """Record why no quorum can form yet, and update the timers. Pass None when the wait is over."""
         stragglers = waiting is not None and waiting.only_for_stragglers
-        unanswered = waiting is not None and waiting.have > 0 and job.claimed and not job.claim_invalidated
+        unanswered = (
+            waiting is not None
+            and waiting.have > 0
+            and job.is_quorum_restored
+            and not job.is_restored_quorum_invalid
+        )
         self._timers.run_while(stragglers, Timer.JOIN, job, now, self._settings.join_timeout_s)
-        self._timers.run_while(unanswered, Timer.CLAIMED_QUORUM, job, now, return_timeout_s(self._settings))
+        self._timers.run_while(
+            unanswered, Timer.RESTORED_QUORUM, job, now, reconnect_timeout_s(self._settings)
+        )
         job.waiting = waiting
         job.requests_missing = waiting.need - waiting.have if waiting else 0
 
@@ -269,7 +282,7 @@ class QuorumRequests:
                 drain = Drain(job.job_id, m.replica_id, m.incarnation, m.unsent_stop, m.stop_reason)
                 self._outbox.send(m.request_peer, drain)
 
-    def invalidate_claimed(self, job: Job) -> None:
+    def invalidate_restored_quorum(self, job: Job) -> None:
         """Break the deadlock that occurs if the lighthouse restarts partway through sending a quorum.
 
         Members that received the quorum block in a collective, while the rest still wait for an answer to
@@ -278,13 +291,13 @@ class QuorumRequests:
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
-        if not job.claimed or not any(m.request for m in members):
+        if not job.is_quorum_restored or not any(m.request for m in members):
             return
-        job.claim_invalidated = True
+        job.is_restored_quorum_invalid = True
         absent = [m for m in members if not m.request]
         for member in absent:
             self._exclude(member, QuorumId(self._ids.epoch, 0))
-        names = listed([m.replica_id for m in absent])
+        names = join_names([m.replica_id for m in absent])
         text = (
             f"Quorum {job.previous.quorum_id} from before the restart was invalidated: no quorum request "
             f"from {names}"
@@ -299,7 +312,7 @@ class QuorumRequests:
             # their final step is over.
             live = [member for member in live if not member.is_leaving]
         for member in live:
-            member.note_step(now)
+            member.update_idle_time(now)
         return [
             MemberStatus(
                 m.replica_id,
@@ -313,26 +326,26 @@ class QuorumRequests:
 
     # --- answers
 
-    def _form(self, job: Job, formed: Formed, start: Start, now: float) -> None:
+    def _form(self, job: Job, formed: Formed, start: QuorumStart, now: float) -> None:
         """Create the quorum and send it. Bookkeeping is deferred so that it does not delay the answer."""
-        participants = _with_stops(job, formed.participants)
+        participants = _with_stop_requests(job, formed.participants)
         members = tuple([(p.replica_id, p.incarnation) for p in participants])
         last = job.previous
         is_new = last is None or last.quorum_id.epoch != self._ids.epoch or last.members != members
         if last is None or is_new or max([p.commit_failures for p in participants]):
             quorum_id = QuorumId(*self._ids.next())
-            job.claimed = False
+            job.is_quorum_restored = False
             job.formed_at = now
         else:
             quorum_id = last.quorum_id
-        lease_s = self._settings.standing_lease_s if _can_stand(participants) and not start.is_late else 0.0
-        job.formations += lease_s > 0
-        formation = job.formations if lease_s > 0 else 0
+        lease_s = self._settings.standing_lease_s if _is_reusable(participants) and not start.is_late else 0.0
+        job.standing_quorum_count += lease_s > 0
+        formation = job.standing_quorum_count if lease_s > 0 else 0
         directive = self._health.directive(job, participants)
-        if start.lost_step or start.is_late:
-            directive = Directive(lost_step=start.lost_step, is_late=start.is_late, loss=start.loss)
+        if start.reached_step or start.is_late:
+            directive = Directive(lost_step=start.reached_step, is_late=start.is_late, loss=start.description)
         quorum = Quorum(quorum_id, job.job_id, participants, formation, lease_s, directive)
-        self._health.formed(job, quorum, now)
+        self._health.on_quorum_formed(job, quorum, now)
         self._answer(job, quorum, now)
 
         job.previous = QuorumClaim(quorum_id, members, formation, lease_s)
@@ -343,7 +356,7 @@ class QuorumRequests:
             job.standing.observe_step(participants[0].step, now)
         for replica_id in formed.excluded:
             self._exclude(job.members[replica_id], quorum_id)
-        self._outbox.defer(self._note_formed, job, quorum, is_new, now)
+        self._outbox.defer(self._record_quorum, job, quorum, is_new, now)
 
     def _answer(self, job: Job, quorum: Quorum, now: float) -> None:
         """Send the quorum to its participants, and cache it in case it has to be resent."""
@@ -357,21 +370,23 @@ class QuorumRequests:
             member.end_request(now)
         self._outbox.effects.append(SendMessage(tuple(peers), QuorumFormed(self._ids.epoch, quorum)))
 
-    def _note_formed(self, job: Job, quorum: Quorum, is_new: bool, now: float) -> None:
-        self._wait(job, None, now)
+    def _record_quorum(self, job: Job, quorum: Quorum, is_new: bool, now: float) -> None:
+        self._set_waiting(job, None, now)
         names = [participant.replica_id for participant in quorum.participants]
         for name in names:
             self._timers.stop(Timer.REQUEST, job.members[name])
         job.shrink_only = any(participant.shrink_only for participant in quorum.participants)
-        job.incidents.formed(quorum, now)
+        job.incidents.record_quorum(quorum, now)
         if is_new:
-            text = f"Quorum {quorum.quorum_id} of job {job.job_id}: {len(names)} replicas ({listed(names)})"
+            text = (
+                f"Quorum {quorum.quorum_id} of job {job.job_id}: {len(names)} replicas ({join_names(names)})"
+            )
             self._outbox.log(text, job.job_id)
         divergence = divergence_among(quorum.participants)
         if divergence is not None and divergence != job.divergence:
-            self._note_divergence(job, divergence, now)
+            self._report_divergence(job, divergence, now)
 
-    def _note_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
+    def _report_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
         job.divergence, job.diverged_at = divergence, now
         self._outbox.counters["times that replicas had diverged"] += 1
         self._outbox.log(
@@ -383,12 +398,12 @@ class QuorumRequests:
             self._outbox.send(slot.listener_peer, Excluded(slot.token, quorum_id))
 
 
-def _sending_s(quorum: Quorum) -> float:
+def _estimate_send_time_s(quorum: Quorum) -> float:
     ranks = sum([len(participant.ranks) for participant in quorum.participants])
-    return len(quorum.participants) * ranks / RANKS_SENT_PER_S
+    return len(quorum.participants) * ranks / RANK_ENTRIES_PER_S
 
 
-def _can_stand(participants: Sequence[Participant]) -> bool:
+def _is_reusable(participants: Sequence[Participant]) -> bool:
     """Return whether every participant supports standing quorums, is up to date, and is not stopping."""
     step, committed_in = participants[0].step, participants[0].committed_in
     for each in participants:
@@ -402,7 +417,7 @@ def _previous_quorum_is_gone(job: Job) -> bool:
     live = {member.replica_id for member in job.live()}
     return all(
         job.has_ended(name, incarnation)
-        and (name in live or job.cause_of_end(name, incarnation).kind in DEFINITE_ENDS)
+        and (name in live or job.cause_of_end(name, incarnation).kind in CONFIRMED_EXIT_CAUSES)
         for name, incarnation in members
     )
 
@@ -416,11 +431,11 @@ def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
     return any(
         member.unsent_stop is not StopScope.NONE or member.health.eviction is not None
         for member in job.members.values()
-        if standing.has(member.replica_id, member.incarnation)
+        if standing.has_member(member.replica_id, member.incarnation)
     )
 
 
-def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant, ...]:
+def _with_stop_requests(job: Job, requests: Sequence[Participant]) -> tuple[Participant, ...]:
     """Return ``requests`` with any pending stop requests attached, so that the quorum delivers them.
 
     Some trainers do not support graceful stops. If a member has kept training after receiving a stop request,
@@ -431,14 +446,14 @@ def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant,
         participant = request
         member = job.members[participant.replica_id]
         keeps_training = member.stop_sent_step is not None and participant.step > member.stop_sent_step
-        if member.stops > participant.stops and not keeps_training:
-            participant = participant._replace(stops=member.stops, stop_reason=member.stop_reason)
-        member.stops, member.stop_reason = participant.stops, participant.stop_reason
+        if member.stop_scope > participant.stops and not keeps_training:
+            participant = participant._replace(stops=member.stop_scope, stop_reason=member.stop_reason)
+        member.stop_scope, member.stop_reason = participant.stops, participant.stop_reason
         member.stop_sent_step = participant.step if participant.stops else None
         participants.append(participant)
     return tuple(participants)
 
 
-def _step_of(job: Job, standing: StandingQuorum) -> int:
+def _max_reported_step(job: Job, standing: StandingQuorum) -> int:
     members = [job.members[name] for name in standing.members if name in job.members]
-    return max([m.step for m in members if standing.has(m.replica_id, m.incarnation)], default=0)
+    return max([m.step for m in members if standing.has_member(m.replica_id, m.incarnation)], default=0)

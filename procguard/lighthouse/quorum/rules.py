@@ -25,7 +25,7 @@ class MemberStatus(Struct, frozen=True):
     incarnation: Incarnation
     suspect: bool
     request: Participant | None
-    counted: bool
+    counts_toward_majority: bool
     """False if the member has never requested a quorum, or has been idle for too long."""
 
 
@@ -35,11 +35,11 @@ class Conditions(Struct, frozen=True):
     min_replicas: int
     settling: bool
     """The lighthouse has just restarted, and members may still be reconnecting."""
-    claimed: bool
+    is_quorum_restored: bool
     """The previous quorum formed before a lighthouse restart, and was restored from members' reports."""
     join_timeout_expired: bool
     """There have been enough requests for a quorum for at least ``join_timeout``."""
-    quorum_stands: bool = False
+    is_quorum_in_use: bool = False
     """The members of the previous quorum may still be reusing it for further training steps."""
 
 
@@ -79,17 +79,17 @@ def decide(
     was_in = frozenset(previous.members) if previous else frozenset()
     incumbents = [m for m in live if (m.replica_id, m.incarnation) in was_in]
     candidates = [m for m in live if m.request and not m.suspect]
-    if conditions.quorum_stands and previous and candidates:
+    if conditions.is_quorum_in_use and previous and candidates:
         names = tuple([name for name, _ in previous.members])
-        return _missing(Reason.QUORUM_STANDS, len(names), names)
+        return _waiting_for(Reason.QUORUM_STANDS, len(names), names)
     if any(m.request.shrink_only for m in incumbents if m.request and not m.suspect):
         live = incumbents  # with shrink_only, new members neither join nor count toward the majority
         candidates = [m for m in candidates if (m.replica_id, m.incarnation) in was_in]
 
-    too_few = _too_few(live, candidates, conditions.min_replicas)
+    too_few = _check_quorum_size(live, candidates, conditions.min_replicas)
     if too_few:
         return too_few
-    absent = _not_among(incumbents, candidates)
+    absent = _missing_ids(incumbents, candidates)
     if incumbents and not absent:
         return _formed(candidates, ())
     if not incumbents and conditions.settling:
@@ -97,16 +97,16 @@ def decide(
     if conditions.join_timeout_expired:
         return _formed(candidates, absent)
     if absent:
-        return _missing(Reason.PREVIOUS_MEMBERS_MISSING, len(incumbents), absent)
-    if conditions.claimed:  # no previous member has reconnected since the lighthouse restarted
+        return _waiting_for(Reason.PREVIOUS_MEMBERS_MISSING, len(incumbents), absent)
+    if conditions.is_quorum_restored:  # no previous member has reconnected since the lighthouse restarted
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
-    missing = _not_among(live, candidates)
+    missing = _missing_ids(live, candidates)
     if missing:
-        return _missing(Reason.MEMBERS_MISSING, len(live), missing)
+        return _waiting_for(Reason.MEMBERS_MISSING, len(live), missing)
     return _formed(candidates, ())
 
 
-def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions) -> Formed | None:
+def decide_fast_path(requests: Sequence[Participant | None], conditions: Conditions) -> Formed | None:
     """A fast path for ``decide``, for the common case where every live member has requested a quorum.
 
     Returns None if the caller must fall back to ``decide``.
@@ -115,7 +115,7 @@ def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions
         requests: one entry per live member, sorted by ``replica_id``. None stands for a member that is
             suspect or has sent no request.
     """
-    if conditions.settling or conditions.claimed or conditions.quorum_stands:
+    if conditions.settling or conditions.is_quorum_restored or conditions.is_quorum_in_use:
         return None
     requesting = [
         participant for participant in requests if participant is not None and not participant.shrink_only
@@ -125,7 +125,7 @@ def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions
     return Formed(tuple(requesting), ())
 
 
-def _too_few(
+def _check_quorum_size(
     live: Sequence[MemberStatus], candidates: Sequence[MemberStatus], min_replicas: int
 ) -> Waiting | None:
     """Return ``Waiting`` if the candidates are fewer than ``min_replicas`` or are not a majority."""
@@ -133,26 +133,28 @@ def _too_few(
     if not have:
         return Waiting(Reason.NOBODY_ASKED, 0, min_replicas)
     if have < min_replicas:
-        return Waiting(Reason.TOO_FEW_REPLICAS, have, min_replicas, _some_not_among(live, candidates))
-    counted = sum(m.counted for m in live)
-    candidates_counted = sum(m.counted for m in candidates)
+        return Waiting(Reason.TOO_FEW_REPLICAS, have, min_replicas, _missing_ids_truncated(live, candidates))
+    counted = sum(m.counts_toward_majority for m in live)
+    candidates_counted = sum(m.counts_toward_majority for m in candidates)
     if 2 * candidates_counted <= counted:
-        missing = _some_not_among(live, candidates)
+        missing = _missing_ids_truncated(live, candidates)
         return Waiting(Reason.NO_MAJORITY, candidates_counted, counted // 2 + 1, missing)
     return None
 
 
-def _missing(reason: Reason, need: int, missing: tuple[str, ...]) -> Waiting:
+def _waiting_for(reason: Reason, need: int, missing: tuple[str, ...]) -> Waiting:
     return Waiting(reason, need - len(missing), need, missing[:MISSING_NAMED_MAX])
 
 
-def _not_among(members: Sequence[MemberStatus], candidates: Sequence[MemberStatus]) -> tuple[str, ...]:
+def _missing_ids(members: Sequence[MemberStatus], candidates: Sequence[MemberStatus]) -> tuple[str, ...]:
     requesting = {m.replica_id for m in candidates}
     return tuple([m.replica_id for m in members if m.replica_id not in requesting])
 
 
-def _some_not_among(members: Sequence[MemberStatus], candidates: Sequence[MemberStatus]) -> tuple[str, ...]:
-    return _not_among(members, candidates)[:MISSING_NAMED_MAX]
+def _missing_ids_truncated(
+    members: Sequence[MemberStatus], candidates: Sequence[MemberStatus]
+) -> tuple[str, ...]:
+    return _missing_ids(members, candidates)[:MISSING_NAMED_MAX]
 
 
 def _formed(candidates: Sequence[MemberStatus], excluded: tuple[str, ...]) -> Formed:

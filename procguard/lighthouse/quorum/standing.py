@@ -15,9 +15,9 @@ from collections import deque
 
 from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup, Settings
 
-CHANGES_KEPT = 4
+STEP_SAMPLES_MIN = 4
 """The minimum number of samples to keep for estimating the step time."""
-OBSERVED_S_MIN = 0.4
+OBSERVATION_WINDOW_S = 0.4
 """How long to observe the members' progress before estimating the step time."""
 NOTIFY_INTERVALS = 5
 """How many heartbeat intervals to allow for a ``Regroup`` to reach every member."""
@@ -26,9 +26,9 @@ OBSERVATION_DELAY_S = 0.6
 
 The step is reported in the next heartbeat, and then sampled at the lighthouse's next periodic broadcast.
 """
-LATE_S = 0.3
+REGROUP_GRACE_S = 0.3
 """Once one member reaches the step given in a ``Regroup``, how long the others have to catch up."""
-DEFINITE_ENDS = frozenset(
+CONFIRMED_EXIT_CAUSES = frozenset(
     {
         CauseKind.LEFT,
         CauseKind.PROCESS_EXIT,
@@ -60,7 +60,7 @@ class StandingQuorum:
         self.formation = quorum.formation
         self.members = dict(quorum.members)
         self.is_over = False
-        self.is_end_published = False
+        self.is_departure_published = False
         self.is_unreachable = False
         self.regroup: Regroup | None = None
         self._invalidated_at = self._over_at = now
@@ -71,18 +71,18 @@ class StandingQuorum:
         self._steps: deque[tuple[float, int]] = deque()
         """``(time first observed, step)`` for each recent step."""
 
-    def has(self, replica_id: str, incarnation: Incarnation) -> bool:
+    def has_member(self, replica_id: str, incarnation: Incarnation) -> bool:
         return self.members.get(replica_id) == incarnation
 
-    def ended(self, replica_id: str, incarnation: Incarnation, kind: CauseKind) -> None:
+    def on_member_departed(self, replica_id: str, incarnation: Incarnation, kind: CauseKind) -> None:
         """Record that a member has failed or left. Called twice if a member times out and later exits."""
-        if self.has(replica_id, incarnation):
-            self.is_end_published = True
-            self.is_over = self.is_over or kind in DEFINITE_ENDS
+        if self.has_member(replica_id, incarnation):
+            self.is_departure_published = True
+            self.is_over = self.is_over or kind in CONFIRMED_EXIT_CAUSES
 
-    def rejoins(self, replica_id: str, incarnation: Incarnation) -> None:
+    def on_member_rejoin(self, replica_id: str, incarnation: Incarnation) -> None:
         """Record that a member is rejoining the job as a new process incarnation, which ends this quorum."""
-        self.is_over = self.is_over or self.has(replica_id, incarnation)
+        self.is_over = self.is_over or self.has_member(replica_id, incarnation)
 
     # --- the lease
 
@@ -91,7 +91,7 @@ class StandingQuorum:
 
         Call this when a member is known to have received all notifications published so far.
         """
-        if not self.is_end_published and (self.regroup is None or self.regroup.at_step):
+        if not self.is_departure_published and (self.regroup is None or self.regroup.at_step):
             self._renewed_at = now
 
     def may_be_training(self, now: float) -> bool:
@@ -108,7 +108,11 @@ class StandingQuorum:
         if not self.is_over:
             self.is_over, self._over_at = True, now
         known = self.regroup
-        if known is not None and step >= known.at_step and (known.is_over or now < self._over_at + LATE_S):
+        if (
+            known is not None
+            and step >= known.at_step
+            and (known.is_over or now < self._over_at + REGROUP_GRACE_S)
+        ):
             return None
         return self._invalidate(step, now, is_over=True)
 
@@ -125,7 +129,7 @@ class StandingQuorum:
             is_late = self.regroup.at_step > 0 and now >= self._invalidated_at + self._lease_s
             return self._invalidate(0, now) if is_late else None
         self.observe_step(step, now)
-        if now - self._steps[0][0] < OBSERVED_S_MIN:
+        if now - self._steps[0][0] < OBSERVATION_WINDOW_S:
             return None
         return self._invalidate(step + 1 + self._steps_until_notified(now), now)
 
@@ -138,7 +142,7 @@ class StandingQuorum:
         """Sample the members' current step. Call this at every periodic broadcast of the lighthouse."""
         if not self._steps or step > self._steps[-1][1]:
             self._steps.append((now, step))
-        while len(self._steps) > CHANGES_KEPT and now - self._steps[1][0] >= OBSERVED_S_MIN:
+        while len(self._steps) > STEP_SAMPLES_MIN and now - self._steps[1][0] >= OBSERVATION_WINDOW_S:
             self._steps.popleft()
 
     def _steps_until_notified(self, now: float) -> int:

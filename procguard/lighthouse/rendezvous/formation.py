@@ -20,7 +20,7 @@ from typing import NamedTuple
 from procguard.wire.rendezvous_messages import RoundReason, RoundWaiting, RunLimits
 
 MISSING_SHOWN_MAX = 20
-STOP_S = 45.0
+WORKER_STOP_TIMEOUT_S = 45.0
 """How long a round waits for nodes to stop their workers. Agents kill their workers after 30 s."""
 
 
@@ -56,16 +56,18 @@ def decide(
     is_first = all(candidate.last_rank is None for candidate in ready)
     if is_first and have < limits.max_nodes and limits.last_call_s > 0 and not wait_expired:
         return RoundWaiting(RoundReason.LAST_CALL, have, limits.max_nodes, ())
-    incumbents_first = sorted(ready, key=lambda node: (node.last_rank is None, _or_last(node.node_rank)))
-    return by_rank(incumbents_first[: limits.max_nodes])
+    incumbents_first = sorted(ready, key=lambda node: (node.last_rank is None, _rank_or_inf(node.node_rank)))
+    return assign_ranks(incumbents_first[: limits.max_nodes])
 
 
 def wait_timeout_s(waiting: RoundWaiting, limits: RunLimits) -> float | None:
     """Return the timeout for this kind of wait, or None to wait indefinitely."""
-    return {RoundReason.NODES_MISSING: STOP_S, RoundReason.LAST_CALL: limits.last_call_s}.get(waiting.reason)
+    return {RoundReason.NODES_MISSING: WORKER_STOP_TIMEOUT_S, RoundReason.LAST_CALL: limits.last_call_s}.get(
+        waiting.reason
+    )
 
 
-def by_rank(nodes: Sequence[Candidate]) -> tuple[str, ...]:
+def assign_ranks(nodes: Sequence[Candidate]) -> tuple[str, ...]:
     """Return the node names in group rank order."""
     places: dict[int, str] = {}
     preferences: list[Mapping[str, int | None]] = [
@@ -78,13 +80,13 @@ def by_rank(nodes: Sequence[Candidate]) -> tuple[str, ...]:
                 places.setdefault(rank, name)
     placed = set(places.values())
     others = [node for node in nodes if node.name not in placed]
-    others.sort(key=lambda node: min(_or_last(node.node_rank), _or_last(node.last_rank)))
+    others.sort(key=lambda node: min(_rank_or_inf(node.node_rank), _rank_or_inf(node.last_rank)))
     gaps = [rank for rank in range(len(nodes)) if rank not in places]
     places.update(zip(gaps, (node.name for node in others), strict=True))
     return tuple([places[rank] for rank in range(len(nodes))])
 
 
-def _or_last(rank: int | None) -> float:
+def _rank_or_inf(rank: int | None) -> float:
     return inf if rank is None else rank
 
 

@@ -24,7 +24,7 @@ class Notes:
         self._topics: dict[str, dict[str, tuple[int, bytes]]] = {}
 
     @staticmethod
-    def handles(request: StoreRequest) -> bool:
+    def is_note_request(request: StoreRequest) -> bool:
         return len(request.keys) == len(request.values) == 1 and request.keys[0].startswith(NOTES_PREFIX)
 
     def exchange(self, node: str, request: StoreRequest) -> StoreAnswer:

@@ -14,13 +14,13 @@ from collections.abc import Iterable
 
 from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.ids import IdSequence
-from procguard.lighthouse.leases import RECHECK_S, Leases
+from procguard.lighthouse.leases import EVICTION_RECHECK_S, Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot
 from procguard.lighthouse.rendezvous.formation import wait_timeout_s
 from procguard.lighthouse.rendezvous.run import LiveNode, Run
-from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
-from procguard.system.text import listed
+from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
+from procguard.system.text import join_names
 from procguard.wire.messages import Cause, Settings
 from procguard.wire.rendezvous_messages import (
     HostedReplica,
@@ -36,7 +36,7 @@ from procguard.wire.snapshot_messages import MemberState, RunView
 
 JOB_PREFIX = "rdzv/"
 """A run's job ID is this prefix followed by the run ID."""
-OUTAGE_S = 600.0
+EVICTION_DELAY_S_MAX = 600.0
 """The maximum time to postpone evicting a node that has stopped sending heartbeats.
 
 If the node's workers use a longer quorum timeout, that timeout applies instead.
@@ -85,10 +85,10 @@ class RendezvousRequests:
             self._outbox.send(peer, INITIAL_STATUS._replace(epoch=self._ids.epoch))
             return
         if report.claim is not None:
-            run.claimed_at = now
-            self._timers.start(Timer.NODES_RETURN, run, now, return_timeout_s(self._settings))
+            run.round_reported_at = now
+            self._timers.start(Timer.NODES_RECONNECT, run, now, reconnect_timeout_s(self._settings))
             keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
-            self._timers.start(Timer.NODES_RETURN, self._members.jobs[job_id], now, keep_alive_s)
+            self._timers.start(Timer.NODES_RECONNECT, self._members.jobs[job_id], now, keep_alive_s)
         is_new = run.serial_of(name, report.incarnation) != report.serial or report.claim is not None
         rejection = run.report(peer, name, report)
         if rejection is not None:
@@ -99,7 +99,7 @@ class RendezvousRequests:
             self._outbox.send(peer, RoundFormed(self._ids.epoch, assigned))
         if is_new:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
-            self._members.changed(job_id)
+            self._members.mark_changed(job_id)
         elif name not in run.unanswered:
             self._outbox.send(peer, run.status(self._ids.epoch, report.serial))
 
@@ -111,12 +111,12 @@ class RendezvousRequests:
         slot = self._members.find(peer, request.token)
         run = self.runs.get(slot.member.job_id) if slot else None
         if slot is not None and run is not None and slot.member.replica_id in run.nodes:
-            if run.notes.handles(request):
+            if run.notes.is_note_request(request):
                 self._outbox.send(peer, run.notes.exchange(slot.member.replica_id, request))
                 return
-            if run.store.is_over and not run.called_off and run.end is RunEnd.OPEN:
+            if run.store.is_over and not run.cancel_reason and run.end is RunEnd.OPEN:
                 run.cancel_round("the lighthouse restarted during the rendezvous")
-                self._members.changed(run.job_id)
+                self._members.mark_changed(run.job_id)
             self._answer(run, run.store.request(slot.member.replica_id, request))
 
     def views(self) -> dict[str, RunView]:
@@ -132,14 +132,14 @@ class RendezvousRequests:
     def wait_expired(self, run: Run) -> None:
         """Timer callback: stop waiting for more nodes to join the round."""
         run.wait_expired = True
-        self._members.changed(run.job_id)
+        self._members.mark_changed(run.job_id)
 
     def confirm_failure(self, run: Run) -> None:
         """Timer callback: treat a worker failure as genuine, since no lost node was found to explain it."""
         run.is_failure_confirmed = True
-        self._members.changed(run.job_id)
+        self._members.mark_changed(run.job_id)
 
-    def postpones_eviction(self, slot: Slot, now: float) -> bool:
+    def should_postpone_eviction(self, slot: Slot, now: float) -> bool:
         """Return whether to postpone evicting a silent node, since eviction restarts every worker.
 
         Eviction is postponed in any of these cases:
@@ -150,7 +150,7 @@ class RendezvousRequests:
         """
         member = slot.member
         run = self.runs.get(member.job_id)
-        if run is None or run.round is None or run.called_off or run.end is not RunEnd.OPEN:
+        if run is None or run.round is None or run.cancel_reason or run.end is not RunEnd.OPEN:
             return False
         offers = [node.offer for node in run.round.nodes if node.incarnation == member.incarnation]
         if not offers:
@@ -159,15 +159,15 @@ class RendezvousRequests:
         is_any_reachable = any(
             self._stayed_reachable(each, run, now) for each in _slots(self._members.jobs[run.job_id])
         )
-        return self._postpones_node_eviction(replica, now - slot.heartbeat_at, is_outage=not is_any_reachable)
+        return self._should_keep_waiting(replica, now - slot.heartbeat_at, is_outage=not is_any_reachable)
 
-    def _postpones_node_eviction(
+    def _should_keep_waiting(
         self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False
     ) -> bool:
         """Return whether to keep waiting for a silent node. If not, mark ``replica`` as restarting."""
         launch = self._members.launches.latest.get(replica.job_id) if replica else None
         holder = launch.members.get(replica.group) if launch and replica else None
-        if silent_s < max(OUTAGE_S, replica.quorum_timeout_s if replica else 0.0):
+        if silent_s < max(EVICTION_DELAY_S_MAX, replica.quorum_timeout_s if replica else 0.0):
             if is_outage or (holder and holder.launch and holder.launch.depends_on(holder)):
                 return True
             if launch and replica and launch.current_record().awaits_exit_of(replica.group):
@@ -194,23 +194,25 @@ class RendezvousRequests:
         if run is None:
             return
         live = {m.replica_id: LiveNode(m.incarnation, m.state is MemberState.SUSPECT) for m in job.live()}
-        settling = self._timers.runs(Timer.SETTLE) or self._timers.runs(Timer.NODES_RETURN, run)
-        ended = _ended(job, run.round)
-        if run.called_off or not run.unaccounted(live, ended):
-            self._timers.stop(Timer.NODES_RETURN, job)
-        elif run.round and not (settling or self._timers.runs(Timer.NODES_RETURN, job)):
+        settling = self._timers.is_running(Timer.SETTLE) or self._timers.is_running(
+            Timer.NODES_RECONNECT, run
+        )
+        ended = _departed_nodes(job, run.round)
+        if run.cancel_reason or not run.has_missing_nodes(live, ended):
+            self._timers.stop(Timer.NODES_RECONNECT, job)
+        elif run.round and not (settling or self._timers.is_running(Timer.NODES_RECONNECT, job)):
             # A node of this round has not reconnected after the lighthouse restarted.
             replica = run.round.nodes[0].offer.replica
-            if self._postpones_node_eviction(replica, now - run.claimed_at):
-                self._timers.start(Timer.NODES_RETURN, job, now, RECHECK_S)
-        settling |= self._timers.runs(Timer.NODES_RETURN, job)
+            if self._should_keep_waiting(replica, now - run.round_reported_at):
+                self._timers.start(Timer.NODES_RECONNECT, job, now, EVICTION_RECHECK_S)
+        settling |= self._timers.is_running(Timer.NODES_RECONNECT, job)
         run.update(live, ended, settling=settling)
         if run.is_abandoned(live) and not settling:
             self._timers.stop(Timer.NODES_AWAITED, run)
             self._timers.stop(Timer.RESTART_LIMIT, run)
             del self.runs[job.job_id]
             return
-        if run.called_off or run.end is not RunEnd.OPEN:
+        if run.cancel_reason or run.end is not RunEnd.OPEN:
             self._answer(run, run.store.end())
         outcome = run.form(live, self._ids.epoch, settling=settling)
         self._set_timer(run, now)
@@ -230,11 +232,11 @@ class RendezvousRequests:
         disconnect is raised only while a round is running, because between rounds the workers are restarting
         anyway.
         """
-        is_running = run.round is not None and not run.called_off and run.end is RunEnd.OPEN
+        is_running = run.round is not None and not run.cancel_reason and run.end is RunEnd.OPEN
         grace_s = run.keep_alive_s if is_running else 0.0
         for member in job.live():
             for slot in member.slots.values():
-                self._leases.set_minimums(slot, run.keep_alive_s, grace_s, now)
+                self._leases.set_min_timeouts(slot, run.keep_alive_s, grace_s, now)
 
     def _set_timer(self, run: Run, now: float) -> None:
         """Start or stop the timeout for nodes to join.
@@ -283,19 +285,19 @@ def _slots(job: Job) -> Iterable[Slot]:
 
 def _change_messages(run: Run, before: RunStatus) -> list[str]:
     texts = []
-    if run.called_off and run.called_off != before.called_off:
-        texts.append(f"Round {before.round.number} of {run.job_id} was canceled: {run.called_off}")
+    if run.cancel_reason and run.cancel_reason != before.called_off:
+        texts.append(f"Round {before.round.number} of {run.job_id} was canceled: {run.cancel_reason}")
     if run.round and run.round.id != before.round:
-        names = listed([node.name for node in run.round.nodes])
+        names = join_names([node.name for node in run.round.nodes])
         texts.append(f"Round {run.round.id.number} of {run.job_id}: {len(run.round.nodes)} nodes ({names})")
     if run.end is not before.end:
         texts.append(f"Run {run.job_id} has {run.end.name.lower()}: {run.end_reason}")
     return texts
 
 
-def _ended(job: Job, present: RoundAssignment | None) -> dict[str, Cause]:
+def _departed_nodes(job: Job, assignment: RoundAssignment | None) -> dict[str, Cause]:
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)
-        for node in (present.nodes if present else ())
+        for node in (assignment.nodes if assignment else ())
         if job.has_ended(node.name, node.incarnation)
     }

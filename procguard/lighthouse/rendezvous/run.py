@@ -68,9 +68,9 @@ class Run:
         self.keep_alive_s = 0.0
         """The longest keep-alive timeout that any node has requested."""
         self.round: RoundAssignment | None = None
-        self.claimed_at = -inf
+        self.round_reported_at = -inf
         """After a lighthouse restart, the last time that a node reported which round it is in."""
-        self.called_off = ""
+        self.cancel_reason = ""
         """Why the current round was canceled, or empty if it is still running."""
         self.finished: dict[str, Finish] = {}
         """The nodes whose workers succeeded in the current round, including nodes that have since left."""
@@ -94,7 +94,7 @@ class Run:
         self.store = Store(0)
         self.notes = Notes()
         """Values that nodes share, such as worker states. Unlike ``store``, they outlive a canceled round."""
-        self._last_number = 0
+        self._highest_round_number = 0
         """Keeps round numbers increasing, even if all nodes are evicted and then rejoin."""
         self._ranks: dict[tuple[str, Incarnation], int] = {}
 
@@ -114,10 +114,10 @@ class Run:
                 return rejection
         node.peer, node.serial = peer, report.serial
         if report.claim is not None:
-            self._learn(report.claim)
+            self._restore_round(report.claim)
         self.nodes[name] = node
         if is_new:
-            self._change(name, node, report)
+            self._apply_new_report(name, node, report)
         # Process report.finish even in a duplicate report. After a lighthouse restart, a node resends its
         # last report, and only then includes the round that it applies to.
         if report.finish and self._is_about_round(name, node, report):
@@ -131,10 +131,10 @@ class Run:
         offers.pop(name, None)
         return offers
 
-    def _change(self, name: str, node: Node, report: NodeReport) -> None:
-        self._last_number = max(self._last_number, report.round)
+    def _apply_new_report(self, name: str, node: Node, report: NodeReport) -> None:
+        self._highest_round_number = max(self._highest_round_number, report.round)
         is_in_round = self._rank_of(name, node) is not None
-        if report.failure and self._is_about_round(name, node, report) and not self.called_off:
+        if report.failure and self._is_about_round(name, node, report) and not self.cancel_reason:
             self.failure = f"workers failed on {name}: {report.failure}"
             self.cancel_round(self.failure)
         if report.end is not RunEnd.OPEN:
@@ -151,20 +151,20 @@ class Run:
         is_in_round = self._rank_of(name, node) is not None
         return is_in_round and self.round is not None and report.round == self.round.id.number
 
-    def _learn(self, claim: RoundAssignment) -> None:
+    def _restore_round(self, claim: RoundAssignment) -> None:
         """After a lighthouse restart, restore the current round from the copy that a node has sent."""
         if self.round is None or claim.id > self.round.id:
-            self._begin(claim)
+            self._begin_round(claim)
             self.store.is_over = True  # the store's contents were lost in the restart
             self.restart_count = max(self.restart_count, claim.restart_count)
             self.limits = claim.nodes[0].offer.limits if claim.nodes else None
 
-    def _begin(self, round: RoundAssignment) -> None:
-        self.round, self.called_off, self.failure, self.is_failure_confirmed = round, "", "", False
+    def _begin_round(self, round: RoundAssignment) -> None:
+        self.round, self.cancel_reason, self.failure, self.is_failure_confirmed = round, "", "", False
         self.finished.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
         self.store = Store(round.id.number)
-        self._last_number = max(self._last_number, round.id.number)
+        self._highest_round_number = max(self._highest_round_number, round.id.number)
         self._ranks = {(node.name, node.incarnation): rank for rank, node in enumerate(round.nodes)}
 
     # --- decisions
@@ -181,7 +181,7 @@ class Run:
 
     def cancel_round(self, reason: str) -> None:
         """Cancel the current round. If it is already canceled, keep the original reason."""
-        self.called_off = self.called_off or reason
+        self.cancel_reason = self.cancel_reason or reason
 
     def finish(self, end: RunEnd, reason: str) -> None:
         """End the run for all nodes. Does nothing if it has already ended."""
@@ -203,7 +203,7 @@ class Run:
             if known.offer is not None and self._rank_of(name, known) is not None:
                 self.cancel_round(f"{name} is restarting its workers")
         survivors = {node.name for node in self.round.nodes if _is_alive(node, live.get(node.name))}
-        if settling and self.unaccounted(live, ended):
+        if settling and self.has_missing_nodes(live, ended):
             return
         if all(node.name in self.finished for node in self.round.nodes):
             self.finish(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
@@ -219,7 +219,7 @@ class Run:
         ):
             assert self.limits is not None
             self.finish(RunEnd.FAILED, f"restart limit ({self.limits.max_restarts}) reached: {self.failure}")
-        if self.called_off and not settling:
+        if self.cancel_reason and not settling:
             self._check_restart_is_possible(len(live))
         joining = [
             name
@@ -232,9 +232,11 @@ class Run:
     def _check_restart_is_possible(self, live_count: int) -> None:
         finished = sum(not node.can_restart for node in self.nodes.values())
         if finished and self.limits and live_count - finished < self.limits.min_nodes:
-            self.finish(RunEnd.FAILED, f"{self.called_off}; torchrun cannot restart nodes that have finished")
+            self.finish(
+                RunEnd.FAILED, f"{self.cancel_reason}; torchrun cannot restart nodes that have finished"
+            )
 
-    def unaccounted(self, live: Mapping[str, LiveNode], ended: Collection[str]) -> bool:
+    def has_missing_nodes(self, live: Mapping[str, LiveNode], ended: Collection[str]) -> bool:
         """Whether a node of the current round has not reconnected since the lighthouse restarted."""
         nodes = self.round.nodes if self.round else ()
         return any(not _is_alive(node, live.get(node.name)) and node.name not in ended for node in nodes)
@@ -251,7 +253,7 @@ class Run:
         if settling or self.exceeds_restart_limit:
             self.waiting = RoundWaiting(RoundReason.SETTLING, len(requesting), self.limits.min_nodes, ())
             return self.waiting
-        if self.round is not None and not self.called_off:
+        if self.round is not None and not self.cancel_reason:
             self.waiting = RoundWaiting(RoundReason.GOES_ON, len(requesting), 0, ())
             return self.waiting
         candidates = [
@@ -266,8 +268,8 @@ class Run:
             [RoundNode(n, self.nodes[n].incarnation, self.nodes[n].serial, requesting[n]) for n in outcome]
         )
         self.restart_count += bool(self.failure)
-        formed = RoundAssignment(RoundId(epoch, self._last_number + 1), self.restart_count, nodes)
-        self._begin(formed)
+        formed = RoundAssignment(RoundId(epoch, self._highest_round_number + 1), self.restart_count, nodes)
+        self._begin_round(formed)
         for name in outcome:
             self.nodes[name].offer = None
         return formed
@@ -282,13 +284,13 @@ class Run:
         node = self.nodes.get(name)
         return node.serial if node is not None and node.incarnation == incarnation else 0
 
-    def status(self, epoch: int, answers: int = 0) -> RunStatus:
+    def status(self, epoch: int, in_reply_to: int = 0) -> RunStatus:
         """Return the run's status. ``in_reply_to`` is a report's sequence number, or 0 if unsolicited."""
         return RunStatus(
             epoch,
-            answers,
+            in_reply_to,
             self.round.id if self.round else NO_ROUND,
-            self.called_off,
+            self.cancel_reason,
             self.restart_count,
             self.end,
             self.end_reason,
@@ -324,7 +326,7 @@ def _check_offer(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected 
     for name, other in others.items():
         if other.limits != limits:
             return _conflict(
-                f"this node has {_described(limits)}, but {name} has {_described(other.limits)}; "
+                f"this node has {_format_limits(limits)}, but {name} has {_format_limits(other.limits)}; "
                 "use the same settings on all nodes"
             )
         if offer.node_rank is not None and other.node_rank == offer.node_rank:
@@ -338,7 +340,7 @@ def _conflict(text: str) -> Rejected:
     return Rejected(Rejection.RUN_CONFLICT, text, "", 0)
 
 
-def _described(limits: RunLimits) -> str:
+def _format_limits(limits: RunLimits) -> str:
     restarts = "unlimited" if limits.max_restarts is None else limits.max_restarts
     nodes = f"{limits.min_nodes}:{limits.max_nodes} nodes"
     return f"{nodes}, {restarts} restarts, last_call_timeout={limits.last_call_s:g}"

@@ -13,7 +13,7 @@ from procguard.wire.rendezvous_messages import StoreAnswer, StoreOperation, Stor
 
 KEYS_MAX = 20_000
 BYTES_MAX = 4 << 20
-NUMBER_MAX = (1 << 63) - 1
+COUNTER_MAX = (1 << 63) - 1
 DIGITS_MAX = 19
 
 
@@ -25,22 +25,22 @@ class Store:
         self.is_over = False
         self._values: dict[str, bytes] = {}
         self._bytes = 0
-        self._written: dict[str, StoreAnswer] = {}
-        self._waiting: dict[str, StoreRequest] = {}
-        self._wanted: dict[str, dict[str, None]] = {}
+        self._last_write_answers: dict[str, StoreAnswer] = {}
+        self._blocked_reads: dict[str, StoreRequest] = {}
+        self._waiters_by_key: dict[str, dict[str, None]] = {}
         """Each blocked node is listed under the first key that it is missing."""
 
     def request(self, node: str, request: StoreRequest) -> list[tuple[str, StoreAnswer]]:
         """Handle a request, and return ``(node, answer)`` pairs to send. A write may unblock other nodes."""
         if self.is_over or request.round != self.round:
             return [(node, _round_over_answer(request))]
-        last = self._written.get(node)
+        last = self._last_write_answers.get(node)
         if last is not None and request.serial <= last.serial:
             return [(node, last)] if request.serial == last.serial else []
-        waiting = self._waiting.get(node)
+        waiting = self._blocked_reads.get(node)
         if waiting is not None and waiting.serial > request.serial:  # a stale request
             return []
-        self._waiting.pop(node, None)
+        self._blocked_reads.pop(node, None)
         if request.operation is StoreOperation.GET:
             return self._get(node, request)
         return self._write(node, request)
@@ -48,16 +48,16 @@ class Store:
     def end(self) -> list[tuple[str, StoreAnswer]]:
         """Close the store, and return an error answer for each blocked read."""
         self.is_over = True
-        answers = [(node, _round_over_answer(request)) for node, request in self._waiting.items()]
-        for table in (self._values, self._written, self._waiting, self._wanted):
+        answers = [(node, _round_over_answer(request)) for node, request in self._blocked_reads.items()]
+        for table in (self._values, self._last_write_answers, self._blocked_reads, self._waiters_by_key):
             table.clear()
         return answers
 
     def _get(self, node: str, request: StoreRequest) -> list[tuple[str, StoreAnswer]]:
         missing = next((key for key in request.keys if key not in self._values), None)
         if missing is not None:
-            self._waiting[node] = request
-            self._wanted.setdefault(missing, {})[node] = None
+            self._blocked_reads[node] = request
+            self._waiters_by_key.setdefault(missing, {})[node] = None
             return []
         values = tuple([self._values[key] for key in request.keys])
         return [(node, _answer(request, values=values))]
@@ -68,7 +68,7 @@ class Store:
             before = self._values.get(request.keys[0], b"0") if request.keys else b""
             if not before.isdigit() or len(before) > DIGITS_MAX:
                 return [(node, _answer(request, problem=f"the value at {request.keys} is not an integer"))]
-            amount = min(int(before) + request.amount, NUMBER_MAX)
+            amount = min(int(before) + request.amount, COUNTER_MAX)
             values = (b"%d" % amount,)
         if len(values) != len(request.keys):
             text = f"there are {len(request.keys)} keys and {len(values)} values"
@@ -77,18 +77,18 @@ class Store:
         if not self._has_room(new):
             text = f"the store of this round is full: the limit is {KEYS_MAX} keys and {BYTES_MAX} bytes"
             return [(node, _answer(request, problem=text))]
-        self._written[node] = _answer(request, amount=amount)
+        self._last_write_answers[node] = _answer(request, amount=amount)
         for key, value in new.items():
             self._bytes += len(value) - len(self._values.get(key, b""))
             self._values[key] = value
-        return [(node, self._written[node]), *self._wake(new)]
+        return [(node, self._last_write_answers[node]), *self._wake(new)]
 
     def _wake(self, keys: dict[str, bytes]) -> list[tuple[str, StoreAnswer]]:
         """Retry the reads that were blocked on any of ``keys``."""
         answers = []
         for key in keys:
-            for node in self._wanted.pop(key, {}):
-                request = self._waiting.pop(node, None)
+            for node in self._waiters_by_key.pop(key, {}):
+                request = self._blocked_reads.pop(node, None)
                 if request is not None:
                     answers += self._get(node, request)
         return answers

@@ -17,37 +17,37 @@ class IdleCheck:
 
     def __init__(self, rules: Rules) -> None:
         self._rules = rules
-        self._previous: tuple[float, Usage] | None = None
-        self._tree: tuple[float, Usage] | None = None
-        self._not_before = -math.inf
+        self._last_root_sample: tuple[float, Usage] | None = None
+        self._tree_sample_at_idle_start: tuple[float, Usage] | None = None
+        self._next_tree_sample_at = -math.inf
         """Throttles tree sampling while the tree uses too much memory to count as idle."""
         self.busy = False
         """Whether the last sample of the root showed activity."""
 
     def restart(self) -> None:
         """Reset the idle period."""
-        self._previous = self._tree = None
+        self._last_root_sample = self._tree_sample_at_idle_start = None
 
     def sample_root(self, usage: Usage | None, now: float) -> bool:
         """Record a sample of the root process, and return whether the whole tree must be sampled."""
-        previous, self._previous = self._previous, (now, usage) if usage else None
+        previous, self._last_root_sample = self._last_root_sample, (now, usage) if usage else None
         self.busy = bool(usage and previous and not self._is_idle(previous, usage, now))
         if usage is None or previous is None or self.busy:
-            self._tree = None
+            self._tree_sample_at_idle_start = None
             return False
-        if self._tree is None:
-            return now >= self._not_before
-        return now >= self._tree[0] + self._rules.heartbeat_timeout_s
+        if self._tree_sample_at_idle_start is None:
+            return now >= self._next_tree_sample_at
+        return now >= self._tree_sample_at_idle_start[0] + self._rules.heartbeat_timeout_s
 
     def sample_tree(self, usage: Usage | None, now: float) -> float | None:
         """Record a sample of the whole tree. Return the idle time if it exceeds the timeout, else None."""
-        before, self._tree = self._tree, None
+        before, self._tree_sample_at_idle_start = self._tree_sample_at_idle_start, None
         if usage is None:
             return None
         if usage.memory_bytes >= self._rules.memory_threshold_bytes:
-            self._not_before = now + self._rules.heartbeat_timeout_s
+            self._next_tree_sample_at = now + self._rules.heartbeat_timeout_s
             return None
-        self._tree = (now, usage)
+        self._tree_sample_at_idle_start = (now, usage)
         if before is None or not self._is_idle(before, usage, now):
             return None
         return now - before[0]
@@ -77,7 +77,7 @@ class UrlCheck:
         self._next_at = now
         self.number = number
         """The latest request ID. It survives worker restarts, so that stale responses never match."""
-        self._requested = False
+        self._request_in_flight = False
         self.stuck = False
         """Whether a request timed out and its thread has not returned yet."""
         self._deadline: float | None = None
@@ -93,9 +93,9 @@ class UrlCheck:
     def next(self, now: float) -> int | None:
         """Begin a request and return its ID, or return None if the previous one is still in flight."""
         self.skip(now)
-        if self._requested:
+        if self._request_in_flight:
             return None
-        self._requested = True
+        self._request_in_flight = True
         self.number += 1
         return self.number
 
@@ -106,16 +106,16 @@ class UrlCheck:
 
     def started(self, number: int, now: float) -> None:
         """Start the timeout of a request that was just sent."""
-        if number == self.number and self._requested:
+        if number == self.number and self._request_in_flight:
             self._deadline = now + self.rule.timeout_s
 
     def done(self, event: UrlCheckDone, *, counts: bool) -> bool | None:
         """Record a result and return whether it succeeded, or None if the result is stale."""
-        if event.number != self.number or not self._requested:
+        if event.number != self.number or not self._request_in_flight:
             return None
         counted = self._deadline is not None
-        self._requested, self.stuck, self._deadline = False, False, None
-        return self._count(event.ok, event.text, counts=counts) if counted else None
+        self._request_in_flight, self.stuck, self._deadline = False, False, None
+        return self._record_result(event.ok, event.text, counts=counts) if counted else None
 
     def time_out(self, *, counts: bool) -> bool:
         """Record a timeout as a failed check, and return False.
@@ -123,7 +123,7 @@ class UrlCheck:
         No new request is sent until the thread that runs the timed-out request returns.
         """
         self._deadline, self.stuck = None, True
-        return self._count(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)
+        return self._record_result(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)
 
     def restart(self, now: float) -> None:
         """Reset the request timeout, so that a stalled health monitor does not cause a false failure."""
@@ -131,7 +131,7 @@ class UrlCheck:
             self._deadline = now + self.rule.timeout_s
         self._next_at = max(self._next_at, now)
 
-    def _count(self, ok: bool, text: str, *, counts: bool) -> bool:
+    def _record_result(self, ok: bool, text: str, *, counts: bool) -> bool:
         self.text = text
         if ok:
             self.failures, self.ever_succeeded = 0, True

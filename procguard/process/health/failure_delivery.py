@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from procguard.process.exits import Exit
 from procguard.process.health.events import Failed
-from procguard.process.health.reports import STDERR_BYTES_MAX, FailureReports, machine
+from procguard.process.health.reports import STDERR_BYTES_MAX, FailureReports, host_load_and_memory
 from procguard.process.health.stacks import take_stacks, threads
 
 _log = logging.getLogger(__name__)
@@ -80,13 +80,13 @@ class FailureDelivery:
         self._reports = reports
         self._stderr_tail = stderr_tail
         self._still_failed = still_failed
-        self._waiting: dict[str, FailureDetails] = {}
+        self._pending_failures: dict[str, FailureDetails] = {}
         self._unwritten: deque[_ReportContent] = deque(maxlen=REPORTS_WAITING_MAX)
         self._changed = threading.Condition()
         self._closed = False
         self._threads = [
-            threading.Thread(target=self._call_all, name="procguard-failures", daemon=True),
-            threading.Thread(target=self._write_all, name="procguard-reports", daemon=True),
+            threading.Thread(target=self._callback_loop, name="procguard-failures", daemon=True),
+            threading.Thread(target=self._report_writer_loop, name="procguard-reports", daemon=True),
         ]
         for thread in self._threads:
             thread.start()
@@ -94,7 +94,7 @@ class FailureDelivery:
     def deliver(self, failures: Sequence[FailureDetails]) -> None:
         """Queue failures for the callback, without blocking. Calls to the callback never overlap."""
         with self._changed:
-            self._waiting.update((failure.worker_id, failure) for failure in failures)
+            self._pending_failures.update((failure.worker_id, failure) for failure in failures)
             self._changed.notify_all()
 
     def close(self) -> None:
@@ -109,10 +109,10 @@ class FailureDelivery:
             if thread is not threading.current_thread():
                 thread.join(JOIN_TIMEOUT_S)
 
-    def _call_all(self) -> None:
+    def _callback_loop(self) -> None:
         while (failures := self._wait_for_failures()) is not None:
             try:
-                contents = self._collect(failures)
+                contents = self._collect_diagnostics(failures)
                 if self.with_reports:
                     failures = [replace(each.failure, report=each.report()) for each in contents]
                 with self._changed:
@@ -132,16 +132,16 @@ class FailureDelivery:
 
     def _wait_for_failures(self) -> list[FailureDetails] | None:
         with self._changed:
-            self._changed.wait_for(lambda: self._waiting or self._closed)
-            failures, self._waiting = list(self._waiting.values()), {}
+            self._changed.wait_for(lambda: self._pending_failures or self._closed)
+            failures, self._pending_failures = list(self._pending_failures.values()), {}
             return None if self._closed else failures
 
-    def _collect(self, failures: list[FailureDetails]) -> list[_ReportContent]:
+    def _collect_diagnostics(self, failures: list[FailureDetails]) -> list[_ReportContent]:
         hung = [failure for failure in failures if failure.reason.hung and failure.pid is not None]
         stacks: dict[str, dict[str, Any]] = {}
         if hung:
             with ThreadPoolExecutor(STACKS_AT_ONCE_MAX) as pool:
-                seen = pool.map(_inspect, hung)
+                seen = pool.map(_capture_stacks, hung)
                 stacks = {failure.worker_id: each for failure, each in zip(hung, seen, strict=True)}
         return [
             _ReportContent(
@@ -152,7 +152,7 @@ class FailureDelivery:
             for failure in failures
         ]
 
-    def _write_all(self) -> None:
+    def _report_writer_loop(self) -> None:
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._unwritten or self._closed)
@@ -192,13 +192,13 @@ class _ReportContent:
             "started_at": failure.started_at,
             "exit": asdict(failure.exit) if failure.exit is not None else None,
             "history": list(failure.history),
-            "machine": machine(),
+            "machine": host_load_and_memory(),
             **self.stacks,
             "stderr": self.stderr,
         }
 
 
-def _inspect(failure: FailureDetails) -> dict[str, Any]:
+def _capture_stacks(failure: FailureDetails) -> dict[str, Any]:
     assert failure.pid is not None
     stacks = take_stacks(failure.pid, failure.stack_signals)
-    return {"stacks": stacks.text, "stacks_by": stacks.by, "threads": threads(failure.pid)}
+    return {"stacks": stacks.text, "stacks_by": stacks.tool_or_error, "threads": threads(failure.pid)}

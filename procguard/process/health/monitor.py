@@ -45,7 +45,7 @@ __all__ = ["HealthStatus", "ProcessMonitor"]
 _log = logging.getLogger(__name__)
 
 STALL_S_MIN = 0.5
-STALL_PART_OF_TIMEOUT = 0.25
+STALL_TIMEOUT_FRACTION = 0.25
 """The monitor counts as stalled if it wakes up late by more than this fraction of the heartbeat timeout."""
 PAUSE_AFTER_BUG_S = 1.0
 
@@ -128,7 +128,7 @@ class ProcessMonitor:
         self._settings = MonitorSettings(
             monitoring_interval, heartbeat_timeout, zombie_detection, cpu_threshold, memory_threshold
         )
-        self._stall_s = max(STALL_S_MIN, STALL_PART_OF_TIMEOUT * heartbeat_timeout)
+        self._stall_threshold_s = max(STALL_S_MIN, STALL_TIMEOUT_FRACTION * heartbeat_timeout)
         self._processes = process_manager
         self._state_dir = Path(state_dir) if state_dir is not None else None
         self._clock = clock
@@ -142,8 +142,8 @@ class ProcessMonitor:
             self._settings, self._inbox, self._post, clock, wall_clock, watches_exits=process_manager is None
         )
         self._running: _Running | None = None
-        self._next_turn_at = math.inf
-        self._poll_at = -math.inf
+        self._next_wakeup_at = math.inf
+        self._next_poll_at = -math.inf
         """When to next check for a deleted socket file, and for suspended or dead worker processes."""
         self._starting = threading.Lock()
         self._subscribed = False
@@ -228,14 +228,14 @@ class ProcessMonitor:
                 return
             temporary_dir = None if self._state_dir else Path(tempfile.mkdtemp(prefix="procguard-"))
             notify = NotifySocket(socket_path(self._state_dir or temporary_dir or Path()))
-            self._next_turn_at = math.inf
-            loop = EventLoop("procguard-monitor", self._end_of_turn, self._clock)
+            self._next_wakeup_at = math.inf
+            loop = EventLoop("procguard-monitor", self._after_loop_iteration, self._clock)
             delivery = FailureDelivery(self.reports, self._stderr_tail, self._workers.still_failed)
             delivery.callback, delivery.with_reports = self._callback, self._with_reports
             self._running = _Running(loop, notify, delivery, UrlChecks(self._post), temporary_dir)
             loop.add_reader(notify.fileno(), partial(self._receive, notify))
             self._workers.start(loop, self._running.url_checks)
-            self._follow_processes()
+            self._subscribe_to_process_manager()
             self._wake()
 
     def stop(self) -> None:
@@ -253,7 +253,7 @@ class ProcessMonitor:
         if worker_id not in self._workers:
             return False
         self._inbox.heartbeat(worker_id)
-        if worker_id not in self._workers.has_deadline:
+        if worker_id not in self._workers.with_heartbeat_timer:
             self._wake()
         return True
 
@@ -281,7 +281,7 @@ class ProcessMonitor:
 
     # --- events from other threads ---
 
-    def _follow_processes(self) -> None:
+    def _subscribe_to_process_manager(self) -> None:
         if self._processes is None:
             return
         if not self._subscribed:
@@ -302,36 +302,36 @@ class ProcessMonitor:
 
     def _wake(self) -> None:
         if (running := self._running) is not None:
-            running.loop.call_soon(_nothing)
+            running.loop.call_soon(_noop)
 
     # --- the monitor's thread ---
 
     def _receive(self, notify: NotifySocket) -> None:
         self._workers.receive_datagrams(notify.receive())
 
-    def _end_of_turn(self) -> None:
+    def _after_loop_iteration(self) -> None:
         """Apply the health rules and schedule the next wake-up."""
         if (running := self._running) is None:
             return
         now = self._clock()
-        stalled_s = now - self._next_turn_at
+        stalled_s = now - self._next_wakeup_at
         try:
             self._process(running, now, stalled_s)
         except Exception:  # noqa: BLE001 - log the bug and keep monitoring
             _log.exception("Internal error in the monitor; please report this bug")
             time.sleep(PAUSE_AFTER_BUG_S)
-        due = self._workers.due()
-        self._next_turn_at = min(self._poll_at, math.inf if due is None else max(due, now))
-        running.loop.call_at("deadline", self._next_turn_at, _nothing)
+        due = self._workers.next_deadline()
+        self._next_wakeup_at = min(self._next_poll_at, math.inf if due is None else max(due, now))
+        running.loop.call_at("deadline", self._next_wakeup_at, _noop)
 
     def _process(self, running: _Running, now: float, stalled_s: float) -> None:
-        is_stalled = stalled_s > self._stall_s
+        is_stalled = stalled_s > self._stall_threshold_s
         if is_stalled:
             _log.warning("The monitor stalled for %.1f s; resetting all health deadlines", stalled_s)
-        if polls := now >= self._poll_at:
-            self._poll_at = now + self._stall_s
+        if polls := now >= self._next_poll_at:
+            self._next_poll_at = now + self._stall_threshold_s
             is_stalled |= running.notify.repair(running.loop, partial(self._receive, running.notify))
-        failed, changes = self._workers.advance(now, reset_deadlines=is_stalled, polls=polls)
+        failed, changes = self._workers.advance(now, reset_deadlines=is_stalled, poll_processes=polls)
         self._publish_changes(changes)
         failed = [each for each in failed if not (each.reason.hung and self._is_stopping(each.worker_id))]
         if failed:
@@ -369,5 +369,5 @@ def _worker_id(config: WorkerConfig | Mapping[str, Any]) -> str:
     return worker_id
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Scheduled only to wake the event loop."""

@@ -11,10 +11,10 @@ from typing import Any
 from procguard.config.worker import WorkerConfig, parse_worker
 from procguard.errors import UsageError
 from procguard.process.health.events import Rules, UrlCheckRule
-from procguard.process.health.url_checks import checked_url
+from procguard.process.health.url_checks import parse_health_url
 
-MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
-NOTIFYING = "notify"
+PHYSICAL_MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
+NOTIFY_WORKER_TYPE = "notify"
 """The ``worker_type`` that must send ``READY=1``, like systemd's ``Type=notify``."""
 
 
@@ -45,7 +45,7 @@ class MonitorSettings:
         """Return a worker's health rules. Raises ``UsageError`` for an invalid health check URL."""
         url = None
         if config.health_check_url is not None:
-            checked_url(config.health_check_url)
+            parse_health_url(config.health_check_url)
             url = UrlCheckRule(
                 config.health_check_interval, config.health_check_timeout, config.health_check_failures
             )
@@ -53,25 +53,25 @@ class MonitorSettings:
             heartbeat_timeout_s=self.heartbeat_timeout,
             start_period_s=config.start_period,
             stop_timeout_s=config.stop_timeout,
-            ready_expected=config.worker_type == NOTIFYING,
+            ready_expected=config.worker_type == NOTIFY_WORKER_TYPE,
             idle_fails=self.zombie_detection,
             cpu_threshold_percent=self.cpu_threshold,
-            memory_threshold_bytes=self.memory_threshold / 100.0 * MEMORY_BYTES,
+            memory_threshold_bytes=self.memory_threshold / 100.0 * PHYSICAL_MEMORY_BYTES,
             sample_interval_s=self.monitoring_interval,
             url=url,
         )
 
 
-def checked_config(worker_id: str, given: WorkerConfig | Mapping[str, Any] | None) -> WorkerConfig:
+def validate_config(worker_id: str, config: WorkerConfig | Mapping[str, Any] | None) -> WorkerConfig:
     """Build a ``WorkerConfig``, using defaults for None. Raises ``UsageError`` for invalid settings.
 
     No command is required, because the worker may be remote or already running.
     """
-    if isinstance(given, WorkerConfig):
-        return given
-    if given is not None and not isinstance(given, Mapping):
+    if isinstance(config, WorkerConfig):
+        return config
+    if config is not None and not isinstance(config, Mapping):
         raise UsageError(
-            f"{worker_id}: {given!r} is not a worker configuration; pass a mapping of worker settings, or "
+            f"{worker_id}: {config!r} is not a worker configuration; pass a mapping of worker settings, or "
             "{}"
         )
-    return parse_worker(worker_id, {"command": ("-",), **(given or {})})
+    return parse_worker(worker_id, {"command": ("-",), **(config or {})})

@@ -28,8 +28,8 @@ from procguard.process.health.events import (
     Started,
 )
 from procguard.process.health.failure_delivery import FailureDetails
-from procguard.process.health.monitor_settings import MonitorSettings, checked_config
-from procguard.process.health.notify_socket import Datagram, UnclaimedDatagrams
+from procguard.process.health.monitor_settings import MonitorSettings, validate_config
+from procguard.process.health.notify_socket import Datagram, UnmatchedDatagrams
 from procguard.process.health.process_exits import ProcessExit, ProcessStart, from_pid
 from procguard.process.health.process_tree import ProcessTree, ancestors, owner_of
 from procguard.process.health.rules import HealthTable
@@ -119,24 +119,24 @@ class MonitoredWorkers:
         self._worker_of_pid: dict[int, str] = {}
         self._early_messages: dict[str, tuple[float, Message]] = {}
         """Each unregistered worker's latest start or exit message, replayed when the worker is registered."""
-        self._unclaimed = UnclaimedDatagrams()
+        self._unmatched_datagrams = UnmatchedDatagrams()
         self._reporters: dict[int, str] = {}
         """Maps the PID of each process that has sent a progress report to its worker ID."""
         self._failed: list[FailureDetails] = []
         self._changed: dict[str, HealthStatus] = {}
-        self.has_deadline: set[str] = set()
+        self.with_heartbeat_timer: set[str] = set()
         """Workers whose heartbeats only postpone an existing deadline, and so need not wake the monitor."""
 
     def __contains__(self, worker_id: str) -> bool:
         return worker_id in self._workers
 
     def register(
-        self, worker_id: str, given: WorkerConfig | Mapping[str, Any] | None, pid: int | None
+        self, worker_id: str, config: WorkerConfig | Mapping[str, Any] | None, pid: int | None
     ) -> None:
         with self._lock:
             known = self._workers.get(worker_id)
-            if known is None or given:
-                checked = checked_config(worker_id, given)
+            if known is None or config:
+                checked = validate_config(worker_id, config)
                 rules = self._settings.rules(checked)
                 if known is None or checked != known.config:
                     process = known.process() if known is not None else None
@@ -144,11 +144,11 @@ class MonitoredWorkers:
                     self._workers[worker_id] = WatchedWorker(checked)
                     self._health.add(worker_id, rules)
                     if process is not None:
-                        self._started(worker_id, process, self._clock())
+                        self._on_process_start(worker_id, process, self._clock())
             if known is None and (early := self._early_messages.pop(worker_id, None)) is not None:
                 self._receive(worker_id, early[1], early[0])
             if pid is not None:
-                self._started(worker_id, ProcessStart(pid), self._clock())
+                self._on_process_start(worker_id, ProcessStart(pid), self._clock())
 
     def unregister(self, worker_id: str) -> bool:
         with self._lock:
@@ -199,12 +199,12 @@ class MonitoredWorkers:
                 return False
             return self._health[failure.worker_id].failure is not None
 
-    def due(self) -> float | None:
+    def next_deadline(self) -> float | None:
         with self._lock:
-            return self._health.due()
+            return self._health.next_deadline()
 
     def advance(
-        self, now: float, reset_deadlines: bool, polls: bool
+        self, now: float, reset_deadlines: bool, poll_processes: bool
     ) -> tuple[list[FailureDetails], list[StatusChange]]:
         """Read the inbox, check the deadlines, and return the new failures and status changes.
 
@@ -214,7 +214,7 @@ class MonitoredWorkers:
         """
         with self._lock:
             self._read_inbox()
-            for pid in [pid for pid in self._reporters if polls and proc.state_of(pid) in "TX"]:
+            for pid in [pid for pid in self._reporters if poll_processes and proc.state_of(pid) in "TX"]:
                 if (worker_id := self._reporters.pop(pid)) in self._workers:
                     self._step(worker_id, Reported(pid, Report(pid, is_state=True)), now)
             if reset_deadlines:
@@ -234,12 +234,12 @@ class MonitoredWorkers:
 
     def _receive(self, worker_id: str, event: Message, at: float) -> None:
         if isinstance(event, ProcessStart):
-            self._started(worker_id, event, at)
+            self._on_process_start(worker_id, event, at)
         elif isinstance(event, ProcessExit):
-            self._ended(worker_id, event, at)
+            self._on_process_exit(worker_id, event, at)
         else:
             if isinstance(event, Heartbeat):
-                self.has_deadline.add(worker_id)
+                self.with_heartbeat_timer.add(worker_id)
             self._step(worker_id, event, at)
 
     def receive_datagrams(self, datagrams: list[Datagram]) -> None:
@@ -249,14 +249,14 @@ class MonitoredWorkers:
             for datagram in datagrams:
                 worker_id = owner_of(datagram.pid, self._worker_of_pid)
                 if worker_id is not None:
-                    self._notified(worker_id, datagram, now)
+                    self._on_datagram(worker_id, datagram, now)
                 elif any(isinstance(event, Reported) for event in datagram.events):
                     continue  # progress reports are resent, so this one can be dropped
                 elif all(worker.pid != datagram.pid for worker in self._workers.values()):
-                    self._unclaimed.add(datagram, ancestors(datagram.pid), now)
+                    self._unmatched_datagrams.add(datagram, ancestors(datagram.pid), now)
                 # Late datagrams from a worker that has exited are dropped.
 
-    def _notified(self, worker_id: str, datagram: Datagram, now: float) -> None:
+    def _on_datagram(self, worker_id: str, datagram: Datagram, now: float) -> None:
         if self._workers[worker_id].notified(datagram):
             names = ", ".join(datagram.unsupported)
             _log.info("%s sent unsupported %s to NOTIFY_SOCKET; ignoring it", worker_id, names)
@@ -267,20 +267,20 @@ class MonitoredWorkers:
 
     # --- processes ---
 
-    def _started(self, worker_id: str, start: ProcessStart, now: float) -> None:
+    def _on_process_start(self, worker_id: str, start: ProcessStart, now: float) -> None:
         worker, pid = self._workers[worker_id], start.pid
         if pid == worker.running_pid:
             return
         self._release(worker)
         worker.process_started(pid, self._wall_clock() if start.at is None else start.at)
-        self.has_deadline.discard(worker_id)
+        self.with_heartbeat_timer.discard(worker_id)
         self._step(worker_id, Started(pid, start.adopted), now)
         self._worker_of_pid[pid] = worker_id
         self._attach(worker, pid)
-        for at, datagram in self._unclaimed.claim(pid, now):
-            self._notified(worker_id, datagram, max(at, now))
+        for at, datagram in self._unmatched_datagrams.pop_matching(pid, now):
+            self._on_datagram(worker_id, datagram, max(at, now))
 
-    def _ended(self, worker_id: str, exit_: ProcessExit, now: float) -> None:
+    def _on_process_exit(self, worker_id: str, exit_: ProcessExit, now: float) -> None:
         worker = self._workers[worker_id]
         self._release(worker)
         worker.process_ended(exit_, self._wall_clock())
@@ -296,19 +296,19 @@ class MonitoredWorkers:
             return
         try:
             worker.pidfd = pidfd_open(pid)
-            loop.add_reader(worker.pidfd, partial(self._pidfd_ended, worker.pidfd))
+            loop.add_reader(worker.pidfd, partial(self._on_pidfd_ready, worker.pidfd))
         except ProcessLookupError:
             self._post(worker.config.worker_id, from_pid(pid))
         except OSError as error:  # too many open files, or a kernel without pidfds
             _log.warning("Cannot detect the exit of %s: %s", worker.config.worker_id, error.strerror)
 
-    def _pidfd_ended(self, pidfd: int) -> None:
+    def _on_pidfd_ready(self, pidfd: int) -> None:
         with self._lock:
             if not proc.has_ended(pidfd):
                 return  # a stale event for a descriptor number that was reused
             for worker_id, worker in self._workers.items():
                 if worker.pidfd == pidfd and worker.running_pid is not None:
-                    self._ended(worker_id, from_pid(worker.running_pid, pidfd), self._clock())
+                    self._on_process_exit(worker_id, from_pid(worker.running_pid, pidfd), self._clock())
                     return
 
     def _release(self, worker: WatchedWorker) -> None:
@@ -322,7 +322,7 @@ class MonitoredWorkers:
         if (worker := self._workers.pop(worker_id, None)) is not None:
             self._release(worker)
         self._health.remove(worker_id)
-        self.has_deadline.discard(worker_id)
+        self.with_heartbeat_timer.discard(worker_id)
 
     # --- effects of the rules ---
 
@@ -350,7 +350,7 @@ class MonitoredWorkers:
                 self._url_checks.start(worker_id, effect.number, url, timeout_s)
             case Failed():
                 _log.warning("%s is %s: %s", worker_id, effect.status.value, effect.text)
-                self.has_deadline.discard(worker_id)
+                self.with_heartbeat_timer.discard(worker_id)
                 self._failed.append(worker.failure(effect, self._wall_clock()))
             case Recovered():
                 _log.info("%s is healthy again", worker_id)

@@ -38,7 +38,7 @@ from procguard.process.health.events import (
     TimeoutExtended,
     WatchdogTriggered,
 )
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 from procguard.system.event_loop import EventLoop
 from procguard.system.fork_lock import fork_lock
 from procguard.wire import progress_messages
@@ -54,9 +54,9 @@ STATUS_CHARACTERS_MAX = 200
 PATH_BYTES_MAX = 107
 """The capacity of ``sun_path``, excluding its final NUL."""
 TIMEOUT_US_MAX = 24 * 60 * 60 * 1_000_000
-UNCLAIMED_MAX = 64
-UNCLAIMED_S = 5.0
-UNCLAIMED_LOG_INTERVAL_S = 1.0
+UNMATCHED_DATAGRAMS_MAX = 64
+UNMATCHED_TTL_S = 5.0
+UNMATCHED_LOG_INTERVAL_S = 1.0
 
 STACK_SIGNAL = "X_PROCGUARD_STACK_SIGNAL"
 """A ProcGuard extension: the signal that makes the sender dump its stacks to stderr (see ``stacks``)."""
@@ -140,11 +140,11 @@ class NotifySocket:
 
     def _bind(self) -> None:
         path = self.path
-        self._socket = own(
+        self._socket = close_in_children(
             socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         )
         try:
-            _make_own_directory(path.parent)
+            _make_private_directory(path.parent)
             with contextlib.suppress(FileNotFoundError):
                 path.unlink()
             self._socket.bind(os.fspath(path))
@@ -157,7 +157,7 @@ class NotifySocket:
                 "in a writable directory"
             ) from None
 
-    def repair(self, loop: EventLoop, read: Callable[[], None]) -> bool:
+    def repair(self, loop: EventLoop, on_readable: Callable[[], None]) -> bool:
         """Try to recreate the socket file if it was deleted, and return whether it was missing."""
         if os.path.lexists(self.path):
             return False
@@ -169,7 +169,7 @@ class NotifySocket:
         else:
             loop.remove_reader(old.fileno())
             old.close()
-            loop.add_reader(self.fileno(), read)
+            loop.add_reader(self.fileno(), on_readable)
             _log.warning("%s was deleted, and has been created again", self.path)
         return True
 
@@ -210,11 +210,11 @@ class NotifySocket:
         return [parse(content, sender)] if sender > 0 and whole else []
 
 
-class UnclaimedDatagrams:
+class UnmatchedDatagrams:
     """Briefly buffers datagrams from unknown PIDs, which can arrive before a worker's start event."""
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[float, Datagram, Collection[int]]] = deque(maxlen=UNCLAIMED_MAX)
+        self._kept: deque[tuple[float, Datagram, Collection[int]]] = deque(maxlen=UNMATCHED_DATAGRAMS_MAX)
         self._count = 0
         self._logged_at = -math.inf
 
@@ -222,20 +222,20 @@ class UnclaimedDatagrams:
         """``ancestors`` holds the PIDs of the sender and its ancestors."""
         self._kept.append((now, datagram, ancestors))
         self._count += 1
-        if now - self._logged_at >= UNCLAIMED_LOG_INTERVAL_S:
+        if now - self._logged_at >= UNMATCHED_LOG_INTERVAL_S:
             _log.warning(
                 "NOTIFY_SOCKET: process %d belongs to no worker; its message is dropped unless it is "
                 "matched within %g s (%d such messages so far)",
                 datagram.pid,
-                UNCLAIMED_S,
+                UNMATCHED_TTL_S,
                 self._count,
             )
             self._logged_at = now
 
-    def claim(self, pid: int, now: float) -> list[tuple[float, Datagram]]:
+    def pop_matching(self, pid: int, now: float) -> list[tuple[float, Datagram]]:
         """Remove and return the datagrams of ``pid`` and its descendants, with their arrival times."""
-        recent = [each for each in self._kept if each[0] >= now - UNCLAIMED_S]
-        self._kept = deque((each for each in recent if pid not in each[2]), maxlen=UNCLAIMED_MAX)
+        recent = [each for each in self._kept if each[0] >= now - UNMATCHED_TTL_S]
+        self._kept = deque((each for each in recent if pid not in each[2]), maxlen=UNMATCHED_DATAGRAMS_MAX)
         return [(at, datagram) for at, datagram, ancestors in recent if pid in ancestors]
 
 
@@ -246,7 +246,7 @@ def _close_all(payload: bytes) -> None:
         os.close(descriptor)
 
 
-def _make_own_directory(directory: Path) -> None:
+def _make_private_directory(directory: Path) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if directory.name == f"procguard-{os.getuid()}" and directory.lstat().st_uid != os.getuid():
         raise PermissionError(f"{directory} belongs to another user")

@@ -15,7 +15,7 @@ from procguard.process.exits import FAILURES, Exit, ExitKind, classify
 from procguard.process.health.events import Ended
 from procguard.system import proc
 
-OWN_FAULTS = FAILURES - {ExitKind.WATCHDOG}
+REPORTED_EXIT_KINDS = FAILURES - {ExitKind.WATCHDOG}
 """The exit kinds to report as a failure. A watchdog kill is excluded: the hang was already reported."""
 
 
@@ -53,7 +53,7 @@ def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
     status, stat = None, None
     with contextlib.suppress(OSError):  # out of file descriptors
         stat = proc.find_stat(pid)
-    is_zombie = stat is not None and stat.letter in "ZX"
+    is_zombie = stat is not None and stat.state_code in "ZX"
     with contextlib.suppress(OSError):  # not a child of this process
         found = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
         status = proc.wait_status(found) if found is not None else None
@@ -68,4 +68,4 @@ def _process_exit(exit_: Exit, *, defunct: bool = False) -> ProcessExit:
     """``defunct`` means that the process has not been reaped yet."""
     never_started = exit_.kind is ExitKind.ERROR and exit_.code is None
     text = exit_.text or exit_.kind.value
-    return ProcessExit(Ended(exit_.kind in OWN_FAULTS, text, defunct, never_started), exit_)
+    return ProcessExit(Ended(exit_.kind in REPORTED_EXIT_KINDS, text, defunct, never_started), exit_)

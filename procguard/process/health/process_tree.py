@@ -60,7 +60,7 @@ class ProcessTree:
             if content := _read(f"{pid}/stat"):
                 more_cpu_s, more_bytes = proc.parse_usage(content)
                 cpu_s, memory_bytes = cpu_s + more_cpu_s, memory_bytes + more_bytes
-        return Usage(cpu_s, memory_bytes, _output(self.pid, children))
+        return Usage(cpu_s, memory_bytes, _output_fingerprint(self.pid, children))
 
 
 def descendants(pid: int) -> list[int]:
@@ -101,7 +101,7 @@ def ancestors(pid: int) -> tuple[int, ...]:
     return (*found, *session)
 
 
-def _output(root: int, children: list[int]) -> tuple[int, ...]:
+def _output_fingerprint(root: int, children: list[int]) -> tuple[int, ...]:
     """Return a value that changes whenever a process in the tree writes to stdout or stderr.
 
     File sizes alone could repeat after log rotation, so modification times are included. Pipes and devices

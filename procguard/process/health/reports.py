@@ -25,10 +25,10 @@ REPORTS_COUNT_MAX = 100
 STDERR_BYTES_MAX = 64 << 10
 DIRECTORY_NAME = "failures"
 _SUFFIX = ".json"
-_SHOWN = ("worker_id", "at", "status", "cause", "text", "pid")
+_SUMMARY_FIELDS = ("worker_id", "at", "status", "cause", "text", "pid")
 
 
-def machine() -> dict[str, Any] | None:
+def host_load_and_memory() -> dict[str, Any] | None:
     try:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         kib = {name: int(value.split()[0]) for name, _, value in (line.partition(":") for line in lines)}
@@ -91,7 +91,7 @@ class FailureReports:
                 return report
         return None
 
-    def listed(self, count: int) -> list[dict[str, Any]]:
+    def latest_summaries(self, count: int) -> list[dict[str, Any]]:
         """Return summaries of the latest ``count`` failures, newest first."""
         kept = {_id_of(report): report for report in list(self._newest.values())}
         files = {path.name.removesuffix(_SUFFIX): path for path in self._paths()}
@@ -105,7 +105,7 @@ class FailureReports:
                 stored = kept.get(failure_id) or _read(files[failure_id])
                 if stored is None:
                     continue
-                summary = {"id": failure_id, **{name: stored.get(name) for name in _SHOWN}}
+                summary = {"id": failure_id, **{name: stored.get(name) for name in _SUMMARY_FIELDS}}
                 summary["exit_kind"] = (stored.get("exit") or {}).get("kind")
             self._summaries[failure_id] = summary
             found.append(summary)

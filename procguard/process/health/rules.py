@@ -107,7 +107,7 @@ class WorkerHealth:
             return (f"{self._url.failures} recent health checks failed: {self._url.text}",)
         return ()
 
-    def due(self) -> float | None:
+    def next_deadline(self) -> float | None:
         if not self._alive:
             return None
         url_due = self._url.due() if self._url is not None else None
@@ -154,7 +154,7 @@ class WorkerHealth:
                 self._notifies, self._start_period_handled = True, False
                 self._extended_until = max(self._extended_until, now + event.extra_s)
             case Sampled():
-                return self._sampled(event, now)
+                return self._on_usage_sample(event, now)
             case UrlCheckStarted() | UrlCheckDone():
                 return self._url_event(event, now)
             case Tick():
@@ -300,7 +300,7 @@ class WorkerHealth:
 
     # --- idleness ---
 
-    def _sampled(self, event: Sampled, now: float) -> tuple[Effect, ...]:
+    def _on_usage_sample(self, event: Sampled, now: float) -> tuple[Effect, ...]:
         if self._sample_due is None:
             return ()
         if not event.whole_tree:
@@ -324,18 +324,20 @@ class WorkerHealth:
         if isinstance(event, UrlCheckStarted):
             self._url.started(event.number, now)
             return ()
-        return self._url_checked(self._url.done(event, counts=self._url_counts(now)))
+        return self._url_checked(self._url.done(event, counts=self._should_count_url_failures(now)))
 
     def _url_tick(self, url: UrlCheck, now: float) -> tuple[Effect, ...]:
         if url.overdue(now):
             url.skip(now)
-            return self._url_checked(url.time_out(counts=self._url_counts(now)))
+            return self._url_checked(url.time_out(counts=self._should_count_url_failures(now)))
         number = url.next(now)
         if number is not None:
             return (CheckUrl(number),)
-        return self._url_checked(url.time_out(counts=self._url_counts(now))) if url.stuck else ()
+        return (
+            self._url_checked(url.time_out(counts=self._should_count_url_failures(now))) if url.stuck else ()
+        )
 
-    def _url_counts(self, now: float) -> bool:
+    def _should_count_url_failures(self, now: float) -> bool:
         started = now >= self._start_ends_at()
         return started or (self._url is not None and self._url.ever_succeeded)
 
@@ -375,7 +377,7 @@ class HealthTable:
         self._workers.pop(worker_id, None)
         self._deadlines.remove(worker_id)
 
-    def due(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """Return when to call ``tick`` next. The result may be early, but is never late."""
         due = self._deadlines.next()
         return None if due == math.inf else due
@@ -386,7 +388,7 @@ class HealthTable:
         if health is None:
             return ()
         effects = health.step(event, now)
-        due = health.due()
+        due = health.next_deadline()
         if due is None:
             self._deadlines.remove(worker_id)
         else:
@@ -398,7 +400,7 @@ class HealthTable:
         effects: list[tuple[str, Effect]] = []
         for worker_id in self._deadlines.due(now):
             effects += [(worker_id, effect) for effect in self.step(worker_id, Tick(), now)]
-            due = self._workers[worker_id].due()
+            due = self._workers[worker_id].next_deadline()
             assert due is None or due > now, f"{worker_id} is due again at the moment it was served"
         return effects
 

@@ -37,7 +37,7 @@ class Stacks(NamedTuple):
     """Stack traces and the name of the tool that collected them, or empty text and an error message."""
 
     text: str
-    by: str
+    tool_or_error: str
 
 
 def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stacks:
@@ -52,16 +52,16 @@ def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stac
             text[:STACKS_BYTES_MAX] + ("\n... (cut)" if len(text) > STACKS_BYTES_MAX else ""), "py-spy"
         )
     problems = ["py-spy could not read its processes" if tool else "py-spy is not installed"]
-    for sender, number in stack_signals[:PROCESSES_MAX]:
-        if text := dump(sender, number, f"/proc/{sender}/fd/2", quiet_s=0.1)[:STACKS_BYTES_MAX]:
+    for sender, signum in stack_signals[:PROCESSES_MAX]:
+        if text := dump_via_signal(sender, signum, f"/proc/{sender}/fd/2", quiet_s=0.1)[:STACKS_BYTES_MAX]:
             return Stacks(text, "faulthandler")
-        problems.append(f"process {sender} wrote no stack trace after signal {number}")
+        problems.append(f"process {sender} wrote no stack trace after signal {signum}")
     if not stack_signals:
         problems.append("the worker did not call procguard.client.stack_dumps.write_stacks_when_asked()")
     return Stacks("", "; ".join(problems))
 
 
-def dump(thread: int, number: int, path: str | Path, quiet_s: float = POLL_S) -> str:
+def dump_via_signal(pid_or_tid: int, signum: int, path: str | Path, quiet_s: float = POLL_S) -> str:
     """Send a signal, and return the stack dump that its handler appends to the regular file ``path``.
 
     The dump is considered complete once the handler has returned and the file has not grown for ``quiet_s``
@@ -69,13 +69,19 @@ def dump(thread: int, number: int, path: str | Path, quiet_s: float = POLL_S) ->
     """
     data = b""
     with suppress(OSError):  # the process has exited, or belongs to another user
-        if number in signal.valid_signals() and proc.catches(thread, number) and os.path.isfile(path):
+        if (
+            signum in signal.valid_signals()
+            and proc.signal_in_mask(pid_or_tid, signum)
+            and os.path.isfile(path)
+        ):
             with open(path, "rb") as file:
                 file.seek(0, os.SEEK_END)
-                os.kill(thread, number)
+                os.kill(pid_or_tid, signum)
                 deadline = (grew_at := time.monotonic()) + SIGNAL_TIMEOUT_S
                 while (now := time.monotonic()) < deadline:
-                    is_done = now >= grew_at + quiet_s and not proc.catches(thread, number, b"SigBlk")
+                    is_done = now >= grew_at + quiet_s and not proc.signal_in_mask(
+                        pid_or_tid, signum, b"SigBlk"
+                    )
                     if chunk := file.read(STACKS_BYTES_MAX):
                         data, grew_at = data + chunk, now
                     elif data and is_done:
@@ -93,7 +99,7 @@ def threads(pid: int) -> list[dict[str, Any]]:
                 proc.read_entry(f"{pid}/task/{thread}/{name}") or b"" for name in ("stat", "comm", "wchan")
             ]
             _, name, wchan = (entry.decode(errors="replace").strip() for entry in entries)
-            state = proc.parse_stat(entries[0]).letter if entries[0] else "?"
+            state = proc.parse_stat(entries[0]).state_code if entries[0] else "?"
             found.append({"thread": thread, "name": name, "state": state, "sleeps_in": wchan})
     return found
 

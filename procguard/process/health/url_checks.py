@@ -30,13 +30,13 @@ _log = logging.getLogger(__name__)
 THREADS_MAX = 32
 STATUS_LINE_BYTES_MAX = 1024
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([0-9]{3})(?: |\r?\n)")
-_GOOD = range(200, 400)
+_HEALTHY_STATUSES = range(200, 400)
 _PORTS = {"http": 80, "https": 443}
 
 OnEvent: TypeAlias = Callable[[str, "UrlCheckStarted | UrlCheckDone"], None]
 
 
-def checked_url(url: str) -> SplitResult:
+def parse_health_url(url: str) -> SplitResult:
     """Parse a health check URL. Raises ``UsageError`` if it is invalid."""
     if not is_http_url(url):
         raise UsageError(
@@ -45,15 +45,15 @@ def checked_url(url: str) -> SplitResult:
     return urlsplit(url)
 
 
-def ask(url: str, timeout_s: float) -> tuple[bool, str]:
+def check_health(url: str, timeout_s: float) -> tuple[bool, str]:
     """Request a URL, and return whether it is healthy and a description of the result.
 
     Takes at most ``timeout_s``, excluding the DNS lookup.
     """
     deadline = time.monotonic() + timeout_s
     try:
-        parts = checked_url(url)
-        with _connected(parts, deadline) as connection:
+        parts = parse_health_url(url)
+        with _connect(parts, deadline) as connection:
             connection.settimeout(_remaining_s(deadline))
             connection.sendall(_request(parts))
             status = _status(connection, deadline)
@@ -65,10 +65,10 @@ def ask(url: str, timeout_s: float) -> tuple[bool, str]:
         return False, f"{error.strerror or error}"
     except ValueError as error:
         return False, str(error)
-    return status in _GOOD, f"HTTP status {status}"
+    return status in _HEALTHY_STATUSES, f"HTTP status {status}"
 
 
-def _connected(parts: SplitResult, deadline: float) -> socket.socket:
+def _connect(parts: SplitResult, deadline: float) -> socket.socket:
     assert parts.hostname is not None
     port = parts.port or _PORTS[parts.scheme]
     connection = socket.create_connection((parts.hostname, port), _remaining_s(deadline))
@@ -120,7 +120,7 @@ def _remaining_s(deadline: float) -> float:
 @dataclass(frozen=True, slots=True)
 class _Request:
     worker_id: str
-    number: int
+    request_id: int
     url: str
     timeout_s: float
 
@@ -137,7 +137,7 @@ class UrlChecks:
         self._idle = 0
         self._closed = False
 
-    def start(self, worker_id: str, number: int, url: str, timeout_s: float) -> None:
+    def start(self, worker_id: str, request_id: int, url: str, timeout_s: float) -> None:
         """Queue a request without blocking. The resulting events carry ``request_id``.
 
         If the pool has no threads and cannot start one, ``UrlCheckDone`` is emitted without a preceding
@@ -146,7 +146,7 @@ class UrlChecks:
         with self._changed:
             if self._requests:  # drop a queued request for the worker's previous process
                 self._requests = deque(each for each in self._requests if each.worker_id != worker_id)
-            self._requests.append(_Request(worker_id, number, url, timeout_s))
+            self._requests.append(_Request(worker_id, request_id, url, timeout_s))
             if self._idle >= len(self._requests) or self._threads >= self._threads_max:
                 self._changed.notify()
                 return
@@ -159,7 +159,7 @@ class UrlChecks:
             if self._threads:
                 return  # an existing thread will run the request
             self._requests.pop()
-        self._on_event(worker_id, UrlCheckDone(number, False, "could not start a health check thread"))
+        self._on_event(worker_id, UrlCheckDone(request_id, False, "could not start a health check thread"))
 
     def close(self) -> None:
         """Let the threads exit after their current requests, without waiting for them."""
@@ -170,9 +170,9 @@ class UrlChecks:
 
     def _work(self) -> None:
         while (request := self._take()) is not None:
-            self._on_event(request.worker_id, UrlCheckStarted(request.number))
-            ok, text = ask(request.url, request.timeout_s)
-            self._on_event(request.worker_id, UrlCheckDone(request.number, ok, text))
+            self._on_event(request.worker_id, UrlCheckStarted(request.request_id))
+            ok, text = check_health(request.url, request.timeout_s)
+            self._on_event(request.worker_id, UrlCheckDone(request.request_id, ok, text))
 
     def _take(self) -> _Request | None:
         with self._changed:

@@ -51,7 +51,7 @@ class LogFollower:
         self._name, self._read, self._chunk_bytes = name, read, chunk_bytes
         self._hold_s, self._renew_hold, self._line_ends = hold_s, renew_hold, line_ends
         self._held, self._held_since = b"", 0.0
-        self._skipped_bytes, self._warn_at = 0, -inf
+        self._skipped_bytes, self._next_warning_at = 0, -inf
 
     def poll(self, *, flush: bool = False) -> bytes:
         """Return new output, or ``b""`` if there is none. With ``flush``, include an incomplete line."""
@@ -77,11 +77,11 @@ class LogFollower:
         offset, content, self.end = self._read(wanted, self._chunk_bytes)
         self.offset += offset - wanted
         self._skipped_bytes += max(0, offset - wanted)
-        if self._skipped_bytes and (now := time.monotonic()) >= self._warn_at:
+        if self._skipped_bytes and (now := time.monotonic()) >= self._next_warning_at:
             _log.warning(
                 "%s: %d bytes were rotated out before they were copied", self._name, self._skipped_bytes
             )
-            self._skipped_bytes, self._warn_at = 0, now + WARNING_INTERVAL_S
+            self._skipped_bytes, self._next_warning_at = 0, now + WARNING_INTERVAL_S
         return content
 
     def _take(self, size: int) -> bytes:

@@ -71,7 +71,7 @@ class Forwarder:
         self._destination = destination
         self._fd: int | None = None
         self._failing = False
-        self._written = 0
+        self._bytes_written = 0
         self._lock = threading.Lock()
         self._sources: dict[Path, _Source] = {}
         self._closing = threading.Event()
@@ -96,13 +96,13 @@ class Forwarder:
         """Flush the remaining output and stop. Waits for about ``CLOSE_TIMEOUT_S`` at most."""
         self._closing.set()
         written, deadline = -1, time.monotonic() + CLOSE_TIMEOUT_S
-        while written != self._written and time.monotonic() < deadline:
-            written = self._written
+        while written != self._bytes_written and time.monotonic() < deadline:
+            written = self._bytes_written
             self._thread.join(STALL_S)
 
     def _run(self) -> None:
         while True:
-            closing, written = self._closing.is_set(), self._written
+            closing, written = self._closing.is_set(), self._bytes_written
             try:
                 for source in list(self._sources.values()):
                     self._forward(source, flush=closing)
@@ -114,7 +114,7 @@ class Forwarder:
                 self._failing = True
                 if self._fd is not None and not is_at_path(self._fd, self._destination):
                     self._disconnect()  # the named pipe was deleted or replaced, so reopen it
-            if written == self._written:
+            if written == self._bytes_written:
                 if closing:
                     break
                 self._closing.wait(POLL_INTERVAL_S)
@@ -127,7 +127,7 @@ class Forwarder:
                 self._fd = open_for_appending(self._destination, create=False)
             count = write_some(self._fd, source.unwritten)
             source.advance(count)
-            self._written, self._failing = self._written + count, False
+            self._bytes_written, self._failing = self._bytes_written + count, False
         with self._lock:
             if source.end is not None and source.follower.offset >= source.end:
                 del self._sources[source.path]

@@ -12,7 +12,7 @@ import os
 import re
 from pathlib import Path
 
-from procguard.system.after_fork import own
+from procguard.system.after_fork import close_in_children
 from procguard.system.files import is_at_path
 from procguard.system.kernel_calls import collapse_range
 
@@ -37,9 +37,9 @@ class OpenLog:
         status = os.fstat(self._fd)
         self.delivered = status.st_size if status.st_nlink else 0
         """The offset of the first byte that still has to be copied to the configured log path."""
-        self._archived: int | None = None
+        self._size_when_detached: int | None = None
         """None while attached. A renamed file is never shrunk below this size, to preserve old output."""
-        own(self)
+        close_in_children(self)
 
     @classmethod
     def of_process(cls, path: Path, pid: int, fd: int) -> OpenLog:
@@ -58,7 +58,7 @@ class OpenLog:
 
     def mark_attached(self, size: int) -> None:
         """Record that the file is still at the configured log path, and has this size."""
-        self.delivered, self._archived = size, None
+        self.delivered, self._size_when_detached = size, None
 
     def move_output(self, slack_bytes: int) -> None:
         """Copy new output from the detached file to the configured log path, and shrink the detached file.
@@ -67,29 +67,29 @@ class OpenLog:
         is therefore truncated only after it has grown by more than ``slack_bytes``.
         """
         status = os.fstat(self._fd)
-        if self._archived is None:
+        if self._size_when_detached is None:
             _log.warning("%s was deleted or renamed; new output continues at the same path", self._path)
-            self._archived = self.delivered
+            self._size_when_detached = self.delivered
         if status.st_size < self.delivered:  # another program truncated the file
-            self.delivered = self._archived = 0
-        keep = self._archived if status.st_nlink else 0
+            self.delivered = self._size_when_detached = 0
+        keep = self._size_when_detached if status.st_nlink else 0
         self._copy()
         if keep == 0:
             blocks = (self.delivered - 1) // BLOCK_BYTES * BLOCK_BYTES
             if blocks > 0 and collapse_range(self._fd, 0, blocks):
                 self.delivered -= blocks
         if os.fstat(self._fd).st_size - keep > slack_bytes:
-            self._shrink(keep, is_final=slack_bytes == 0)
+            self._shrink(keep, must_truncate=slack_bytes == 0)
 
     def close(self) -> None:
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
 
-    def _shrink(self, keep: int, *, is_final: bool) -> None:
+    def _shrink(self, keep: int, *, must_truncate: bool) -> None:
         start = -(-keep // BLOCK_BYTES) * BLOCK_BYTES
         blocks = (self.delivered - start - 1) // BLOCK_BYTES * BLOCK_BYTES
-        if not is_final and blocks > 0 and collapse_range(self._fd, start, blocks):
+        if not must_truncate and blocks > 0 and collapse_range(self._fd, start, blocks):
             self.delivered -= blocks
         elif self._copy() or keep == 0:  # never truncate a renamed file after a failed copy
             os.ftruncate(self._fd, keep)

@@ -15,7 +15,7 @@ import socket
 import stat
 from contextlib import suppress
 
-MARK_BYTES = 98_746
+MARKER_SNDBUF_BYTES = 98_746
 """The send buffer size that marks a socket. It fits most messages, and is below Linux's 208 KiB cap."""
 
 
@@ -34,7 +34,7 @@ def _is_marked(fd: int) -> bool:
     except OSError:  # the descriptor is already closed, like the one that ``os.listdir`` opened
         return False
     try:  # Linux reports twice the ``SO_SNDBUF`` value that was set
-        return probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) == 2 * MARK_BYTES
+        return probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) == 2 * MARKER_SNDBUF_BYTES
     finally:
         probe.detach()
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import zmq
 
-from procguard.transport.zmq.keys import Allowed, Listed, fingerprint
+from procguard.transport.zmq.keys import KeyIdentity, KeyLookup, fingerprint
 from procguard.transport.zmq.sockets import Context, Socket
 
 ENDPOINT = "inproc://zeromq.zap.01"
@@ -26,14 +26,14 @@ _NOBLOCK = int(zmq.NOBLOCK)
 class RefusedKey(NamedTuple):
     """The key fingerprint and IP address of a rejected client."""
 
-    key: str
+    fingerprint: str
     address: str
 
 
 class Authenticator:
     """The ZAP handler. Create it before binding any socket of its context."""
 
-    def __init__(self, context: Context, allowed: Allowed) -> None:
+    def __init__(self, context: Context, allowed: KeyLookup) -> None:
         self._allowed = allowed
         self.socket: Socket = context.socket(zmq.REP)
         self.socket.set(zmq.LINGER, 0)
@@ -59,7 +59,7 @@ class Authenticator:
                     refused.append(RefusedKey(fingerprint(public), address))
         return refused
 
-    def find(self, public: str) -> Listed | None:
+    def find(self, public: str) -> KeyIdentity | None:
         return self._allowed.find(public)
 
     def refresh(self) -> bool:
@@ -68,7 +68,7 @@ class Authenticator:
         self.reload_result = reload_result or self.reload_result
         return bool(reload_result)
 
-    def _look_up(self, public: str) -> Listed | None:
+    def _look_up(self, public: str) -> KeyIdentity | None:
         """Look up a key, reloading the allow-list on a miss in case the key was just added."""
         listed = self._allowed.find(public)
         if listed is None and self.refresh():

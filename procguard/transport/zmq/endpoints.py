@@ -48,7 +48,7 @@ from procguard.transport.base import (
     Unsubscribed,
 )
 from procguard.transport.zmq.authenticator import Authenticator
-from procguard.transport.zmq.handshakes import Handshakes, watch_handshakes, why_refused
+from procguard.transport.zmq.handshakes import HandshakeTracker, diagnose_connection, watch_handshakes
 from procguard.transport.zmq.keys import OPERATOR, MemberKeys, ServerKeys, fingerprint
 from procguard.transport.zmq.notice_sockets import NoticeSockets
 from procguard.transport.zmq.sockets import (
@@ -59,7 +59,7 @@ from procguard.transport.zmq.sockets import (
     Context,
     Socket,
     bind_socket,
-    endpoint_from_shared_port,
+    endpoint_with_reuseaddr,
     milliseconds,
     open_socket,
     server_context,
@@ -73,10 +73,10 @@ OPEN_FILES_MAX = 1 << 16
 A trainer and its listener use three connections in total. When descriptors run out, libzmq busy-loops on
 ``accept``.
 """
-FILES_SHARE_MAX = 0.9
-FILES_INTERVAL_S = 1.0
-LIST_INTERVAL_S = 1.0
-PEERS_KNOWN_MAX = 100_000
+FD_WARNING_FRACTION = 0.9
+FD_CHECK_INTERVAL_S = 1.0
+ALLOW_LIST_CHECK_INTERVAL_S = 1.0
+CACHED_MEMBERS_MAX = 100_000
 SHARED_BYTES_MIN = 1 << 14
 """Frames of at least this size share one buffer when they are sent to several peers."""
 
@@ -105,15 +105,15 @@ class ZmqLighthouseTransport:
 
     def __init__(self, bind: str, port: int, keys: ServerKeys | None = None) -> None:
         self._files_max = raise_limit(OPEN_FILES_MAX)
-        self._files_seen_at = 0.0
+        self._fds_checked_at = 0.0
         self._descriptors_low = False
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         self._closed = False
         self._context = server_context()
         self._authenticator = Authenticator(self._context, keys.allowed) if keys else None
-        self._plain_members: set[bytes] = set()
+        self._cached_members: set[bytes] = set()
         """The routing IDs of authenticated members. Operators (administrative clients) are not cached."""
-        self._list_seen_at = time.monotonic()
+        self._allow_list_checked_at = time.monotonic()
         curve_options = keys.server_options() if keys else None
         self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)
         self._notices = NoticeSockets(self._context, curve_options)
@@ -121,20 +121,20 @@ class ZmqLighthouseTransport:
         self._wakeup = Wakeup()
         try:
             self._port = bind_socket(self._router, bind, port)
-            self._notice_port = self._bind_next(bind, port)
+            self._notice_port = self._bind_notice_port(bind, port)
         except UsageError:
             self.close()
             raise
-        self._handshakes = Handshakes(self._port, self._notice_port, with_keys=keys is not None)
+        self._handshakes = HandshakeTracker(self._port, self._notice_port, with_keys=keys is not None)
         self._shared: tuple[bytes, zmq.Frame] = b"", zmq.Frame()
         """The last large payload that was sent, and the ``zmq.Frame`` that its recipients share."""
-        self._in_parts = False
+        self._in_multipart = False
         self._notices_fd = self._notices.fileno()
         self._sources: deque[tuple[Socket | int, Callable[[list[Inbound], int], None]]] = deque(
             [
-                (self._router, self._take_frames),
-                (self._notices_fd, self._take_from_listeners),
-                (self._monitor, self._take_failures),
+                (self._router, self._read_requests),
+                (self._notices_fd, self._read_from_listeners),
+                (self._monitor, self._read_handshake_failures),
             ]
         )
         self._poller = zmq.Poller()
@@ -143,11 +143,11 @@ class ZmqLighthouseTransport:
             self._poller.register(source, zmq.POLLIN)
         if self._authenticator:
             self._poller.register(self._authenticator.socket, zmq.POLLIN)
-            self._sources.append((self._authenticator.socket, self._take_refused_keys))
+            self._sources.append((self._authenticator.socket, self._serve_auth_requests))
         self._ready: dict[Socket | int, int] | None = None
         """The poll result that ``wait`` passes to the next ``drain``. If None, ``drain`` polls by itself."""
 
-    def _bind_next(self, bind: str, port: int) -> int:
+    def _bind_notice_port(self, bind: str, port: int) -> int:
         """Bind the notification port, preferably ``port + 1``, which members try by default."""
         try:
             return self._notices.listen(self._router, bind, self._port + 1)
@@ -190,68 +190,68 @@ class ZmqLighthouseTransport:
         self._sources.rotate()  # round-robin, so that one busy socket cannot starve the others
         return arrived
 
-    def _take_frames(self, arrived: list[Inbound], count_max: int) -> None:
+    def _read_requests(self, arrived: list[Inbound], count_max: int) -> None:
         recv, add = self._router.recv, arrived.append
         try:
             for _ in range(count_max - len(arrived)):
-                if self._in_parts:
-                    self._in_parts = recv(_NOBLOCK, False).more
+                if self._in_multipart:
+                    self._in_multipart = recv(_NOBLOCK, False).more
                     continue
                 peer = recv(_NOBLOCK)
                 payload = recv(_NOBLOCK, False)
                 if payload.more:
-                    self._in_parts = True
+                    self._in_multipart = True
                 elif peer[0] != 0 or len(peer) != ROUTING_ID_BYTES:
                     # Drop frames whose routing ID was not generated by libzmq.
                     continue
-                elif self._authenticator is None or peer in self._plain_members:
+                elif self._authenticator is None or peer in self._cached_members:
                     add(Frame(peer, payload.bytes))
                 else:
-                    add(self._authenticated(self._authenticator, peer, payload))
+                    add(self._authenticate_frame(self._authenticator, peer, payload))
         except zmq.Again:  # ``contextlib.suppress`` is too slow for this hot path
             return
 
-    def _authenticated(self, authenticator: Authenticator, peer: bytes, payload: zmq.Frame) -> Inbound:
+    def _authenticate_frame(self, authenticator: Authenticator, peer: bytes, payload: zmq.Frame) -> Inbound:
         """Look up the sender's key, and return a ``Frame``, ``OperatorFrame`` or ``KeyRefused``."""
         public = str(payload.get("User-Id"))
         listed = authenticator.find(public)
         if listed is None:
-            return _revoked(public)
+            return _revoked_key_event(public)
         if listed.role == OPERATOR:
             return OperatorFrame(peer, payload.bytes, listed.name)
-        if len(self._plain_members) >= PEERS_KNOWN_MAX:
-            self._plain_members.clear()
-        self._plain_members.add(peer)
+        if len(self._cached_members) >= CACHED_MEMBERS_MAX:
+            self._cached_members.clear()
+        self._cached_members.add(peer)
         return Frame(peer, payload.bytes)
 
     def _check_allow_list(self, authenticator: Authenticator, arrived: list[Inbound]) -> None:
         now = time.monotonic()
-        if now - self._list_seen_at >= LIST_INTERVAL_S:
-            self._list_seen_at = now
+        if now - self._allow_list_checked_at >= ALLOW_LIST_CHECK_INTERVAL_S:
+            self._allow_list_checked_at = now
             authenticator.refresh()
         if authenticator.reload_result:
             arrived.append(AllowListReloaded(authenticator.reload_result))
             authenticator.reload_result = ""
-            self._plain_members.clear()
+            self._cached_members.clear()
 
     def _check_descriptors(self, arrived: list[Inbound]) -> None:
         """Emit ``DescriptorsLow`` when usage crosses ``FD_WARNING_FRACTION`` of the descriptor limit."""
         now = time.monotonic()
-        if now < self._files_seen_at + FILES_INTERVAL_S:
+        if now < self._fds_checked_at + FD_CHECK_INTERVAL_S:
             return
-        self._files_seen_at = now
+        self._fds_checked_at = now
         try:
             count = count_open(self._wakeup_fd)
         except OSError:
             count = self._files_max
         was_reported, self._descriptors_low = (
             self._descriptors_low,
-            count >= FILES_SHARE_MAX * self._files_max,
+            count >= FD_WARNING_FRACTION * self._files_max,
         )
         if self._descriptors_low and not was_reported:
             arrived.append(DescriptorsLow(count, self._files_max))
 
-    def _take_refused_keys(self, arrived: list[Inbound], count_max: int) -> None:
+    def _serve_auth_requests(self, arrived: list[Inbound], count_max: int) -> None:
         assert self._authenticator is not None
         for key, address in self._authenticator.serve(count_max - len(arrived)):
             text = f"key {key} from {address} was rejected: it is not listed, or was revoked"
@@ -259,7 +259,7 @@ class ZmqLighthouseTransport:
         if self._authenticator.reload_result:
             self._check_allow_list(self._authenticator, arrived)
 
-    def _take_from_listeners(self, arrived: list[Inbound], count_max: int) -> None:
+    def _read_from_listeners(self, arrived: list[Inbound], count_max: int) -> None:
         add = arrived.append
         for payload, is_part in self._notices.receive(count_max - len(arrived)):
             text = payload.bytes
@@ -272,13 +272,13 @@ class ZmqLighthouseTransport:
             elif self._authenticator is None or self._authenticator.find(str(payload.get("User-Id"))):
                 add(OneWayFrame(text))
             else:
-                add(_revoked(str(payload.get("User-Id"))))
+                add(_revoked_key_event(str(payload.get("User-Id"))))
 
-    def _take_failures(self, arrived: list[Inbound], count_max: int) -> None:
+    def _read_handshake_failures(self, arrived: list[Inbound], count_max: int) -> None:
         with suppress(zmq.Again):
             for _ in range(count_max - len(arrived)):
                 event, _endpoint = self._monitor.recv_multipart(_NOBLOCK)
-                text = self._handshakes.failure(event)
+                text = self._handshakes.on_event(event)
                 if text:
                     arrived.append(HandshakeFailed(text))
 
@@ -313,7 +313,7 @@ class ZmqLighthouseTransport:
         self._wakeup.wake()
 
     def close(self) -> None:
-        if self._closed or self._process != os.getpid():
+        if self._closed or self._owner_pid != os.getpid():
             return
         self._closed = True
         self._router.disable_monitor()
@@ -351,7 +351,7 @@ class ZmqMemberTransport:
         self, host: str, port: int, keys: MemberKeys | None = None, *, is_lighthouse: bool = True
     ) -> None:
         self._is_lighthouse = is_lighthouse
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         self._closed = False
         self._host = host.strip("[]")
         self._port = port
@@ -363,7 +363,7 @@ class ZmqMemberTransport:
         self._notice_port = 0
         self._topics: frozenset[bytes] = frozenset()
         self._fds: tuple[int, ...] = ()
-        self._seen: dict[Socket | int | None, int] = {}
+        self._poll_events: dict[Socket | int | None, int] = {}
         """The poll events from the last ``wait``. ``_read`` uses them to skip a readiness check."""
         self._context: Context = zmq.Context(io_threads=1)
         try:
@@ -371,7 +371,7 @@ class ZmqMemberTransport:
         except UsageError:
             self._context.destroy(linger=0)
             raise
-        self._poller = self._watch()
+        self._poller = self._make_poller()
 
     def send(self, frame: bytes) -> bool:
         if len(frame) > FRAME_BYTES_MAX:
@@ -418,15 +418,15 @@ class ZmqMemberTransport:
         self._dealer = dealer
         if self._notice_port:
             self._resubscribe()
-        self._poller = self._watch()
+        self._poller = self._make_poller()
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
         fds = tuple(fds)
         if fds != self._fds:
             self._fds = fds
-            self._poller = self._watch()
+            self._poller = self._make_poller()
         ready = dict(self._poller.poll(milliseconds(timeout_s)))
-        self._seen = {self._dealer: 0, self._sub: 0, **ready}
+        self._poll_events = {self._dealer: 0, self._sub: 0, **ready}
         return [fd for fd in fds if fd in ready]
 
     def receive(self, count_max: int) -> list[bytes]:
@@ -444,7 +444,7 @@ class ZmqMemberTransport:
     def _read(self, source: Socket, count_max: int) -> list[bytes]:
         """Read single-part messages. Multipart messages, which no lighthouse sends, are dropped."""
         frames: list[bytes] = []
-        is_ready = self._seen.pop(source, None)
+        is_ready = self._poll_events.pop(source, None)
         for _ in range(count_max):
             # Querying the socket for input is ten times cheaper than catching ``zmq.Again``.
             if is_ready is None:
@@ -460,10 +460,10 @@ class ZmqMemberTransport:
         return frames
 
     def explain(self) -> str:
-        return why_refused(self._host, self._port, self._keys, is_lighthouse=self._is_lighthouse)
+        return diagnose_connection(self._host, self._port, self._keys, is_lighthouse=self._is_lighthouse)
 
     def close(self) -> None:
-        if self._closed or self._process != os.getpid():
+        if self._closed or self._owner_pid != os.getpid():
             return
         self._closed = True
         if self._sub is not None:
@@ -479,9 +479,9 @@ class ZmqMemberTransport:
             self._sub = self._connect(zmq.XSUB, self._notice_port)
             for topic in self._topics:
                 self._sub.send(b"\1" + topic)
-        self._poller = self._watch()
+        self._poller = self._make_poller()
 
-    def _watch(self) -> zmq.Poller:
+    def _make_poller(self) -> zmq.Poller:
         poller = zmq.Poller()
         for source in (self._dealer, self._sub, *self._fds):
             if source is not None:
@@ -493,7 +493,7 @@ class ZmqMemberTransport:
         opened = open_socket(self._context, kind, CLIENT | {zmq.IPV6: int(self._ipv6)}, keys)
         with suppress(zmq.ZMQError):
             if self._host and 0 < port <= PORT_MAX:  # libzmq would retry an empty host indefinitely
-                opened.connect(endpoint_from_shared_port(self._host, port))
+                opened.connect(endpoint_with_reuseaddr(self._host, port))
                 return opened
         opened.close(linger=0)
         raise UsageError(
@@ -502,6 +502,6 @@ class ZmqMemberTransport:
         )
 
 
-def _revoked(public: str) -> KeyRefused:
+def _revoked_key_event(public: str) -> KeyRefused:
     text = f"ignoring messages from key {fingerprint(public)}: it was revoked"
     return KeyRefused("frames of revoked keys", text)

@@ -53,15 +53,15 @@ def watch_handshakes(context: Context, server: Socket) -> Socket:
     return monitor
 
 
-class Handshakes:
+class HandshakeTracker:
     def __init__(self, port: int, notice_port: int, *, with_keys: bool = False) -> None:
         self._port = port
         self._notice_port = notice_port
         self._with_keys = with_keys
-        self._fresh: set[int] = set()  # connections accepted since the last successful handshake
-        self._explained = False  # prevents a duplicate report when the client disconnects
+        self._pending_fds: set[int] = set()  # connections accepted since the last successful handshake
+        self._already_reported = False  # prevents a duplicate report when the client disconnects
 
-    def failure(self, event: bytes) -> str | None:
+    def on_event(self, event: bytes) -> str | None:
         """Process a monitor event, and return a log message if it shows a failed connection.
 
         Rejected keys are left to ``Authenticator``, because monitor events do not include the key.
@@ -71,17 +71,19 @@ class Handshakes:
         """
         number, value = struct.unpack("=Hi", event)
         if number == zmq.EVENT_ACCEPTED:
-            self._fresh.add(value)
+            self._pending_fds.add(value)
         elif number == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self._fresh.clear()
+            self._pending_fds.clear()
         elif number == zmq.EVENT_DISCONNECTED:
-            unexplained = value in self._fresh and not self._explained
-            self._fresh.discard(value)
-            self._explained = False
+            unexplained = value in self._pending_fds and not self._already_reported
+            self._pending_fds.discard(value)
+            self._already_reported = False
             return self._wrong_protocol() if unexplained else None
         else:
-            self._explained = True  # libzmq emits ``EVENT_DISCONNECTED`` right after a failure
-            return None if number == zmq.EVENT_HANDSHAKE_FAILED_AUTH else self._failed(number, value)
+            self._already_reported = True  # libzmq emits ``EVENT_DISCONNECTED`` right after a failure
+            return (
+                None if number == zmq.EVENT_HANDSHAKE_FAILED_AUTH else self._describe_failure(number, value)
+            )
         return None
 
     def _wrong_protocol(self) -> str:
@@ -90,7 +92,7 @@ class Handshakes:
             f"The HTTP API and dashboard use a separate port, and notifications use port {self._notice_port}"
         )
 
-    def _failed(self, number: int, value: int) -> str:
+    def _describe_failure(self, number: int, value: int) -> str:
         if number != zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             return f"rejected a ZeroMQ peer on port {self._port}: {self._key_mismatch(value)}"
         if value == errno.EAGAIN:
@@ -121,13 +123,13 @@ class Handshakes:
         return "it may not be a ProcGuard client"
 
 
-def why_refused(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse: bool = True) -> str:
+def diagnose_connection(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse: bool = True) -> str:
     """Probe the server for a key or version mismatch, and describe it. Returns "" if there is none.
 
     The version is checked only if ``is_lighthouse`` is set, because only the lighthouse (the quorum server)
     answers version queries.
     """
-    mechanism, address = _mechanism(host, port)
+    mechanism, address = _probe_mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:
         return f"the server requires authentication; set {VARIABLE} to a key file created by `procguard keys`"
     if mechanism == _WITHOUT_KEYS and keys is not None:
@@ -140,7 +142,7 @@ def why_refused(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse:
     if mechanism != _WITH_KEYS or keys is None:
         return ""
     mine = f"{keys.role} {keys.name}, {fingerprint(keys.public)}, of {keys.origin}"
-    outcome = _outcome(address, port, keys)
+    outcome = _probe_handshake(address, port, keys)
     if outcome == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return (
             f"the server rejected this key ({mine}): it was never listed, or was revoked; compare "
@@ -173,23 +175,23 @@ def _probe_socket(address: str, keys: MemberKeys | None) -> Iterator[Socket]:
 
 _WITH_KEYS, _WITHOUT_KEYS = b"CURVE", b"NULL"
 _GREETING_BYTES = 64
-_GREETING_BEGINS = b"\xff" + bytes(7) + b"\x01\x7f\x03\x00"
+_GREETING_PREFIX = b"\xff" + bytes(7) + b"\x01\x7f\x03\x00"
 """The start of a ZMTP 3.0 greeting. The server's reply names its security mechanism: CURVE or NULL."""
 _MECHANISM = slice(12, 32)
 
 
-def _mechanism(host: str, port: int) -> tuple[bytes, str]:
+def _probe_mechanism(host: str, port: int) -> tuple[bytes, str]:
     """Return the server's ZMTP security mechanism (empty if unknown) and its IP address."""
     greeting, address = b"", ""
     with suppress(OSError), socket.create_connection((host, port), timeout=_PROBE_TIMEOUT_S) as probe:
         address = str(probe.getpeername()[0])
-        probe.sendall(_GREETING_BEGINS)
+        probe.sendall(_GREETING_PREFIX)
         while len(greeting) < _GREETING_BYTES and (more := probe.recv(_GREETING_BYTES - len(greeting))):
             greeting += more
     return greeting[_MECHANISM].rstrip(b"\0"), address
 
 
-def _outcome(address: str, port: int, keys: MemberKeys) -> int:
+def _probe_handshake(address: str, port: int, keys: MemberKeys) -> int:
     """Attempt a handshake and return its first monitor event, or 0 on timeout."""
     with _probe_socket(address, keys) as dealer:
         monitor = dealer.get_monitor_socket(_OUTCOMES)

@@ -30,16 +30,16 @@ from zmq.utils import z85
 from procguard.errors import ConfigError, UsageError
 from procguard.system.files import locked_folder, replace_file
 from procguard.transport.zmq.keys import (
+    CLIENT_KEY_FIELDS,
     LIGHTHOUSE,
     MEMBER,
-    MEMBER_WORDS,
     OPERATOR,
     VARIABLE,
-    Listed,
+    KeyIdentity,
     MemberKeys,
     ServerKeys,
     is_key,
-    read_words,
+    parse_key_fields,
     require_curve,
 )
 
@@ -50,7 +50,7 @@ SUFFIX = ".key"
 KEY_FILE_BYTES_MAX = 1 << 12
 ALLOWED_BYTES_MAX = 1 << 22
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}", re.ASCII)
-_SHOWN_MAX = 10
+_NAMES_SHOWN_MAX = 10
 
 
 # --- creation
@@ -63,9 +63,11 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
         UsageError: a name is invalid or duplicated, or the directory is not empty.
     """
     require_curve()
-    wanted = [Listed(MEMBER, name) for name in members] + [Listed(OPERATOR, name) for name in operators]
-    for listed in wanted:
-        _check_name(listed.name)
+    wanted = [KeyIdentity(MEMBER, name) for name in members] + [
+        KeyIdentity(OPERATOR, name) for name in operators
+    ]
+    for identity in wanted:
+        _check_name(identity.name)
     twice = sorted({name for _, name in wanted if [n for _, n in wanted].count(name) > 1})
     if twice:
         raise UsageError(f"{', '.join(twice)}: duplicate name; member and operator names must be unique")
@@ -88,8 +90,8 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
             f"role {LIGHTHOUSE}\npublic {public}\nsecret {secret}\n",
         )
         _write_new(directory / ALLOWED_FILE, _ALLOWED_HEAD)
-    for listed in wanted:
-        add_key(directory, listed)
+    for identity in wanted:
+        add_key(directory, identity)
 
 
 _ALLOWED_HEAD = (
@@ -97,7 +99,7 @@ _ALLOWED_HEAD = (
 )
 
 
-def add_key(directory: Path, listed: Listed) -> Path:
+def add_key(directory: Path, identity: KeyIdentity) -> Path:
     """Generate a key pair, add it to the allow-list, and return the path of the new key file.
 
     Raises:
@@ -105,21 +107,21 @@ def add_key(directory: Path, listed: Listed) -> Path:
         ConfigError: the directory was not created by ``make_directory``.
     """
     require_curve()
-    _check_name(listed.name)
+    _check_name(identity.name)
     server = _read_lighthouse(directory)["public"]
     with _locked(directory):
         known = read_allowed(directory / ALLOWED_FILE)
-        path = directory / ROLE_DIRECTORIES[listed.role] / f"{listed.name}{SUFFIX}"
-        if any(other.name == listed.name for other in known.values()) or path.exists():
+        path = directory / ROLE_DIRECTORIES[identity.role] / f"{identity.name}{SUFFIX}"
+        if any(other.name == identity.name for other in known.values()) or path.exists():
             raise UsageError(
-                f"{listed.name}: already has a key; to replace it, first run `procguard keys revoke "
-                f"{directory} {listed.name}`"
+                f"{identity.name}: already has a key; to replace it, first run `procguard keys revoke "
+                f"{directory} {identity.name}`"
             )
         public, secret = _new_pair()
-        keys = MemberKeys(str(path), listed, public, secret, server)
+        keys = MemberKeys(str(path), identity, public, secret, server)
         _write_new(path, keys.to_text())
         try:
-            _write_allowed(directory, {**known, public: listed})
+            _write_allowed(directory, {**known, public: identity})
         except BaseException:
             path.unlink()
             raise
@@ -130,7 +132,7 @@ def revoke_key(directory: Path, name: str) -> None:
     """Remove a key from the allow-list, and delete its file if it is in the directory."""
     with _locked(directory):
         known = read_allowed(directory / ALLOWED_FILE)
-        kept = {public: listed for public, listed in known.items() if listed.name != name}
+        kept = {public: identity for public, identity in known.items() if identity.name != name}
         if len(kept) == len(known):
             raise UsageError(f"{name}: no such key; run `procguard keys list {directory}` to list the keys")
         _write_allowed(directory, kept)
@@ -162,9 +164,9 @@ def _write_new(path: Path, text: str) -> None:
         raise
 
 
-def _write_allowed(directory: Path, entries: dict[str, Listed]) -> None:
+def _write_allowed(directory: Path, entries: dict[str, KeyIdentity]) -> None:
     """Replace the allow-list atomically, because the lighthouse may be reading it."""
-    lines = [f"{listed.role} {listed.name} {public}\n" for public, listed in entries.items()]
+    lines = [f"{identity.role} {identity.name} {public}\n" for public, identity in entries.items()]
     replace_file(directory / ALLOWED_FILE, (_ALLOWED_HEAD + "".join(lines)).encode(), sync=True)
 
 
@@ -200,7 +202,7 @@ def read_member(path: Path) -> MemberKeys:
     require_curve()
     text = _read_secret(path)
     keys = MemberKeys.from_text(text, str(path))
-    _check_pair(keys.public, read_words(text, str(path), MEMBER_WORDS)["secret"], path)
+    _check_pair(keys.public, parse_key_fields(text, str(path), CLIENT_KEY_FIELDS)["secret"], path)
     return keys
 
 
@@ -243,7 +245,7 @@ def find_interactive_key(path: Path) -> Path:
 
 def _names_in(subdirectory: Path) -> list[str]:
     with _as_config_error(subdirectory):
-        return sorted(path.stem for path in subdirectory.glob(f"*{SUFFIX}"))[:_SHOWN_MAX]
+        return sorted(path.stem for path in subdirectory.glob(f"*{SUFFIX}"))[:_NAMES_SHOWN_MAX]
 
 
 def _read_lighthouse(directory: Path) -> dict[str, str]:
@@ -255,7 +257,7 @@ def _read_lighthouse(directory: Path) -> dict[str, str]:
             f"{directory}: has no {LIGHTHOUSE_FILE}; pass the directory created by `procguard keys new` to "
             f"the lighthouse, and a key file to each member ({VARIABLE})"
         )
-    words = read_words(_read_secret(path), str(path), ("role", "public", "secret"))
+    words = parse_key_fields(_read_secret(path), str(path), ("role", "public", "secret"))
     if words["role"] != LIGHTHOUSE:
         raise ConfigError(f"{path}: expected a lighthouse key, but its role is {words['role'][:20]!r}")
     return words
@@ -277,7 +279,7 @@ class _Unreadable(ConfigError):
     """A possibly transient read error, such as no free descriptors or an unreachable file server."""
 
 
-def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
+def _read(path: Path, bytes_max: int, forbidden_mode_bits: int, permissions_hint: str) -> str:
     """Read an ASCII file. Raises ``ConfigError`` if any of ``forbidden_mode_bits`` is set on it."""
     try:
         with path.open("rb") as file:
@@ -291,8 +293,8 @@ def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
         raise ConfigError(f"{path}: is not a regular file")
     mode = stat.S_IMODE(status.st_mode)
     allowed_bits = stat.S_IRGRP if status.st_uid == 0 and os.geteuid() != 0 else 0
-    if mode & forbidden & ~allowed_bits:
-        raise ConfigError(f"{path}: its permissions are {mode:04o}; {why} {path}")
+    if mode & forbidden_mode_bits & ~allowed_bits:
+        raise ConfigError(f"{path}: its permissions are {mode:04o}; {permissions_hint} {path}")
     if len(content) > bytes_max:
         raise ConfigError(f"{path}: is larger than {bytes_max} bytes, the limit for a key file")
     try:
@@ -304,11 +306,11 @@ def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
 # --- the allow-list
 
 
-def read_allowed(path: Path) -> dict[str, Listed]:
+def read_allowed(path: Path) -> dict[str, KeyIdentity]:
     """Return the allow-list entries by public key. Raises ``ConfigError``."""
-    why = "other users must not be able to modify the allow-list. Run: chmod 600"
-    text = _read(path, ALLOWED_BYTES_MAX, 0o022, why)
-    found: dict[str, Listed] = {}
+    permissions_hint = "other users must not be able to modify the allow-list. Run: chmod 600"
+    text = _read(path, ALLOWED_BYTES_MAX, 0o022, permissions_hint)
+    found: dict[str, KeyIdentity] = {}
     for number, line in enumerate(text.splitlines(), 1):
         if not line.strip() or line.startswith("#"):
             continue
@@ -325,7 +327,7 @@ def read_allowed(path: Path) -> dict[str, Listed]:
             )
         if words[2] in found:
             raise ConfigError(f"{path}, line {number}: duplicate key; remove this line")
-        found[words[2]] = Listed(words[0], words[1])
+        found[words[2]] = KeyIdentity(words[0], words[1])
     return found
 
 
@@ -334,32 +336,32 @@ class AllowList:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._seen = self._signature()
+        self._last_signature = self._signature()
         self._entries = read_allowed(path)
         self._last_error = ""
         """The last read error, kept so that it is reported only once."""
 
-    def find(self, public: str) -> Listed | None:
+    def find(self, public: str) -> KeyIdentity | None:
         return self._entries.get(public)
 
     def refresh(self) -> str:
         """Reload the file if it has changed. Return a message to log, or "" if there is nothing new."""
         seen = self._signature()
-        if seen == self._seen:
+        if seen == self._last_signature:
             return ""
-        self._seen = seen
+        self._last_signature = seen
         last_error, self._last_error = self._last_error, ""
         try:
             entries = read_allowed(self._path)
         except ConfigError as error:
             if isinstance(error, _Unreadable):
-                self._seen, self._last_error = (), str(error)  # retry the read on the next refresh
+                self._last_signature, self._last_error = (), str(error)  # retry the read on the next refresh
                 if self._last_error == last_error:
                     return ""
             return f"Failed to reload the allow-list; keeping the previous one: {error}"
         before, self._entries = self._entries, entries
         changes = [
-            f"{len(names)} {verb} ({', '.join(names[:_SHOWN_MAX])})"
+            f"{len(names)} {verb} ({', '.join(names[:_NAMES_SHOWN_MAX])})"
             for verb, names in (
                 ("added", _names_only_in(entries, before)),
                 ("revoked", _names_only_in(before, entries)),
@@ -376,15 +378,15 @@ class AllowList:
         return at.st_ino, at.st_size, at.st_mtime_ns, at.st_mode
 
 
-def _names_only_in(entries: dict[str, Listed], others: dict[str, Listed]) -> list[str]:
-    return sorted({listed.name for public, listed in entries.items() if others.get(public) != listed})
+def _names_only_in(entries: dict[str, KeyIdentity], others: dict[str, KeyIdentity]) -> list[str]:
+    return sorted({identity.name for public, identity in entries.items() if others.get(public) != identity})
 
 
-def listed_keys(directory: Path) -> Iterator[tuple[Listed, str]]:
+def listed_keys(directory: Path) -> Iterator[tuple[KeyIdentity, str]]:
     """Yield the identity and public key of the lighthouse, and then of each allow-list entry."""
-    yield Listed(LIGHTHOUSE, ""), _read_lighthouse(directory)["public"]
-    for public, listed in read_allowed(directory / ALLOWED_FILE).items():
-        yield listed, public
+    yield KeyIdentity(LIGHTHOUSE, ""), _read_lighthouse(directory)["public"]
+    for public, identity in read_allowed(directory / ALLOWED_FILE).items():
+        yield identity, public
 
 
 def member_keys(path: Path | None, name: str) -> MemberKeys | None:

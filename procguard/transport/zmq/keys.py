@@ -22,20 +22,20 @@ VARIABLE = "PROCGUARD_KEYS"
 KEY_DIGITS = 64
 FINGERPRINT_DIGITS = 16
 MEMBER, OPERATOR, LIGHTHOUSE = "member", "operator", "lighthouse"
-MEMBER_WORDS = ("role", "name", "public", "secret", "lighthouse")
+CLIENT_KEY_FIELDS = ("role", "name", "public", "secret", "lighthouse")
 
 
-class Listed(NamedTuple):
+class KeyIdentity(NamedTuple):
     """The owner of a key, as recorded in the allow-list."""
 
     role: str
     name: str
 
 
-class Allowed(Protocol):
+class KeyLookup(Protocol):
     """The interface of an allow-list."""
 
-    def find(self, public: str) -> Listed | None:
+    def find(self, public: str) -> KeyIdentity | None:
         """Return the owner of a public key, or None if the key is not allowed."""
         ...
 
@@ -54,9 +54,9 @@ class MemberKeys:
 
     __slots__ = ("_secret", "name", "origin", "public", "role", "server")
 
-    def __init__(self, origin: str, listed: Listed, public: str, secret: str, server: str) -> None:
+    def __init__(self, origin: str, identity: KeyIdentity, public: str, secret: str, server: str) -> None:
         self.origin = origin
-        self.role, self.name = listed
+        self.role, self.name = identity
         self.public = public
         self.server = server
         self._secret = secret
@@ -77,12 +77,12 @@ class MemberKeys:
 
         All ranks of a group share one key pair, so the expected server key is this member's own public key.
         """
-        listed = Listed(self.role, self.name)
-        return MemberKeys(self.origin, listed, self.public, self._secret, self.public)
+        identity = KeyIdentity(self.role, self.name)
+        return MemberKeys(self.origin, identity, self.public, self._secret, self.public)
 
     def as_server(self) -> ServerKeys:
         """Return server keys for a replica group's rank 0, which accepts only the group's own key."""
-        own = OneKey(self.public, Listed(self.role, self.name))
+        own = SingleKeyAllowList(self.public, KeyIdentity(self.role, self.name))
         return ServerKeys(self.origin, self.public, self._secret, own)
 
     def to_text(self) -> str:
@@ -96,11 +96,11 @@ class MemberKeys:
     @classmethod
     def from_text(cls, text: str, origin: str) -> MemberKeys:
         """Parse a key file. Raises ``ConfigError``."""
-        words = read_words(text, origin, MEMBER_WORDS)
+        words = parse_key_fields(text, origin, CLIENT_KEY_FIELDS)
         if words["role"] not in (MEMBER, OPERATOR):
             raise ConfigError(f"{origin}: expected a member or operator key, but got a {LIGHTHOUSE} key")
-        listed = Listed(words["role"], words["name"])
-        return cls(origin, listed, words["public"], words["secret"], words["lighthouse"])
+        identity = KeyIdentity(words["role"], words["name"])
+        return cls(origin, identity, words["public"], words["secret"], words["lighthouse"])
 
 
 class ServerKeys:
@@ -108,7 +108,7 @@ class ServerKeys:
 
     __slots__ = ("_secret", "allowed", "origin", "public")
 
-    def __init__(self, origin: str, public: str, secret: str, allowed: Allowed) -> None:
+    def __init__(self, origin: str, public: str, secret: str, allowed: KeyLookup) -> None:
         self.origin = origin
         self.public = public
         self.allowed = allowed
@@ -126,13 +126,13 @@ class ServerKeys:
         }
 
 
-class OneKey:
-    def __init__(self, public: str, listed: Listed) -> None:
+class SingleKeyAllowList:
+    def __init__(self, public: str, identity: KeyIdentity) -> None:
         self._public = public
-        self._listed = listed
+        self._identity = identity
 
-    def find(self, public: str) -> Listed | None:
-        return self._listed if public == self._public else None
+    def find(self, public: str) -> KeyIdentity | None:
+        return self._identity if public == self._public else None
 
     def refresh(self) -> str:
         return ""
@@ -152,7 +152,7 @@ def fingerprint(public: str) -> str:
     return public[:FINGERPRINT_DIGITS]
 
 
-def read_words(text: str, origin: str, wanted: tuple[str, ...]) -> dict[str, str]:
+def parse_key_fields(text: str, origin: str, wanted: tuple[str, ...]) -> dict[str, str]:
     """Parse the ``field value`` lines of a key file. Errors omit the values, which may be secret."""
     lines = [line.split() for line in text.splitlines() if line.strip() and not line.startswith("#")]
     words = {line[0]: line[1] for line in lines if len(line) == 2}

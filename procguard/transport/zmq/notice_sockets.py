@@ -17,10 +17,10 @@ from collections.abc import Iterator
 
 import zmq
 
-from procguard.transport.zmq.sockets import XPUB, Context, Options, Socket, listen_together, open_socket
+from procguard.transport.zmq.sockets import XPUB, Context, Options, Socket, bind_shared_port, open_socket
 
 SOCKETS_COUNT = 16
-SILENT_SHARE_MAX = 4
+READ_BUDGET_FACTOR = 4
 """``receive`` reads at most ``READ_BUDGET_FACTOR * count_max`` frames, including those it discards."""
 
 # Plain ints, because an enum argument makes each call 20% slower.
@@ -41,11 +41,11 @@ class NoticeSockets:
             self._epoll.register(fd, select.EPOLLIN)
         self._unread = dict(self._by_fd)
         """Sockets that may have unread input, which edge-triggered polling would not report again."""
-        self._in_parts: dict[Socket, bool] = {}
+        self._in_multipart: dict[Socket, bool] = {}
         self._subscribers: Counter[bytes] = Counter()
         """For each topic, the number of XPUB sockets on which it has a subscriber."""
 
-    def listen(self, reference: Socket, bind: str, port: int) -> int:
+    def listen(self, bound_socket: Socket, bind: str, port: int) -> int:
         """Listen on ``port`` at the same IP address as ``bound_socket``, and return the port.
 
         Port 0 picks a free one. ``bind`` is the configured address, and is used only in error messages.
@@ -53,7 +53,7 @@ class NoticeSockets:
         Raises:
             UsageError: the port is in use or not allowed.
         """
-        return listen_together(self._sockets, reference, bind, port)
+        return bind_shared_port(self._sockets, bound_socket, bind, port)
 
     def fileno(self) -> int:
         return self._epoll.fileno()
@@ -81,15 +81,15 @@ class NoticeSockets:
         """
         for fd, _ in self._epoll.poll(0):
             self._unread[fd] = self._by_fd[fd]
-        read_max = SILENT_SHARE_MAX * count_max
+        read_max = READ_BUDGET_FACTOR * count_max
         for fd, one in list(self._unread.items()):
             recv = one.recv
             try:
                 while count_max > 0 and read_max > 0:
                     frame = recv(_NOBLOCK, False)
                     read_max -= 1
-                    in_parts, self._in_parts[one] = self._in_parts.get(one, False), frame.more
-                    if self._is_first_or_last(frame.bytes):
+                    in_parts, self._in_multipart[one] = self._in_multipart.get(one, False), frame.more
+                    if self._track_subscription(frame.bytes):
                         count_max -= 1
                         yield frame, in_parts or frame.more
                 self._unread[fd] = self._unread.pop(fd)  # read the other sockets first next time
@@ -97,7 +97,7 @@ class NoticeSockets:
             except zmq.Again:
                 del self._unread[fd]
 
-    def _is_first_or_last(self, text: bytes) -> bool:
+    def _track_subscription(self, text: bytes) -> bool:
         """Update the subscription counts, and return False if the frame is a redundant (un)subscribe.
 
         A client that reconnects can briefly be subscribed on two sockets.

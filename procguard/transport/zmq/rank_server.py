@@ -20,7 +20,7 @@ from procguard.transport.zmq.authenticator import Authenticator
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.sockets import (
     ROUTER,
-    Advice,
+    BindErrorHints,
     Context,
     Socket,
     bind_socket,
@@ -30,7 +30,7 @@ from procguard.transport.zmq.sockets import (
 from procguard.wire.messages import ANSWER_BYTES_MAX
 
 ALL_INTERFACES = "*"
-ADVICE = Advice(
+BIND_ERROR_HINTS = BindErrorHints(
     in_use="by another program; stop it, choose another port, or use 0 to pick a free port",
     port="or use 0 to pick a free port",
     address="use an address of this machine",
@@ -54,7 +54,7 @@ class ZmqRankServer:
     def __init__(
         self, host: str, keys: MemberKeys | None = None, *, bind: str | None = None, port: int = 0
     ) -> None:
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         self._closed = False
         self._context: Context = zmq.Context(io_threads=1)
         server = keys.as_server() if keys else None
@@ -82,11 +82,11 @@ class ZmqRankServer:
 
     def _bind(self, host: str, bind: str | None, port: int) -> int:
         if bind is not None:
-            return bind_socket(self._router, bind, port, ADVICE)
+            return bind_socket(self._router, bind, port, BIND_ERROR_HINTS)
         try:
-            return bind_socket(self._router, host, port, ADVICE)
+            return bind_socket(self._router, host, port, BIND_ERROR_HINTS)
         except UsageError:
-            return bind_socket(self._router, ALL_INTERFACES, port, ADVICE)
+            return bind_socket(self._router, ALL_INTERFACES, port, BIND_ERROR_HINTS)
 
     @property
     def address(self) -> str:
@@ -123,7 +123,7 @@ class ZmqRankServer:
         return True
 
     def close(self) -> None:
-        if self._closed or self._process != os.getpid():
+        if self._closed or self._owner_pid != os.getpid():
             return
         self._closed = True
         self._router.close()

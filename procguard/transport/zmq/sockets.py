@@ -16,7 +16,7 @@ from typing import NamedTuple
 import zmq
 
 from procguard.errors import UsageError
-from procguard.transport.zmq.after_fork import MARK_BYTES
+from procguard.transport.zmq.after_fork import MARKER_SNDBUF_BYTES
 from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
 
 LINGER_MS = 1000
@@ -37,7 +37,7 @@ At this size, a full queue fits in libzmq's initial allocation, so 1,000 stalled
 """
 SUBSCRIPTION_BYTES_MAX = ONE_WAY_BYTES_MAX = 2048
 """The largest frame that a subscriber may send upstream: a subscription, or a message that needs no reply."""
-CURVE_BYTES = 33
+CURVE_OVERHEAD_BYTES = 33
 WAIT_S_MAX = 3600.0
 PORT_MAX = (1 << 16) - 1
 EPHEMERAL_PORTS_FILE = "/proc/sys/net/ipv4/ip_local_port_range"
@@ -48,7 +48,7 @@ Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
 Options = dict[int, int | bytes]
 
-EVERY_SOCKET: Options = {
+COMMON_OPTIONS: Options = {
     zmq.LINGER: LINGER_MS,
     zmq.HANDSHAKE_IVL: HANDSHAKE_MS,
     # TCP keepalive detects an unreachable host within 25 s. ``TCP_MAXRT`` covers unacknowledged data.
@@ -57,7 +57,7 @@ EVERY_SOCKET: Options = {
     zmq.TCP_KEEPALIVE_INTVL: 5,
     zmq.TCP_KEEPALIVE_CNT: 3,
     zmq.TCP_MAXRT: 25_000,
-    zmq.SNDBUF: MARK_BYTES,
+    zmq.SNDBUF: MARKER_SNDBUF_BYTES,
 }
 SERVER: Options = {
     zmq.BACKLOG: BACKLOG_COUNT,
@@ -103,16 +103,16 @@ def server_context() -> Context:
 
 def open_socket(context: Context, kind: int, options: Options, keys: Options | None = None) -> Socket:
     """Create a socket with ``COMMON_OPTIONS`` plus ``options``. ``keys`` enables CURVE encryption."""
-    chosen = EVERY_SOCKET | options | (keys or {})
+    chosen = COMMON_OPTIONS | options | (keys or {})
     if keys:  # the size limit applies to the encrypted frame
-        chosen[zmq.MAXMSGSIZE] = int(chosen.get(zmq.MAXMSGSIZE, -1)) + CURVE_BYTES
+        chosen[zmq.MAXMSGSIZE] = int(chosen.get(zmq.MAXMSGSIZE, -1)) + CURVE_OVERHEAD_BYTES
     opened = context.socket(kind)
     for option, value in chosen.items():
         opened.set(option, value)
     return opened
 
 
-class Advice(NamedTuple):
+class BindErrorHints(NamedTuple):
     """Suggested fixes to append to bind errors. Each server has its own, naming its CLI options."""
 
     in_use: str
@@ -122,7 +122,7 @@ class Advice(NamedTuple):
     """The hint for all other errors, such as a non-local address."""
 
 
-LIGHTHOUSE_ADVICE = Advice(
+LIGHTHOUSE_BIND_HINTS = BindErrorHints(
     in_use=(
         "most likely by another lighthouse; stop it, or choose another port with --port (the next port is "
         "used for notifications)"
@@ -132,23 +132,23 @@ LIGHTHOUSE_ADVICE = Advice(
 )
 
 
-def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUSE_ADVICE) -> int:
+def bind_socket(server: Socket, bind: str, port: int, advice: BindErrorHints = LIGHTHOUSE_BIND_HINTS) -> int:
     """Bind a socket and return its port. Port 0 picks a free one.
 
     Raises:
         UsageError: The address is not local, or the port is in use or privileged.
     """
     _check_port(port, advice)
-    address = _address(bind)
+    address = _resolve_bind_address(bind)
     server.set(zmq.IPV6, int(":" in address or address == "*"))
     try:
         server.bind(endpoint(address, port or "*"))
     except zmq.ZMQError as error:
-        raise UsageError(_why_not_bound(error, bind, port, advice)) from None
+        raise UsageError(_bind_error_message(error, bind, port, advice)) from None
     return _last_endpoint(server)[1]
 
 
-def listen_together(servers: Sequence[Socket], reference: Socket, bind: str, port: int) -> int:
+def bind_shared_port(servers: Sequence[Socket], reference: Socket, bind: str, port: int) -> int:
     """Bind all ``servers`` to one port with ``SO_REUSEPORT``, and return the port.
 
     The kernel load-balances connections across the sockets. Port 0 picks a free port.
@@ -160,7 +160,7 @@ def listen_together(servers: Sequence[Socket], reference: Socket, bind: str, por
     Raises:
         UsageError: The port is in use or privileged.
     """
-    _check_port(port, LIGHTHOUSE_ADVICE)
+    _check_port(port, LIGHTHOUSE_BIND_HINTS)
     host = _last_endpoint(reference)[0]
     listening: list[socket.socket] = []
     try:
@@ -170,7 +170,7 @@ def listen_together(servers: Sequence[Socket], reference: Socket, bind: str, por
     except OSError as error:
         for one in listening:
             one.close()
-        raise UsageError(_why_not_bound(error, bind, port, LIGHTHOUSE_ADVICE)) from None
+        raise UsageError(_bind_error_message(error, bind, port, LIGHTHOUSE_BIND_HINTS)) from None
     for server, one in zip(servers, listening, strict=True):
         server.set(zmq.IPV6, int(":" in host))
         server.set(zmq.USE_FD, one.detach())
@@ -178,7 +178,7 @@ def listen_together(servers: Sequence[Socket], reference: Socket, bind: str, por
     return port
 
 
-def _check_port(port: int, advice: Advice) -> None:
+def _check_port(port: int, advice: BindErrorHints) -> None:
     if not 0 <= port <= PORT_MAX:
         raise UsageError(f"port {port} is not in 0..{PORT_MAX}; choose another one {advice.port}")
 
@@ -193,7 +193,7 @@ def _listen_shared(host: str, port: int) -> socket.socket:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         # Tag the socket with a distinctive ``SO_SNDBUF``, so that forked children can find and close it.
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARK_BYTES)
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARKER_SNDBUF_BYTES)
         listening.setblocking(False)
         listening.bind(address)
         listening.listen(BACKLOG_COUNT)
@@ -212,7 +212,7 @@ def endpoint(host: str, port: int | str) -> str:
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
-def endpoint_from_shared_port(host: str, port: int) -> str:
+def endpoint_with_reuseaddr(host: str, port: int) -> str:
     """Return an endpoint for ``connect`` that makes libzmq set ``SO_REUSEADDR`` on the outgoing socket.
 
     While the lighthouse is down, the kernel may pick its port as the local port of an outgoing connection.
@@ -230,7 +230,7 @@ def milliseconds(timeout_s: float) -> int:
     return math.ceil(min(max(timeout_s, 0.0), WAIT_S_MAX) * 1000)
 
 
-def _address(bind: str) -> str:
+def _resolve_bind_address(bind: str) -> str:
     """Resolve a host name, because libzmq cannot bind to one. Prefer IPv4, as clients do."""
     if bind == "*":
         return bind
@@ -241,7 +241,7 @@ def _address(bind: str) -> str:
     return str(min(found, key=lambda at: at[0] != socket.AF_INET)[4][0])
 
 
-def _why_not_bound(error: zmq.ZMQError | OSError, bind: str, port: int, advice: Advice) -> str:
+def _bind_error_message(error: zmq.ZMQError | OSError, bind: str, port: int, advice: BindErrorHints) -> str:
     if error.errno == errno.EADDRINUSE:
         return f"port {port} on {bind} is in use, {advice.in_use}{_ephemeral_port_hint(port)}"
     if error.errno == errno.EACCES:

@@ -24,15 +24,15 @@ from urllib.parse import urlsplit
 
 from procguard.web.api_errors import ApiError
 
-VARIABLE = "PROCGUARD_TOKEN"
-OPEN_PATH = "/healthz"
+TOKEN_ENV_VAR = "PROCGUARD_TOKEN"
+UNAUTHENTICATED_PATH = "/healthz"
 """The path that needs no token, because it reveals only that the server is running."""
-PAGES = ("/", "/docs")
+HTML_PATHS = ("/", "/docs")
 """Paths that accept a ``?token=`` query parameter, which is then moved into a cookie."""
 GUESSES_COUNT_MAX = 10
 GUESSES_WINDOW_S = 60.0
 ADDRESSES_COUNT_MAX = 10_000
-FORWARDED = {
+PROXY_HEADERS = {
     *("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-forwarded-server"),
     *("x-real-ip", "x-client-ip", "cf-connecting-ip", "true-client-ip"),
 }
@@ -76,13 +76,13 @@ class Admission:
         Raises:
             ApiError: The request is not allowed.
         """
-        if request.path == OPEN_PATH:
+        if request.path == UNAUTHENTICATED_PATH:
             return False
         is_local = (
-            self._trust_loopback and is_loopback(request.peer) and FORWARDED.isdisjoint(request.headers)
+            self._trust_loopback and is_loopback(request.peer) and PROXY_HEADERS.isdisjoint(request.headers)
         )
         is_trusted = is_local and self._is_own_host(_host_of(request.headers.get("host", "")))
-        if request.url_token and request.method == "GET" and request.path in PAGES:
+        if request.url_token and request.method == "GET" and request.path in HTML_PATHS:
             is_valid = self._matches if is_trusted else partial(self._check_token, peer=request.peer, now=now)
             if is_valid(request.url_token):
                 return True
@@ -91,7 +91,7 @@ class Admission:
             if scheme.lower() == "bearer" and self._check_token(token.strip(), request.peer, now):
                 return False
             if not self._check_token(request.cookie_token, request.peer, now):
-                raise _unknown_host_error(request) if is_local else _token_needed(request)
+                raise _unknown_host_error(request) if is_local else _unauthorized_error(request)
         _check_origin(request)
         return False
 
@@ -105,7 +105,7 @@ class Admission:
             return False
         if self._matches(token):
             return True
-        network = _network_of(peer)
+        network = _rate_limit_key(peer)
         guesses = self._guesses.get(network)
         if guesses is not None and now - guesses.since >= GUESSES_WINDOW_S:
             del self._guesses[network]
@@ -151,7 +151,7 @@ def _check_origin(request: RequestInfo) -> None:
             parts = urlsplit(origin)
         except ValueError:
             parts = urlsplit("")
-        if parts.netloc and _with_port(parts.netloc, parts.scheme) == _with_port(
+        if parts.netloc and _host_and_port(parts.netloc, parts.scheme) == _host_and_port(
             request.headers.get("host", ""), parts.scheme
         ):
             return
@@ -172,13 +172,13 @@ def _unknown_host_error(request: RequestInfo) -> ApiError:
     )
 
 
-def _token_needed(request: RequestInfo) -> ApiError:
+def _unauthorized_error(request: RequestInfo) -> ApiError:
     given = request.url_token or request.cookie_token or request.headers.get("authorization")
     return ApiError(
         401,
         "invalid token" if given else "a token is required",
         "the request comes from another machine, or through a proxy",
-        f"set {VARIABLE} for a launcher, or send the header `Authorization: Bearer TOKEN`; a generated "
+        f"set {TOKEN_ENV_VAR} for a launcher, or send the header `Authorization: Bearer TOKEN`; a generated "
         "token is logged at startup",
         {"WWW-Authenticate": "Bearer"},
     )
@@ -195,7 +195,7 @@ def _host_of(netloc: str) -> str:
     return netloc.partition(":")[0].lower()
 
 
-def _with_port(netloc: str, scheme: str) -> tuple[str, str]:
+def _host_and_port(netloc: str, scheme: str) -> tuple[str, str]:
     rest = netloc.rpartition("]")[2] if netloc.startswith("[") else netloc
     port = rest.partition(":")[2] or ("443" if scheme == "https" else "80")
     return _host_of(netloc), port
@@ -212,7 +212,7 @@ def is_loopback(peer: str) -> bool:
     return (mapped or address).is_loopback
 
 
-def _network_of(peer: str) -> str:
+def _rate_limit_key(peer: str) -> str:
     """IPv6 clients are grouped by /64 prefix, because one client can use many addresses."""
     if ":" in peer and "." not in peer:
         with suppress(ValueError):

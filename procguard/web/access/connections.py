@@ -17,12 +17,12 @@ from procguard.web.access.admission import is_loopback
 
 CONNECTIONS_COUNT_MAX = 4096
 """Enough for 1,000 remote workers with three connections each, plus operators."""
-RESERVED_COUNT = 64
+LOOPBACK_EXTRA_CONNECTIONS = 64
 """Loopback clients may exceed the limit by this many connections, so that a local operator can get in."""
 OPEN_FILES_WANTED = 4 * CONNECTIONS_COUNT_MAX
-RECEIVE_S = 30.0
+RECEIVE_TIMEOUT_S = 30.0
 """How long to wait for a request to begin. The timer restarts at the first byte to cover the rest."""
-SEND_S = 60.0
+SEND_TIMEOUT_S = 60.0
 """How long a client may take to read buffered output."""
 HEAD_BYTES_MAX = 1 << 16
 
@@ -54,7 +54,7 @@ class BoundedListener(socket.socket):
         """Accept a connection. Raises ``BlockingIOError`` if there is none or the limit is reached."""
         accepted, address = super().accept()
         connection = _Connection(self.family, self.type, self.proto, fileno=accepted.detach())
-        if self.open_count >= self.count_max + (RESERVED_COUNT if is_loopback(address[0]) else 0):
+        if self.open_count >= self.count_max + (LOOPBACK_EXTRA_CONNECTIONS if is_loopback(address[0]) else 0):
             connection.close()
             raise BlockingIOError
         connection.listener = self
@@ -108,7 +108,7 @@ class BoundedProtocol(HttpToolsProtocol):
     def pause_writing(self) -> None:
         super().pause_writing()
         self._stop_send_timer()
-        self._send_timer = self.loop.call_later(SEND_S, self.transport.abort)
+        self._send_timer = self.loop.call_later(SEND_TIMEOUT_S, self.transport.abort)
 
     def resume_writing(self) -> None:
         self._stop_send_timer()
@@ -116,7 +116,7 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def _expect_request(self) -> None:
         self._stop_receive_timer()
-        self._receive_timer = self.loop.call_later(RECEIVE_S, self.transport.abort)
+        self._receive_timer = self.loop.call_later(RECEIVE_TIMEOUT_S, self.transport.abort)
 
     def _stop_receive_timer(self) -> None:
         if self._receive_timer is not None:

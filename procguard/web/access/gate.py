@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
 from procguard.process.remote_messages import LOG_PART_BYTES_MAX
-from procguard.web.access.admission import PAGES, Admission, RequestInfo
+from procguard.web.access.admission import HTML_PATHS, Admission, RequestInfo
 from procguard.web.api_errors import ApiError
 
 _log = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ Send = Callable[[Message], Awaitable[None]]
 App = Callable[[MutableMapping[str, Any], Receive, Send], Awaitable[None]]
 
 BODY_BYTES_MAX = 1 << 18
-REPORT_BODY_BYTES_MAX = 1 << 23
+HEARTBEAT_BODY_BYTES_MAX = 1 << 23
 """Heartbeats from remote workers get a higher limit, because they may carry several failure reports."""
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
@@ -54,10 +54,10 @@ class Gate:
             if scope["method"] == "HEAD":
                 scope = {**scope, "method": "GET"}  # serve HEAD as GET; uvicorn drops the response body
             elif scope["method"] != "GET":
-                receive = await _body(scope, headers, receive)
+                receive = await _buffer_body(scope, headers, receive)
         except ApiError as error:
             if (scope["method"], scope["path"]) != ("GET", READY_PATH):
-                wants_page = scope["path"] in PAGES and "text/html" in headers.get("accept", "")
+                wants_page = scope["path"] in HTML_PATHS and "text/html" in headers.get("accept", "")
                 await _reject(error, send, as_page=wants_page and error.status == 401)
                 return
             send = _status_only(send)
@@ -75,7 +75,7 @@ class Gate:
             scheme=scope["scheme"],
             headers=headers,
             url_token=dict(_query(scope)).get("token", "") if scope["query_string"] else "",
-            cookie_token=_cookie_in(headers.get("cookie", ""), self._cookie),
+            cookie_token=_get_cookie(headers.get("cookie", ""), self._cookie),
         )
 
     async def _move_token_to_cookie(self, scope: MutableMapping[str, Any], token: str, send: Send) -> None:
@@ -89,14 +89,14 @@ class Gate:
         secure = "; Secure" if scope["scheme"] == "https" else ""
         cookie = f"{self._cookie}={token}; Path=/; Max-Age={COOKIE_AGE_S}; HttpOnly; SameSite=Lax{secure}"
         headers = {"Location": location, "Set-Cookie": cookie, "Cache-Control": "no-store"}
-        await _answer(303, headers, b"", send)
+        await _send_response(303, headers, b"", send)
 
 
 def _query(scope: MutableMapping[str, Any]) -> list[tuple[str, str]]:
     return parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True, max_num_fields=None)
 
 
-def _cookie_in(header: str, name: str) -> str:
+def _get_cookie(header: str, name: str) -> str:
     """Return a cookie's value.
 
     ``SimpleCookie`` is not used, because it drops valid cookies if the header also contains a malformed one
@@ -109,20 +109,20 @@ def _cookie_in(header: str, name: str) -> str:
     return ""
 
 
-async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receive: Receive) -> Receive:
+async def _buffer_body(scope: MutableMapping[str, Any], headers: dict[str, str], receive: Receive) -> Receive:
     """Read the whole body within the route's size limit, and return a ``receive`` that replays it."""
     path = scope["path"]
     if _LOG_UPLOAD.fullmatch(path):
         bytes_max = LOG_PART_BYTES_MAX
     else:
-        bytes_max = REPORT_BODY_BYTES_MAX if path.endswith("/heartbeat") else BODY_BYTES_MAX
+        bytes_max = HEARTBEAT_BODY_BYTES_MAX if path.endswith("/heartbeat") else BODY_BYTES_MAX
         # Treat the body as JSON whatever its Content-Type, so that plain ``curl -d`` works. CSRF protection
         # relies on the Origin check, not on the content type.
         scope["headers"] = [pair for pair in scope["headers"] if pair[0] != b"content-type"]
         scope["headers"].append((b"content-type", b"application/json"))
     length = headers.get("content-length", "")
     if length.isdecimal() and int(length[:20]) > bytes_max:
-        raise _too_long(bytes_max)
+        raise _body_too_large_error(bytes_max)
     parts, size, more = [], 0, True
     while more:
         message = await receive()
@@ -131,7 +131,7 @@ async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receiv
         parts.append(message.get("body", b""))
         size += len(parts[-1])
         if size > bytes_max:
-            raise _too_long(bytes_max)
+            raise _body_too_large_error(bytes_max)
         more = message.get("more_body", False)
     whole: list[Message] = [{"type": "http.request", "body": b"".join(parts), "more_body": False}]
 
@@ -141,7 +141,7 @@ async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receiv
     return receive_again
 
 
-def _too_long(bytes_max: int) -> ApiError:
+def _body_too_large_error(bytes_max: int) -> ApiError:
     return ApiError(
         413,
         "the request body is too large",
@@ -153,7 +153,7 @@ def _too_long(bytes_max: int) -> ApiError:
 def _status_only(send: Send) -> Send:
     async def send_status(message: Message) -> None:
         if message["type"] == "http.response.start":
-            await _answer(message["status"], {}, b"", send)
+            await _send_response(message["status"], {}, b"", send)
 
     return send_status
 
@@ -161,12 +161,14 @@ def _status_only(send: Send) -> Send:
 async def _reject(error: ApiError, send: Send, *, as_page: bool) -> None:
     if as_page:
         headers = {**error.headers, "Content-Type": "text/html; charset=utf-8"}
-        await _answer(error.status, headers, _SIGN_IN.encode(), send)
+        await _send_response(error.status, headers, _SIGN_IN.encode(), send)
     else:
-        await _answer(error.status, {**error.headers, "Content-Type": "application/json"}, error.body(), send)
+        await _send_response(
+            error.status, {**error.headers, "Content-Type": "application/json"}, error.body(), send
+        )
 
 
-async def _answer(status: int, headers: dict[str, str], body: bytes, send: Send) -> None:
+async def _send_response(status: int, headers: dict[str, str], body: bytes, send: Send) -> None:
     pairs = [(name.lower().encode(), value.encode("latin-1")) for name, value in headers.items()]
     pairs.append((b"content-length", str(len(body)).encode()))
     await send({"type": "http.response.start", "status": status, "headers": pairs})

@@ -17,7 +17,7 @@ from procguard.config.guard import token_text
 from procguard.env import Variable
 from procguard.errors import UsageError
 from procguard.system.files import replace_file
-from procguard.web.access.admission import VARIABLE
+from procguard.web.access.admission import TOKEN_ENV_VAR
 
 _log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ class Token(NamedTuple):
     """The API token. A user-provided token is never printed."""
 
     text: str
-    is_chosen: bool
+    is_user_provided: bool
 
 
 def find_token(setting: str | None, environ: Mapping[str, str], directory: Path | None) -> Token:
@@ -42,7 +42,7 @@ def find_token(setting: str | None, environ: Mapping[str, str], directory: Path 
     """
     if setting:
         return Token(setting, True)
-    named = Variable(VARIABLE, _parse).read(environ)
+    named = Variable(TOKEN_ENV_VAR, _parse).read(environ)
     if isinstance(named, str):
         return Token(named, True)
     if directory is None:

@@ -43,11 +43,11 @@ class FailureRoutes:
 
     async def failures(self, count: Annotated[int, Query(ge=0, le=FAILURES_COUNT_MAX)] = 100) -> Response:
         """List recent worker failures, newest first."""
-        return json_answer(await self._pools.use_files(partial(self._guard.failures, count)))
+        return json_answer(await self._pools.run_io(partial(self._guard.failures, count)))
 
     async def failure(self, failure_id: str) -> Response:
         """Get the full report of a failure."""
         try:
-            return json_answer(await self._pools.use_files(partial(self._guard.failure, failure_id)))
+            return json_answer(await self._pools.run_io(partial(self._guard.failure, failure_id)))
         except UsageError as error:
             raise as_api_error(error, 404) from None

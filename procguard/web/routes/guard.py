@@ -13,7 +13,7 @@ from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from procguard.errors import UsageError
-from procguard.guard.control.api import EVENTS_COUNT_MAX, GuardApi, perform, unknown_worker
+from procguard.guard.control.api import EVENTS_COUNT_MAX, GuardApi, dispatch_request, unknown_worker_message
 from procguard.guard.control.protocol import Request
 from procguard.guard.control.snapshot import GuardSnapshot, WorkerSnapshot
 from procguard.system.signals import signal_number
@@ -129,7 +129,7 @@ class GuardRoutes:
     async def _command(self, ids: Sequence[str], command: Command) -> dict[str, CommandOutcome]:
         check_workers(self._guard, ids)
         outcome = await self._pools.command(partial(self._perform, ids, command))
-        self._snapshots.forget()
+        self._snapshots.invalidate()
         return outcome
 
     def _perform(self, ids: Sequence[str], command: Command) -> dict[str, CommandOutcome]:
@@ -148,7 +148,7 @@ class GuardRoutes:
             arguments["force"] = command.force or command.command is Verb.KILL
         elif verb is Verb.KILL:
             arguments["signal"] = command.signal
-        done = perform(self._guard, Request(verb.value, arguments)) if ids else {}
+        done = dispatch_request(self._guard, Request(verb.value, arguments)) if ids else {}
         return {
             worker_id: CommandOutcome(
                 worker_id=worker_id, command=command.command, ok=ok, changed=ok and worker_id not in unchanged
@@ -170,5 +170,5 @@ def check_workers(guard: GuardApi, worker_ids: Sequence[str]) -> None:
     known_ids = guard.worker_ids()
     known = set(known_ids)
     if unknown := [worker_id for worker_id in worker_ids if worker_id not in known]:
-        what, _, remedy = unknown_worker(unknown[0], known_ids).partition("; ")
+        what, _, remedy = unknown_worker_message(unknown[0], known_ids).partition("; ")
         raise ApiError(404, what, "unknown worker ID", remedy)

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from procguard.guard.control.snapshot import GuardState
 from procguard.web.api_errors import ApiError
-from procguard.web.metrics import exposition
+from procguard.web.metrics import render_metrics
 from procguard.web.routes.lighthouse import LighthouseRoutes
 from procguard.web.snapshots import Snapshots
 
@@ -72,5 +72,5 @@ class HealthRoutes:
         """Get metrics in Prometheus format."""
         guard = await self._snapshots.get() if self._snapshots else None
         snapshot = (await self._lighthouse.snapshot_result()).snapshot
-        text = exposition(guard, snapshot, has_lighthouse=self._lighthouse.is_configured)
+        text = render_metrics(guard, snapshot, has_lighthouse=self._lighthouse.is_configured)
         return Response(text, media_type=CONTENT_TYPE_LATEST)

@@ -60,7 +60,7 @@ class LauncherRoutes:
         self._snapshots = snapshots
         self._pools = pools
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._waiting: dict[str, asyncio.Future[None]] = {}
+        self._pending_polls: dict[str, asyncio.Future[None]] = {}
         """By worker ID. A new poll supersedes the previous one, which the launcher has abandoned."""
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -71,14 +71,14 @@ class LauncherRoutes:
     def close(self) -> None:
         """Complete all pending long polls."""
         self._loop = None
-        for worker_id in list(self._waiting):
+        for worker_id in list(self._pending_polls):
             self._wake(worker_id)
 
     def router(self) -> APIRouter:
         router = APIRouter(prefix="/api", tags=["workers of other machines"])
         router.post("/workers/register")(self.register)
         router.post("/workers/{worker_id}/heartbeat", response_model=HeartbeatAnswer)(self.heartbeat)
-        router.post("/workers/{worker_id}/logs/{stream}", openapi_extra=_RAW_BODY)(self.append_log)
+        router.post("/workers/{worker_id}/logs/{stream}", openapi_extra=_BINARY_BODY_SCHEMA)(self.append_log)
         router.get("/remote-workers", response_model=RemoteWorkerList)(self.remote_workers)
         router.delete("/remote-workers/{worker_id}", status_code=204, response_model=None)(self.forget)
         return router
@@ -86,14 +86,14 @@ class LauncherRoutes:
     async def register(self, registration: Registration) -> Registered:
         """Register a launcher and its worker. A launcher that receives HTTP 410 must register again."""
         answer = await self._pools.read(partial(self._remote.register, registration))
-        self._snapshots.forget()
+        self._snapshots.invalidate()
         return answer
 
     async def heartbeat(self, worker_id: WorkerId, heartbeat: Heartbeat) -> Response:
         """Send a launcher heartbeat, and wait up to `wait_s` seconds for a command."""
         answer = self._remote.heartbeat(worker_id, heartbeat)
         if heartbeat.wait_s and not answer.commands and self._loop is not None:
-            command = self._command_for(worker_id, self._loop)
+            command = self._start_poll(worker_id, self._loop)
             # Recheck, in case a command raced with _start_poll
             answer = self._remote.answer(worker_id, heartbeat.received)
             if not answer.commands:
@@ -114,13 +114,13 @@ class LauncherRoutes:
         content = await request.body()
         assert len(content) <= LOG_PART_BYTES_MAX  # middleware has already rejected larger bodies
         call = partial(self._remote.append_log, worker_id, launcher_id, stream, offset, content)
-        return LogEnd(end=await self._pools.use_files(call))
+        return LogEnd(end=await self._pools.run_io(call))
 
     async def remote_workers(self) -> Response:
         """List remote workers and their launchers."""
         views = await self._pools.read(self._remote.remote_workers)
         snapshots = {worker.worker_id: worker for worker in (await self._snapshots.get()).workers}
-        return json_answer({"workers": [_with_worker(view, snapshots) for view in views]})
+        return json_answer({"workers": [_remote_worker_json(view, snapshots) for view in views]})
 
     async def forget(self, worker_id: str) -> None:
         """Remove a remote worker whose machine is permanently gone."""
@@ -128,16 +128,16 @@ class LauncherRoutes:
             await self._pools.read(partial(self._remote.forget, worker_id))
         except UsageError as error:
             raise as_api_error(error, 404) from None
-        self._snapshots.forget()
+        self._snapshots.invalidate()
 
-    def _command_for(self, worker_id: str, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
+    def _start_poll(self, worker_id: str, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
         """Return a future that completes when a command arrives or the launcher polls again."""
         self._wake(worker_id)
-        future = self._waiting[worker_id] = loop.create_future()
+        future = self._pending_polls[worker_id] = loop.create_future()
 
         def remove(done: asyncio.Future[None]) -> None:
-            if self._waiting.get(worker_id) is done:
-                del self._waiting[worker_id]
+            if self._pending_polls.get(worker_id) is done:
+                del self._pending_polls[worker_id]
 
         future.add_done_callback(remove)
         return future
@@ -148,16 +148,16 @@ class LauncherRoutes:
                 self._loop.call_soon_threadsafe(self._wake, worker_id)
 
     def _wake(self, worker_id: str) -> None:
-        future = self._waiting.pop(worker_id, None)
+        future = self._pending_polls.pop(worker_id, None)
         if future is not None and not future.done():
             future.set_result(None)
 
 
-def _with_worker(view: RemoteWorkerView, snapshots: dict[str, WorkerSnapshot]) -> dict[str, Any]:
+def _remote_worker_json(view: RemoteWorkerView, snapshots: dict[str, WorkerSnapshot]) -> dict[str, Any]:
     return {**view._asdict(), "worker": snapshots.get(view.worker_id)}
 
 
-_RAW_BODY = {
+_BINARY_BODY_SCHEMA = {
     "requestBody": {
         "required": True,
         "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}},

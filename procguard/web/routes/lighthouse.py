@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 from fastapi import APIRouter, Response
 from pydantic import BaseModel, ConfigDict, Field
 
-from procguard.admin.commands import KEYS_NEEDED, kill_replica
+from procguard.admin.commands import OPERATOR_KEY_HINT, kill_replica
 from procguard.admin.query import Target, as_json, ask
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseRejected, UsageError
@@ -21,7 +21,7 @@ from procguard.web.pools import Pools
 from procguard.web.snapshots import Cached
 from procguard.wire.snapshot_messages import Snapshot
 
-AGE_S_MAX = 0.5
+CACHE_TTL_S = 0.5
 TIMEOUT_S = 2.0
 KILL_TIMEOUT_S = 10.0
 NOT_CONFIGURED = "no lighthouse is configured; set web.lighthouse or PROCGUARD_LIGHTHOUSE"
@@ -60,7 +60,7 @@ class SnapshotResult(NamedTuple):
     error: str
 
 
-def no_events() -> APIRouter:
+def events_stub_router() -> APIRouter:
     """Return an ``/api/events`` stub for a server that supervises no workers.
 
     The stub responds with HTTP 204, which stops browsers from reconnecting to the event stream.
@@ -80,7 +80,7 @@ class LighthouseRoutes:
     def __init__(self, target: Target | None, pools: Pools) -> None:
         self._target = target
         self._pools = pools
-        self._cached = Cached(self._fetch, AGE_S_MAX)
+        self._cached = Cached(self._fetch, CACHE_TTL_S)
 
     def router(self) -> APIRouter:
         router = APIRouter(prefix="/api", tags=["lighthouse"])
@@ -112,7 +112,9 @@ class LighthouseRoutes:
         if self._target is None:
             raise as_api_error(UsageError(NOT_CONFIGURED), 409)
         if self._target.keys is None:
-            raise ApiError(403, "this server has no operator key", remedy=f"evicting a replica {KEYS_NEEDED}")
+            raise ApiError(
+                403, "this server has no operator key", remedy=f"evicting a replica {OPERATOR_KEY_HINT}"
+            )
         name, job = parse_name(request.replica_id), parse_name(request.job_id) if request.job_id else ""
         try:
             job_id, member = await self._pools.command(
@@ -122,13 +124,13 @@ class LighthouseRoutes:
             raise as_api_error(error, 403) from None
         except UsageError as error:
             raise as_api_error(error, 404) from None
-        self._cached.forget()
+        self._cached.invalidate()
         return ReplicaKilled(job_id=job_id, replica_id=name, incarnation=str(member.incarnation))
 
     async def _fetch(self) -> SnapshotResult:
         if self._target is None:
             return SnapshotResult(None, NOT_CONFIGURED)
         try:
-            return SnapshotResult(await self._pools.use_files(partial(ask, self._target, "", TIMEOUT_S)), "")
+            return SnapshotResult(await self._pools.run_io(partial(ask, self._target, "", TIMEOUT_S)), "")
         except LighthouseError as error:
             return SnapshotResult(None, str(error))

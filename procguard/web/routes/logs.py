@@ -22,7 +22,7 @@ TAIL_BYTES = 1 << 16
 FOLLOW_S_MAX = 60.0
 FOLLOW_INTERVAL_S = 0.2
 FOLLOWERS_COUNT_MAX = 500
-_TEXT = "text/plain; charset=utf-8"
+_TEXT_MEDIA_TYPE = "text/plain; charset=utf-8"
 
 
 class LogText(BaseModel):
@@ -55,7 +55,9 @@ class LogRoutes:
 
     def router(self) -> APIRouter:
         router = APIRouter(prefix="/api", tags=["logs"])
-        answers: dict[int | str, dict[str, Any]] = {200: {"content": {_TEXT: {"schema": {"type": "string"}}}}}
+        answers: dict[int | str, dict[str, Any]] = {
+            200: {"content": {_TEXT_MEDIA_TYPE: {"schema": {"type": "string"}}}}
+        }
         for path in ("/workers/{worker_id}/logs", "/remote-workers/{worker_id}/logs"):
             router.get(path, response_model=LogText, responses=answers)(self.logs)
         return router
@@ -78,17 +80,17 @@ class LogRoutes:
         check_workers(self._guard, [worker_id])
         count = tail if offset is None else limit
         read = partial(self._guard.read_log, worker_id, stream, offset, count)
-        part = await self._pools.use_files(read)
+        part = await self._pools.run_io(read)
         if follow and not part.content:
-            part = await self._followed(
+            part = await self._poll_for_output(
                 partial(self._guard.read_log, worker_id, stream, part.end, limit), part, follow
             )
         if "application/json" in accept:
             return json_answer(as_text(worker_id, stream, part))
         headers = {"X-Log-Offset": str(part.offset), "X-Log-End": str(part.end), "Cache-Control": "no-store"}
-        return Response(part.content, media_type=_TEXT, headers=headers)
+        return Response(part.content, media_type=_TEXT_MEDIA_TYPE, headers=headers)
 
-    async def _followed(self, read: partial[LogPart], part: LogPart, follow_s: float) -> LogPart:
+    async def _poll_for_output(self, read: partial[LogPart], part: LogPart, follow_s: float) -> LogPart:
         if self._followers >= FOLLOWERS_COUNT_MAX:
             raise ApiError(
                 503, "too many clients are following logs", remedy="omit `follow`, or try again later"
@@ -101,7 +103,7 @@ class LogRoutes:
                     await asyncio.wait_for(self._closing.wait(), min(left_s, FOLLOW_INTERVAL_S))
                     break
                 except asyncio.TimeoutError:
-                    part = await self._pools.use_files(read)
+                    part = await self._pools.run_io(read)
         finally:
             self._followers -= 1
         return part

@@ -226,7 +226,7 @@ def test_loops_that_would_train_differently_are_rejected(setup):
     with pytest.raises(UsageError, match="backward"):
         run.optimizer.step()
     run = setup()
-    run.accelerator._own_schedulers.clear()
+    run.accelerator._prepared_schedulers.clear()
     with pytest.raises(UsageError, match="scheduler"):
         train(run, [0])
     with pytest.raises(UsageError, match=r"gradient_accumulation_steps=2.*global_batch_size=4"):

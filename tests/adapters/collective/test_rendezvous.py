@@ -89,7 +89,7 @@ def test_another_program_on_the_peers_port_is_reported(ranks: Ranks) -> None:
 
 def test_an_early_peer_reconnects_after_being_dropped(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rank 0 connects before rank 1 calls ``configure``, and rank 1 drops the waiting connection."""
-    monkeypatch.setattr(collective_rendezvous, "EARLY_TIMEOUT_S", 0.001)
+    monkeypatch.setattr(collective_rendezvous, "DEFERRED_REPLY_TIMEOUT_S", 0.001)
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
     early = ranks.start(groups[0].configure, handles, 0, 1, LONG)

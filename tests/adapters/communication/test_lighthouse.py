@@ -142,7 +142,7 @@ class AdapterHarness:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **options: object) -> None:
         monkeypatch.setattr("procguard.adapters.communication.lighthouse.POLL_INTERVAL_S", 0.005)
-        monkeypatch.setattr("procguard.adapters.communication.lighthouse.EAGER_INTERVAL_S", 0.005)
+        monkeypatch.setattr("procguard.adapters.communication.lighthouse.WAIT_READY_POLL_INTERVAL_S", 0.005)
         self.transport = FakeTransport()
         self.heartbeats: list[str] = []
         self.failures: list[WorkerFailure] = []

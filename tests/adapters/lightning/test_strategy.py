@@ -490,7 +490,7 @@ def test_a_replica_that_becomes_the_writer_during_validation_logs_the_result(
     metrics.write_text("loss,step\n0.5,0\n")  # written by the first replica
 
     def die(*args: Any) -> None:
-        training.strategy._take_rank(1)
+        training.strategy._set_replica_index(1)
         first.ends(KILLED)
 
     callback = lightning.Callback()

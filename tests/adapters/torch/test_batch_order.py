@@ -135,4 +135,4 @@ def test_prefetching_adapts_to_a_membership_change_and_reads_no_sample_twice() -
     assert read(1) == [7]
     ahead.seek(Place(4), 1, {Place(6): "kept"})  # now the only replica; 5 and 7 are already being read
     assert read(4) == [4, 5, 6, 7]
-    assert [ahead.arrived().share for _ in range(4)] == [1, 3, 5, 7]
+    assert [ahead.pop_arrived().share for _ in range(4)] == [1, 3, 5, 7]

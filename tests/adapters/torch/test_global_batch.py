@@ -49,12 +49,12 @@ def test_the_replicas_parts_cover_the_global_batch_and_prefetching_predicts_them
     for shares in range(1, 12):
         for count in range(1, 14):
             batch = GlobalBatch(shares)
-            parts = [batch.part(3, index, count) for index in range(count)]
+            parts = [batch.shares_for(3, index, count) for index in range(count)]
             assert [share for part in parts for share in part] == list(range(3 * shares, 4 * shares))
             assert max(map(len, parts)) - min(map(len, parts)) <= 1
             for index, part in enumerate(parts):
-                following = [*part, *batch.part(4, index, count)][1 : len(part) + 1]
-                assert [batch.after(share, count) for share in part] == following
+                following = [*part, *batch.shares_for(4, index, count)][1 : len(part) + 1]
+                assert [batch.next_share(share, count) for share in part] == following
 
 
 class Augmented:

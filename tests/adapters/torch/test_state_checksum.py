@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.client.checkpoint.state_checksum import ROW_BYTES, rows_and_columns
-from procguard.client.checkpoint.stream import described
+from procguard.client.checkpoint.state_checksum import ROW_BYTES, row_and_column_sums
+from procguard.client.checkpoint.stream import encode_leaf
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
@@ -28,7 +28,7 @@ def test_device_and_host_checksums_are_equal() -> None:
     ]
     on_host = []
     for tensor in tensors:
-        _, memory = described(tensor, ())
+        _, memory = encode_leaf(tensor, ())
         assert memory is not None
-        on_host.append(rows_and_columns(memory()))
+        on_host.append(row_and_column_sums(memory()))
     assert device_sums(tensors, ROW_BYTES) == on_host

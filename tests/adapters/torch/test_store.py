@@ -105,7 +105,7 @@ def test_the_timeout_error_on_every_rank_names_the_missing_rank(
     ranks: torch_ranks.Ranks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch_group, "ABORT_GRACE_S", DEADLINE_S)  # a rank may start late under load
-    monkeypatch.setattr(torch_store, "ANSWER_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(torch_store, "PROBE_TIMEOUT_S", 2.0)
     groups = ranks.add(5)
     handles = [group.handle() for group in groups]
     timeout = timedelta(seconds=0.5)

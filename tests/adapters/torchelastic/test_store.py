@@ -13,8 +13,13 @@ pytest.importorskip("torch")
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.utils import store as torch_store
 
-from procguard.adapters.torchelastic.store import EXIT_BARRIER, RANKS, ROLE, RoundStore
-from procguard.client.rendezvous.lighthouse_rendezvous import RoundOver
+from procguard.adapters.torchelastic.store import (
+    ASSIGNED_RANKS_PREFIX,
+    EXIT_BARRIER,
+    ROLE_INFO_PREFIX,
+    RoundStore,
+)
+from procguard.client.rendezvous.lighthouse_rendezvous import RoundCanceledError
 from procguard.wire.rendezvous_messages import StoreOperation
 
 
@@ -27,7 +32,7 @@ class FakeRendezvous:
         self.finishes: list[bool] = []
         self.waited_s: list[float] = []
 
-    def ask_store(
+    def request_store(
         self,
         operation: StoreOperation,
         keys: tuple[str, ...],
@@ -37,7 +42,7 @@ class FakeRendezvous:
         timeout_s: float,
     ) -> tuple[tuple[bytes, ...], int]:
         if self.is_over:
-            raise RoundOver("b is gone")
+            raise RoundCanceledError("b is gone")
         if operation is StoreOperation.ADD:
             amount += int(self.values.get(keys[0], b"0"))
             values = (b"%d" % amount,)
@@ -47,10 +52,10 @@ class FakeRendezvous:
             raise TimeoutError(f"no value within {timeout_s:g} s")
         return tuple([self.values[key] for key in keys]), amount
 
-    def finished(self, *, for_good: bool) -> None:
-        self.finishes.append(for_good)
+    def finished(self, *, is_final: bool) -> None:
+        self.finishes.append(is_final)
 
-    def called_off(self) -> str:
+    def cancel_reason(self) -> str:
         return "node-b is gone"
 
     def all_finished(self, timeout_s: float) -> bool:
@@ -88,11 +93,11 @@ def test_the_agent_continues_if_a_node_fails_during_rank_assignment(
     store: RoundStore, rendezvous: FakeRendezvous
 ) -> None:
     role = {"role": "trainer", "rank": 1, "local_world_size": 4}
-    store.set(f"{ROLE}1", json.dumps(role))
+    store.set(f"{ROLE_INFO_PREFIX}1", json.dumps(role))
     rendezvous.is_over = True
-    read = store.multi_get([f"{ROLE}0", f"{ROLE}2"])
+    read = store.multi_get([f"{ROLE_INFO_PREFIX}0", f"{ROLE_INFO_PREFIX}2"])
     assert [json.loads(text) for text in read] == [{**role, "rank": 0}, {**role, "rank": 2}]
-    store.multi_set([f"{RANKS}0"], ["[]"])
-    assert json.loads(store.get(f"{RANKS}1")) == [4, 12, 4, 12]
+    store.multi_set([f"{ASSIGNED_RANKS_PREFIX}0"], ["[]"])
+    assert json.loads(store.get(f"{ASSIGNED_RANKS_PREFIX}1")) == [4, 12, 4, 12]
     with pytest.raises(DistStoreError, match="b is gone"):
         store.get("a key of the failed node")

@@ -125,7 +125,7 @@ def test_procguard_environment_variables_are_defaults_for_those_of_torchft() -> 
         "PROCGUARD_QUORUM_RETRIES": "3",
         "PROCGUARD_MANAGER_PORT": "0",
     }
-    installation._set_variables(environ)
+    installation._set_env_defaults(environ)
     torchft_variables = {name: text for name, text in environ.items() if name.startswith("TORCHFT_")}
     assert torchft_variables == {
         "TORCHFT_LIGHTHOUSE": "http://host:1",
@@ -135,7 +135,7 @@ def test_procguard_environment_variables_are_defaults_for_those_of_torchft() -> 
         "TORCHFT_MANAGER_PORT": "0",
     }
     with pytest.raises(ConfigError, match="PROCGUARD_TIMEOUT_SEC"):
-        installation._set_variables({"PROCGUARD_TIMEOUT_SEC": "soon"})
+        installation._set_env_defaults({"PROCGUARD_TIMEOUT_SEC": "soon"})
 
 
 def test_install_without_torchft_suggests_installing_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import pytest
 
 from procguard.adapters.torchft.arguments import parse_bind
-from procguard.adapters.torchft.quorum_result import result_of
+from procguard.adapters.torchft.quorum_result import compute_quorum_result
 from procguard.adapters.torchft.rank_member import RoundCounter, StateOrigin
-from procguard.adapters.torchft.results import QuorumResult, packed, quorum_of
+from procguard.adapters.torchft.results import QuorumResult, encode_member_data, to_torchft_quorum
 from procguard.errors import ProtocolError, UsageError
 from procguard.wire.messages import DATA_BYTES_MAX, Incarnation, Participant, Quorum, QuorumId, Rank
 
@@ -27,7 +27,7 @@ def member(name: str, step: int, committed_in: int = 0, ranks: int = 2, failures
         address=f"http://{name}:1",
         shrink_only=False,
         commit_failures=failures,
-        data=packed(f"store-{name}"),
+        data=encode_member_data(f"store-{name}"),
         ranks=tuple([Rank(f"handle-{name}-{rank}", f"metadata-{name}-{rank}") for rank in range(ranks)]),
     )
 
@@ -37,7 +37,7 @@ def quorum(*members: Participant, number: int = 7) -> Quorum:
 
 
 def result_for(of: Quorum, name: str, rank: int = 0, init_sync: bool = True) -> QuorumResult:
-    return result_of(of, name, rank, init_sync)
+    return compute_quorum_result(of, name, rank, init_sync)
 
 
 def test_no_replica_heals_if_all_are_up_to_date() -> None:
@@ -97,15 +97,15 @@ def test_groups_of_different_sizes_are_rejected() -> None:
 
 def test_member_data_in_another_format_is_ignored() -> None:
     for data in (b"", b"\xff", b"[1]", b'{"store_address": 3, "data": []}', b"[" * 5000):
-        (shown,) = quorum_of(quorum(member("a", 1)._replace(data=data))).participants
+        (shown,) = to_torchft_quorum(quorum(member("a", 1)._replace(data=data))).participants
         assert (shown.store_address, shown.data) == ("", None)
 
 
 def test_unserializable_or_oversized_data_is_rejected() -> None:
     with pytest.raises(UsageError, match="data cannot be sent"):
-        packed("", {"key": object()})
+        encode_member_data("", {"key": object()})
     with pytest.raises(UsageError, match=f"limit is {DATA_BYTES_MAX}"):
-        packed("", {"key": "x" * DATA_BYTES_MAX})
+        encode_member_data("", {"key": "x" * DATA_BYTES_MAX})
 
 
 def test_parse_bind_accepts_only_an_ip_address_and_a_port() -> None:
@@ -120,17 +120,17 @@ def test_a_round_has_one_quorum_and_one_commit_decision() -> None:
     rounds = RoundCounter()
     assert rounds.for_quorum() == 1
     assert rounds.for_quorum() == 1  # the first call failed
-    rounds.formed()
+    rounds.mark_quorum_formed()
     assert rounds.for_vote() == 1
-    rounds.decided()
+    rounds.mark_vote_done()
     assert rounds.for_quorum() == 2
-    rounds.formed()
+    rounds.mark_quorum_formed()
     assert rounds.for_quorum() == 3  # a step that was never voted on
-    rounds.formed()
+    rounds.mark_quorum_formed()
     assert [rounds.for_vote(), rounds.for_vote()] == [3, 3]
-    rounds.decided()
+    rounds.mark_vote_done()
     assert rounds.for_vote() == 4  # one more vote without a quorum
-    rounds.decided()
+    rounds.mark_vote_done()
     assert rounds.for_quorum() == 5
 
 

@@ -240,7 +240,7 @@ def test_token_counts_are_averaged_across_replicas(tmp_path: Path) -> None:
         trainer.model_accepts_loss_kwargs, trainer._loss_shifts_labels = True, False
         replica.start_quorum()
         trainer._manager, trainer._loader = replica, Tokens(2 + 4 * rank)
-        trainer._writer = trainer_manager.CheckpointWriter(replica, bool, trainer._take_rank)
+        trainer._writer = trainer_manager.CheckpointWriter(replica, bool, trainer._set_replica_index)
         trainer._totals = JobTotals(trainer)
         _, tokens = trainer.get_batch_samples(None, 1, trainer.args.device)
         return float(tokens)

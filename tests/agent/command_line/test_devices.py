@@ -18,7 +18,7 @@ def nvml(monkeypatch, tmp_path):
 
     library = SimpleNamespace(nvmlInit_v2=lambda: 0, nvmlDeviceGetCount_v2=get_count, nvmlShutdown=lambda: 0)
     monkeypatch.setattr(devices.ctypes, "CDLL", lambda name: library)
-    monkeypatch.setattr(devices, "AMD", tmp_path / "missing")
+    monkeypatch.setattr(devices, "AMD_TOPOLOGY_DIR", tmp_path / "missing")
     return library
 
 

@@ -189,7 +189,7 @@ def test_native_waits_are_recognized_from_the_frame():
         linecache.cache["<script>"] = (len(text), None, text.splitlines(), "<script>")
         scope = {"os": os, "owner": owner, "items": items}
         frame = SimpleNamespace(f_code=SimpleNamespace(co_filename="<script>"), f_globals=scope, f_locals={})
-        return waits.for_ranks([(frame, len(text.splitlines()))])
+        return waits.detect_wait_for_ranks([(frame, len(text.splitlines()))])
 
     assert wait_in("works[0].wait()") == wait_in("value = owner.store.get('key')") == {}
     assert wait_in("while not owner.store.check(['key']):\n    time.sleep(1)") == {}

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from procguard.agent.diagnosis.evidence import (
     Call,
-    Caught,
+    CaughtException,
     Frame,
     Group,
     Helper,
-    NodeNote,
+    NodeReport,
     RankState,
     Wait,
     decode,
@@ -129,9 +129,9 @@ def test_before_the_first_collective_the_rank_whose_stack_is_not_waiting_is_blam
 
 
 def test_encoded_evidence_is_bounded_in_size_and_unreadable_evidence_is_skipped():
-    note = NodeNote((waiting(0), loading(1)), is_final=True)
+    note = NodeReport((waiting(0), loading(1)), is_final=True)
     assert decode([b"", b"junk", encode(note)]) == [note]
-    large = encode(NodeNote((replace(waiting(0), traceback=os.urandom(DATA_BYTES_MAX).hex()),)))
+    large = encode(NodeReport((replace(waiting(0), traceback=os.urandom(DATA_BYTES_MAX).hex()),)))
     assert len(large) <= DATA_BYTES_MAX
     assert decode([large])[0].ranks[0].stack == WAITING
 
@@ -171,7 +171,8 @@ def test_blocked_rank_implicates_its_peer_or_else_the_only_possible_suspect():
 
 def test_ranks_that_reach_a_barrier_while_handling_an_exception_are_blamed_even_as_the_majority():
     raising = [
-        replace(waiting(rank, "barrier"), caught=Caught("KeyError: 7", LOADING, "trace")) for rank in ALL
+        replace(waiting(rank, "barrier"), caught=CaughtException("KeyError: 7", LOADING, "trace"))
+        for rank in ALL
     ]
     found = stalled(waiting(0), *raising[1:])
     assert found.culprits == (1, 2, 3)
@@ -180,7 +181,7 @@ def test_ranks_that_reach_a_barrier_while_handling_an_exception_are_blamed_even_
 
 
 def test_rank_is_not_blamed_merely_for_being_in_an_exception_handler():
-    caught = Caught("FileNotFoundError: cache", WAITING[:1])
+    caught = CaughtException("FileNotFoundError: cache", WAITING[:1])
     found = stalled(replace(waiting(0), caught=caught), loading(1))
     assert found.culprits == (1,)
     found = stalled(replace(waiting(0), caught=caught), replace(loading(1), caught=caught))
@@ -257,7 +258,10 @@ def test_summary_contains_rank_numbers_if_and_only_if_there_are_culprits():
     changes = [
         *[{}] * 6,
         *({"error": LOST}, {"error": TIMED_OUT}, {"is_exiting": True}, {"has_succeeded": True}),
-        *({"caught": Caught("KeyError: 7", LOADING)}, {"exit": "SIGABRT", "aborted_in_background": True}),
+        *(
+            {"caught": CaughtException("KeyError: 7", LOADING)},
+            {"exit": "SIGABRT", "aborted_in_background": True},
+        ),
     ]
     for _ in range(3000):
         states = [replace(rng.choice(kinds)(rank), **rng.choice(changes)) for rank in ALL]
@@ -266,7 +270,7 @@ def test_summary_contains_rank_numbers_if_and_only_if_there_are_culprits():
 
 
 def test_summary_shows_the_exception_that_a_rank_caught_before_finishing_early():
-    caught = Caught("OutOfMemoryError: batch 7", LOADING, when="earlier")
+    caught = CaughtException("OutOfMemoryError: batch 7", LOADING, when="earlier")
     finished = replace(loading(1), stack=(), has_succeeded=True, caught=caught)
     assert "OutOfMemoryError in load_batch" in failed(replace(waiting(0), error=LOST), finished).summary
     assert "OutOfMemoryError" not in failed(replace(waiting(0), error=LOST, caught=caught), finished).summary

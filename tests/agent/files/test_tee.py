@@ -33,7 +33,7 @@ def shown(tee: Tee, path: Path, *parts: bytes, filters: tuple[bytes, ...] = ()) 
         with path.open("ab", buffering=0) as file:
             for part in parts:
                 file.write(part)
-        tee.end_all()
+        tee.flush_and_close_files()
     finally:
         os.close(fd)
     return console.read_bytes()
@@ -64,9 +64,9 @@ def test_writing_to_a_closed_console_marks_it_closed_without_raising(tee: Tee, t
     os.close(reading)
     sink = Sink(writing)
     tee.follow(path, "", [sink])
-    tee.end_all()
+    tee.flush_and_close_files()
     os.close(writing)
-    assert sink.is_gone
+    assert sink.is_broken
 
 
 def test_a_stalled_console_does_not_block_the_agent_or_lose_output(tee: Tee, tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_a_stalled_console_does_not_block_the_agent_or_lose_output(tee: Tee, tmp
     assert select.select([reading], [], [], DEADLINE_S)[0], "the tee thread must fill the pipe and block"
 
     def restart() -> None:
-        assert not tee.end_all(timeout_s=0.0)
+        assert not tee.flush_and_close_files(timeout_s=0.0)
         tee.follow(after, "", [Sink(writing)])
 
     agent = threading.Thread(target=restart, daemon=True)
@@ -88,7 +88,7 @@ def test_a_stalled_console_does_not_block_the_agent_or_lose_output(tee: Tee, tmp
     with os.fdopen(reading, "rb") as console:
         assert console.readline() == MORE_THAN_A_PIPE_HOLDS
         assert console.readline() == b"started again\n"
-        assert tee.end_all()
+        assert tee.flush_and_close_files()
     os.close(writing)
 
 
@@ -100,7 +100,7 @@ def test_a_nonblocking_console_receives_all_output(tee: Tee, tmp_path: Path) -> 
     tee.follow(path, "", [Sink(writing)])
 
     def end() -> None:
-        tee.end_all(DEADLINE_S)
+        tee.flush_and_close_files(DEADLINE_S)
         os.close(writing)
 
     threading.Thread(target=end, daemon=True).start()
@@ -119,6 +119,6 @@ def test_the_latest_update_of_a_progress_bar_is_shown_immediately_and_only_once(
             file.write(written)
             assert select.select([reading], [], [], DEADLINE_S)[0]
             assert os.read(reading, 100) == expected
-    tee.end_all()
+    tee.flush_and_close_files()
     os.close(reading)
     os.close(writing)

@@ -35,9 +35,9 @@ class Launcher:
             if isinstance(effect, Exit):
                 self.exit_code = effect.code
 
-    def agent_exits(self, group, code=0, *, has_result=True, reason=None, step=None):
+    def agent_exits(self, group, code=0, *, has_final_result=True, reason=None, step=None):
         departure = Departure(group, reason, step, "#0") if reason else None
-        self.core.observe(group, AgentStatus(1, step, has_result, departure))
+        self.core.observe(group, AgentStatus(1, step, has_final_result, departure))
         self.core.agent_exited(group, code, "it exited")
 
     def count(self, effect):
@@ -78,7 +78,7 @@ def launcher(job):
 
 def two_nodes(job, ids=("first", "other")):
     return [
-        Launcher(job, group, launch, nodes=2, node_rank=rank, may_be_late=True)
+        Launcher(job, group, launch, nodes=2, node_rank=rank, has_per_node_launch_id=True)
         for rank, (group, launch) in enumerate(zip("ab", ids, strict=True))
     ]
 
@@ -144,7 +144,7 @@ def test_a_stuck_replica_is_stopped_and_then_killed_after_the_job_finishes(job, 
     leave_and_exit(launcher, "a")
     run(launcher, seconds=40)
     assert [launcher.count(StopAgent("b", force)) for force in (False, True)] == [1, 1]
-    launcher.agent_exits("b", -9, has_result=False)
+    launcher.agent_exits("b", -9, has_final_result=False)
     run(launcher)
     assert (launcher.exit_code, launcher.count(StartAgent("b"))) == (0, 1)
 
@@ -164,7 +164,7 @@ def test_a_stopped_replica_restarts_if_the_script_trains_again(job, launcher):
     job.kill("b")
     job.finish("a")
     run(launcher)
-    launcher.agent_exits("b", 129, has_result=False)
+    launcher.agent_exits("b", 129, has_final_result=False)
     run(launcher)
     assert (launcher.count(StopAgent("b")), launcher.count(StartAgent("b"))) == (1, 1)
     job.start("a")
@@ -173,13 +173,15 @@ def test_a_stopped_replica_restarts_if_the_script_trains_again(job, launcher):
 
 
 @pytest.mark.parametrize("code", [-9, 1, 143, 200])
-@pytest.mark.parametrize(("refills", "step", "starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)])
-def test_an_agent_that_exits_without_a_result_is_replaced(job, code, refills, step, starts):
-    launcher = Launcher(job, "a", refills=refills)
+@pytest.mark.parametrize(
+    ("reset_on_progress", "step", "starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)]
+)
+def test_an_agent_that_exits_without_a_result_is_replaced(job, code, reset_on_progress, step, starts):
+    launcher = Launcher(job, "a", reset_on_progress=reset_on_progress)
     for _ in range(10):
         run(launcher)
         if launcher.exit_code is None:
-            launcher.agent_exits("a", code, has_result=False, step=step)
+            launcher.agent_exits("a", code, has_final_result=False, step=step)
     run(launcher)
     assert launcher.count(StartAgent("a")) == starts
 
@@ -299,7 +301,7 @@ def test_relaunching_a_node_that_finished_stops_its_replica_and_exits_with_0(job
     _, replacement = two_nodes(job, ("first", "other"))
     run(replacement)
     assert replacement.count(StopAgent("b")) == 1
-    replacement.agent_exits("b", 129, has_result=False)
+    replacement.agent_exits("b", 129, has_final_result=False)
     run(replacement)
     assert replacement.exit_code == 0
 
@@ -327,7 +329,7 @@ def test_a_signal_handler_that_exits_with_0_does_not_finish_the_job(job, launche
     launcher.core.signaled(15)
     for group in "ab":
         job.finish(group, LeaveReason.UNSTATED)
-        launcher.agent_exits(group, 143, has_result=False)
+        launcher.agent_exits(group, 143, has_final_result=False)
     run(launcher)
     assert (launcher.exit_code, job.outcome.outcome.name) == (143, "STOPPED")
 

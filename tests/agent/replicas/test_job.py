@@ -6,8 +6,8 @@ import pytest
 
 from procguard.agent.command_line import devices
 from procguard.agent.command_line.options import parse
-from procguard.agent.replicas.job import describe_job, group_command, group_environment
-from procguard.agent.replicas.layout import Share, shares
+from procguard.agent.replicas.job import group_command, group_environment, parse_job
+from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.env import Address
 from procguard.errors import UsageError
 
@@ -16,8 +16,11 @@ SLURM = {"SLURM_JOB_ID": "9", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4",
 
 
 def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
-    assert shares(4, 2, 1, "4567", 2) == [Share(2, 1, 0, ("4", "5")), Share(3, 1, 0, ("6", "7"))]
-    assert [shares(2, 4, rank, "", 1)[0][:3] for rank in range(4)] == [
+    assert place_groups(4, 2, 1, "4567", 2) == [
+        GroupPlacement(2, 1, 0, ("4", "5")),
+        GroupPlacement(3, 1, 0, ("6", "7")),
+    ]
+    assert [place_groups(2, 4, rank, "", 1)[0][:3] for rank in range(4)] == [
         (0, 2, 0),
         (0, 2, 1),
         (1, 2, 0),
@@ -42,7 +45,7 @@ def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
 def test_impossible_jobs_are_rejected(options, monkeypatch):
     monkeypatch.setattr(devices, "visible_gpus", lambda _: list("0123"))
     with pytest.raises(UsageError):
-        describe_job(parse([*options.split(), "train.py"], {}), {})
+        parse_job(parse([*options.split(), "train.py"], {}), {})
 
 
 def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeypatch):
@@ -61,9 +64,9 @@ def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeyp
         ],
         {},
     )
-    job = describe_job(line, {})
-    assert group_environment(job, job.shares[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
-    group = parse(group_command(job, job.shares[1], line, LIGHTHOUSE), {})
+    job = parse_job(line, {})
+    assert group_environment(job, job.placements[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
+    group = parse(group_command(job, job.placements[1], line, LIGHTHOUSE), {})
     assert (group.script, group.arguments) == (line.script, line.arguments)
     names = ("replicas", "nproc_per_node", "max_restarts", "redirects", "module")
     assert [group.options[name] for name in names] == [None, 2, 3, 3, True]
@@ -83,26 +86,29 @@ def test_without_nvml_the_listed_gpus_are_divided_if_there_are_enough(
 ):
     """The GPUs in ``CUDA_VISIBLE_DEVICES`` are divided among the groups if every worker can get one."""
     monkeypatch.setattr(devices, "NVML", str(tmp_path / "missing"))
-    monkeypatch.setattr(devices, "AMD", tmp_path / "missing")
+    monkeypatch.setattr(devices, "AMD_TOPOLOGY_DIR", tmp_path / "missing")
     environment = {"CUDA_VISIBLE_DEVICES": listed}
-    job = describe_job(parse(["--replicas=2", f"--nproc-per-node={workers}", "train.py"], {}), environment)
-    groups = [group_environment(job, share, LIGHTHOUSE, environment) for share in job.shares]
+    job = parse_job(parse(["--replicas=2", f"--nproc-per-node={workers}", "train.py"], {}), environment)
+    groups = [group_environment(job, placement, LIGHTHOUSE, environment) for placement in job.placements]
     assert ([group.get("CUDA_VISIBLE_DEVICES") for group in groups], job.workers) == (expected, 2)
 
 
 def test_slurm_tasks_are_divided_among_the_groups():
     line = parse(["--replicas=2", "--from-slurm", "--rdzv-endpoint=head", "train.py"], SLURM)
-    job = describe_job(line, SLURM)
-    assert (job.job_id, job.external, job.shares[0][:3]) == ("slurm-9.0", LIGHTHOUSE, (1, 2, 1))
-    assert "--forward-signals=USR1" in group_command(job, job.shares[0], line, LIGHTHOUSE)
+    job = parse_job(line, SLURM)
+    assert (job.job_id, job.external_lighthouse, job.placements[0][:3]) == (
+        "slurm-9.0",
+        LIGHTHOUSE,
+        (1, 2, 1),
+    )
+    assert "--forward-signals=USR1" in group_command(job, job.placements[0], line, LIGHTHOUSE)
 
 
 def test_training_progress_resets_the_restart_count_only_if_max_restarts_is_not_given():
     jobs = [
-        describe_job(parse(["--replicas=2", *more, "train.py"], {}), {})
-        for more in ([], ["--max-restarts=3"])
+        parse_job(parse(["--replicas=2", *more, "train.py"], {}), {}) for more in ([], ["--max-restarts=3"])
     ]
-    assert [(job.max_restarts, job.refills) for job in jobs] == [(3, True), (3, False)]
+    assert [(job.max_restarts, job.reset_on_progress) for job in jobs] == [(3, True), (3, False)]
 
 
 def test_agents_use_the_trainers_quorum_timeout_as_their_connect_timeout():
@@ -116,6 +122,6 @@ def test_agents_use_the_trainers_quorum_timeout_as_their_connect_timeout():
     ]
     environment = SLURM | {"PROCGUARD_QUORUM_TIMEOUT_SEC": "900"}
     line = parse(options, environment)
-    job = describe_job(line, environment)
-    conf = parse(group_command(job, job.shares[0], line, LIGHTHOUSE), {}).options["rdzv_conf"]
+    job = parse_job(line, environment)
+    conf = parse(group_command(job, job.placements[0], line, LIGHTHOUSE), {}).options["rdzv_conf"]
     assert {key: float(value) for key, value in conf.items()} == {"connect_timeout": 900, "join_timeout": 7}

@@ -15,5 +15,5 @@ from procguard.client.checkpoint import device
 )
 def test_no_cuda_stream_is_used_until_cuda_is_initialized(monkeypatch, torch):
     monkeypatch.setitem(sys.modules, "torch", torch)
-    with device.QueuedWork().done():
+    with device.QueuedWork().wait_and_use_side_stream():
         assert device.current_stream() is None

@@ -111,9 +111,9 @@ def test_a_manifest_request_does_not_count_as_a_transfer(nodes):
         healing = thread.submit(heal, nodes, [state_of(0)] * 3)
         while not nodes[1][1].fetched and not healing.done():
             time.sleep(0.01)
-        has_ended = nodes[0][0]._source.await_ended(1, 0)
+        has_ended = nodes[0][0]._source.wait_for_transfers(1, 0)
         release.set()
-    assert not has_ended and nodes[0][0]._source.await_ended(1, 30)
+    assert not has_ended and nodes[0][0]._source.wait_for_transfers(1, 30)
 
 
 def test_only_ranks_on_the_same_host_share_a_fetch():

@@ -26,7 +26,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.client.checkpoint import stream as state_stream
-from procguard.client.checkpoint.stream import AHEAD_BYTES, DEPTH_MAX, PAGE_BYTES, READ_BYTES, decode, encode
+from procguard.client.checkpoint.stream import (
+    DEPTH_MAX,
+    PAGE_BYTES,
+    PREPARE_AHEAD_BYTES,
+    READ_BYTES,
+    decode,
+    encode,
+)
 from procguard.errors import CheckpointError, UnsupportedState
 
 LIMIT_BYTES = 1 << 30
@@ -275,7 +282,7 @@ def test_an_encoded_state_can_be_sent_repeatedly() -> None:
 
 
 def test_large_buffers_are_sent_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_stream, "SENT_BYTES", 100)
+    monkeypatch.setattr(state_stream, "SEND_CHUNK_BYTES", 100)
     monkeypatch.setattr(state_stream, "READ_BYTES", 70)
     state = {"w": np.arange(64), "raw": bytes(range(201))}
     assert max(map(len, list(encode(state).parts())[1:])) == 100
@@ -474,7 +481,7 @@ def test_corruption_is_detected_in_an_array_that_is_read_in_several_chunks(
 
 def test_large_arrays_are_fully_prefaulted_before_they_are_filled() -> None:
     """Prefaulting maps an array's memory pages into RAM ahead of use."""
-    array = np.ones(AHEAD_BYTES + 3 * READ_BYTES + 1, "u1")
+    array = np.ones(PREPARE_AHEAD_BYTES + 3 * READ_BYTES + 1, "u1")
     stream = io.BytesIO(stream_of([array, b"x" * (2 * READ_BYTES), array[:READ_BYTES]]))
     prepared: list[tuple[int, int]] = []
     filled: list[tuple[tuple[int, int], list[tuple[int, int]]]] = []
@@ -493,7 +500,7 @@ def test_large_arrays_are_fully_prefaulted_before_they_are_filled() -> None:
     whole = place(memoryview(state[0]))
     assert merged(prepared) == [whole], "only large arrays are prefaulted"
     pieces = [(end, so_far) for (start, end), so_far in filled if whole[0] <= start < whole[1]]
-    assert len(pieces) == AHEAD_BYTES // READ_BYTES + 4
+    assert len(pieces) == PREPARE_AHEAD_BYTES // READ_BYTES + 4
     assert all(so_far[0][0] == whole[0] and so_far[0][1] >= end for end, so_far in pieces)
 
 

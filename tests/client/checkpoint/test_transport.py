@@ -28,7 +28,7 @@ import pytest
 
 from procguard.client.checkpoint import server as checkpoint_source
 from procguard.client.checkpoint.server import STEP_HEADER, WAIT_HEADER
-from procguard.client.checkpoint.stream import SENT_BYTES, encode
+from procguard.client.checkpoint.stream import SEND_CHUNK_BYTES, encode
 from procguard.client.checkpoint.transport import CheckpointTransport, HTTPTransport
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
 from tests.lighthouse.running import closed_port
@@ -447,8 +447,8 @@ def test_a_transfer_of_many_chunks_allocates_only_one_copy_of_the_state(
     source: HTTPTransport, healing: HTTPTransport
 ) -> None:
     chunks = 6
-    state = {"w": np.ones(chunks * SENT_BYTES // 8), "bytes": bytes(SENT_BYTES)}
-    state_bytes = (chunks + 1) * SENT_BYTES
+    state = {"w": np.ones(chunks * SEND_CHUNK_BYTES // 8), "bytes": bytes(SEND_CHUNK_BYTES)}
+    state_bytes = (chunks + 1) * SEND_CHUNK_BYTES
     url = source.metadata()
     source.send_checkpoint([1], 7, state, LONG)
     tracemalloc.start()
@@ -458,7 +458,7 @@ def test_a_transfer_of_many_chunks_allocates_only_one_copy_of_the_state(
     finally:
         tracemalloc.stop()
     assert_equal(received, state)
-    assert state_bytes <= peak_bytes < state_bytes + SENT_BYTES / 2
+    assert state_bytes <= peak_bytes < state_bytes + SEND_CHUNK_BYTES / 2
 
 
 def test_a_slow_receiver_is_disconnected_with_an_incomplete_read(
@@ -504,7 +504,7 @@ def test_a_receiver_never_gets_a_state_that_mixes_several_steps(
     healing = [in_thread(heal_until_the_end) for _ in range(2)]
     for step in range(10):
         source.send_checkpoint([1, 2], step, weights, LONG)
-        until(lambda: source._source._sending or any(receiver.done() for receiver in healing))
+        until(lambda: source._source._active_connections or any(receiver.done() for receiver in healing))
         source.disallow_checkpoint()
         for array in weights:
             array[:] = step + 1
@@ -596,7 +596,7 @@ def test_abort_cancels_a_connection_attempt(
 ) -> None:
     with unreachable_url() as url:
         fetch = in_thread(healing.recv_checkpoint, 2, url, 7, LONG)
-        until(lambda: any(running._tried for running in list(healing._fetches)) or fetch.done())
+        until(lambda: any(running._tried_addresses for running in list(healing._fetches)) or fetch.done())
         assert not fetch.done()
         healing.abort()
         with pytest.raises(

@@ -214,7 +214,7 @@ def test_pending_and_later_calls_raise_after_the_replica_group_fails(harness: Ha
     waiting.start()
     assert wire_made.wait(DEADLINE_S)
     assert harness.wires[0].is_waiting.wait(DEADLINE_S)
-    harness.client.lost(lost)
+    harness.client.abort(lost)
     waiting.join(DEADLINE_S)
     assert caught == [lost]
     with pytest.raises(ReplicaGroupLost):
@@ -222,7 +222,7 @@ def test_pending_and_later_calls_raise_after_the_replica_group_fails(harness: Ha
 
 
 def test_the_last_commit_decision_still_arrives_after_another_rank_has_left(harness: Harness) -> None:
-    harness.client.left(ReplicaGroupLost("left"))
+    harness.client.on_rank_left(ReplicaGroupLost("left"))
     with pytest.raises(ReplicaGroupLost):
         harness.client.quorum(asks(1), EPOCH, 10.0)
     harness.rank_0 = rank_0_votes(True)
@@ -277,7 +277,7 @@ def test_a_vote_uses_a_shorter_timeout_only_if_another_replica_is_at_a_later_ste
         "g", 1, harness._lookup, harness._connect, harness.clock, harness.clock.advance, member
     )
     if is_evicted:
-        client.evicted(INCARNATION, Cause(CauseKind.STOPPED))
+        client.on_evicted(INCARNATION, Cause(CauseKind.STOPPED))
     began_at = harness.clock.now
     with pytest.raises(ReplicaGroupLost):
         client.vote(INCARNATION, 1, not error, 120.0, VoteWait(600.0, error, step_s=1.0))

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
-from procguard.wire.divergence import StateSum, with_sum
+from procguard.wire.divergence import StateChecksum, append_checksum
 from procguard.wire.group_messages import (
     CommitDecision,
     GroupFormed,
@@ -168,8 +168,8 @@ class TestQuorum:
 
     def test_the_state_checksums_of_all_ranks_are_combined(self, ranks: Ranks) -> None:
         for rank in range(2):
-            ranks.ask(rank, data=with_sum(b"a model", StateSum(True, (rank,))))
-        assert ranks.merged_requests()[0].data == with_sum(b"a model", StateSum(True, (0, 1)))
+            ranks.ask(rank, data=append_checksum(b"a model", StateChecksum(True, (rank,))))
+        assert ranks.merged_requests()[0].data == append_checksum(b"a model", StateChecksum(True, (0, 1)))
 
     def test_a_waiting_rank_learns_which_ranks_are_missing(self, ranks: Ranks) -> None:
         ranks.ask(1)

@@ -179,7 +179,7 @@ def test_a_stopping_replica_withdraws_its_quorum_request(harness: Harness, answe
     acknowledged = [Ack(KIND_OF[QuorumRequest], TOKEN)]
     harness.replies[QuorumRequest] = lambda message: answer if message.ttl_s else acknowledged
     with pytest.raises(QuorumForgone, match="stop requested while waiting for a quorum: ") as forgone:
-        harness.ask(stops=lambda: StopScope(harness.clock.now > 105))
+        harness.ask(get_stop_scope=lambda: StopScope(harness.clock.now > 105))
     assert harness.clock.now < 106
     assert harness.sent(QuorumRequest)[-1].ttl_s == 0, "the request is withdrawn"
     assert forgone.value.all_wait is bool(answer)
@@ -199,7 +199,7 @@ def test_a_stopping_replica_joins_a_quorum_formed_before_it_withdrew_its_request
     """If the replica did not join that quorum, its peers would wait for it in a collective."""
     harness.joined()
     harness.replies[QuorumRequest] = lambda message: [] if message.ttl_s else [formed(message)]
-    assert harness.ask(stops=lambda: StopScope.GROUP)
+    assert harness.ask(get_stop_scope=lambda: StopScope.GROUP)
 
 
 def test_a_stopping_replica_waits_briefly_for_peers_that_are_in_a_step(harness: Harness) -> None:
@@ -208,11 +208,11 @@ def test_a_stopping_replica_waits_briefly_for_peers_that_are_in_a_step(harness: 
     harness.replies[QuorumRequest] = lambda message: (
         [waiting] if len(harness.sent(QuorumRequest)) < 9 else [formed(message)]
     )
-    assert harness.ask(stops=lambda: StopScope.GROUP)
+    assert harness.ask(get_stop_scope=lambda: StopScope.GROUP)
     harness.replies[QuorumRequest] = lambda message: [waiting]
     asked_at = harness.clock.now
     with pytest.raises(QuorumForgone, match="missing: replica b") as forgone:
-        harness.ask(60.0, asked=2, stops=lambda: StopScope.GROUP)
+        harness.ask(60.0, asked=2, get_stop_scope=lambda: StopScope.GROUP)
     assert harness.clock.now < asked_at + 6, "a stopping replica needs time to save its state"
     assert not forgone.value.all_wait
 
@@ -253,9 +253,9 @@ def test_an_incarnation_known_to_be_evicted_is_not_claimed_after_a_lighthouse_re
     harness.replies[QuorumRequest] = lambda message: [
         QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))
     ]
-    assert harness.ask(get_end=lambda: IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)).participants[
-        0
-    ].incarnation == incarnation_id(5)
+    assert harness.ask(
+        get_incarnation_end=lambda: IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)
+    ).participants[0].incarnation == incarnation_id(5)
     assert [message.claim for message in harness.sent(Hello)] == [None, None]
 
 
@@ -270,7 +270,7 @@ def test_an_incarnation_evicted_during_a_request_is_not_claimed_from_the_next_li
         else [QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))]
     )
     harness.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
-    formed = harness.ask(get_end=lambda: reported_ends[-1] if reported_ends else None)
+    formed = harness.ask(get_incarnation_end=lambda: reported_ends[-1] if reported_ends else None)
     assert formed.participants[0].incarnation == incarnation_id(5)
     assert {message.claim for message in harness.sent(Hello)} == {None}
 

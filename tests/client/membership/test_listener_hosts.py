@@ -27,7 +27,7 @@ from procguard.client.membership.listener_hosts import ListenerProcess, Listener
 from procguard.client.membership.process_watch import WatchedProcess
 from procguard.system.signals import SENT_TO_ALL
 from procguard.wire import codec
-from procguard.wire.guard_messages import LISTENER, START_VARIABLE
+from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
 from procguard.wire.listener_messages import LinkMessage, LogLine, Ready, UncaughtError
 from procguard.wire.messages import Heartbeat, Phase
 from tests.client.fakes import DEADLINE_S, Clock, FakeTransport, joined, no_server, welcome
@@ -112,7 +112,7 @@ def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
     monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
     host = start()
     assert isinstance(receive(host.link), LogLine)
-    assert host.end_fd is not None
+    assert host.pidfd is not None
     host._process.kill()
     assert host.describe_exit() == "signal 9"
 
@@ -235,18 +235,20 @@ def test_the_listeners_environment_identifies_it_to_the_guard(monkeypatch: pytes
     monkeypatch.delenv(START_VARIABLE, raising=False)
     assert START_VARIABLE not in hosts_module._environ()
     monkeypatch.setenv(START_VARIABLE, "a:b")
-    assert hosts_module._environ()[START_VARIABLE] == f"a:b:{LISTENER}"
+    assert hosts_module._environ()[START_VARIABLE] == f"a:b:{LISTENER_TAG}"
 
 
-@pytest.mark.parametrize("pass_notices", [True, False])
-def test_a_listener_thread_registers_and_marks_its_heartbeats_as_sent_by_a_thread(pass_notices: bool) -> None:
+@pytest.mark.parametrize("forward_notices", [True, False])
+def test_a_listener_thread_registers_and_marks_its_heartbeats_as_sent_by_a_thread(
+    forward_notices: bool,
+) -> None:
     clock = Clock()
     wire = FakeTransport(clock, codec.decode, codec.encode)
     wire.waits_in_real_time = True
     watched = WatchedProcess()
     watched.status.write(phase=Phase.HEAL, progress=4, step=7)
     wire.deliver(welcome())
-    host = ListenerThread(wire, watched.status, no_server, b"topic", pass_notices=pass_notices)
+    host = ListenerThread(wire, watched.status, no_server, b"topic", forward_notices=forward_notices)
     host.link._end.settimeout(DEADLINE_S)
     assert host.pid is None
     host.link.send(joined())

@@ -58,7 +58,7 @@ class FakeWatch:
     def fds(self) -> Sequence[int]:
         return (self._read,)
 
-    def look(self) -> tuple[TrainerStatus, Cause | None]:
+    def poll(self) -> tuple[TrainerStatus, Cause | None]:
         self.polls += 1
         return self.trainer, self.cause
 

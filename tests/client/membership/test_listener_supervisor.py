@@ -18,8 +18,8 @@ import pytest
 
 from procguard.client.membership.link import Link, link_pair
 from procguard.client.membership.listener_supervisor import (
-    RESPAWN_LAST_S,
-    RESPAWN_NEXT_S,
+    RESPAWN_BACKOFF_MAX_S,
+    RESPAWN_BACKOFF_MIN_S,
     STABLE_S,
     ListenerSupervisor,
 )
@@ -49,7 +49,7 @@ class FakeListener:
         local, remote = link_pair()
         self.link, self.session = Link(local), Link(remote)
         self.pid = pid
-        self.end_fd = os.eventfd(0) if pid else None
+        self.pidfd = os.eventfd(0) if pid else None
         self.is_closed = False
 
     def close(self) -> None:
@@ -69,14 +69,14 @@ class FakeListener:
 
     def die(self) -> None:
         """Simulate a process exit while a forked child of the trainer keeps the link open."""
-        assert self.end_fd is not None
-        os.eventfd_write(self.end_fd, 1)
+        assert self.pidfd is not None
+        os.eventfd_write(self.pidfd, 1)
 
     def release(self) -> None:
         self.link.close()
         self.session.close()
-        if self.end_fd is not None:
-            os.close(self.end_fd)
+        if self.pidfd is not None:
+            os.close(self.pidfd)
 
 
 class InlineExecutor:
@@ -301,11 +301,20 @@ def test_failing_processes_are_restarted_with_backoff(harness: Harness) -> None:
         harness.processes[-1].end()
         harness.step()
         while len(harness.processes) == count:
-            assert harness.clock.now - before <= RESPAWN_LAST_S
+            assert harness.clock.now - before <= RESPAWN_BACKOFF_MAX_S
             harness.clock.advance(0.5)
             harness.step()
         pauses.append(harness.clock.now - before)
-    assert pauses == [0.0, RESPAWN_NEXT_S, 2.0, 4.0, 8.0, 16.0, RESPAWN_LAST_S, RESPAWN_LAST_S]
+    assert pauses == [
+        0.0,
+        RESPAWN_BACKOFF_MIN_S,
+        2.0,
+        4.0,
+        8.0,
+        16.0,
+        RESPAWN_BACKOFF_MAX_S,
+        RESPAWN_BACKOFF_MAX_S,
+    ]
     harness.clock.advance(STABLE_S + 1)
     count = len(harness.processes)
     harness.processes[-1].end()

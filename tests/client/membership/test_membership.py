@@ -84,7 +84,7 @@ class FakeListener:
         remote.settimeout(DEADLINE_S)
         self.link, self.session = Link(local), Link(remote, DEADLINE_S)
         self.pid = 77
-        self.end_fd: int | None = None
+        self.pidfd: int | None = None
         self._received: list[LinkMessage] = []
 
     def close(self) -> None:
@@ -113,10 +113,10 @@ class Harness:
         self._started = threading.Event()
         self.membership = Membership(
             identity,
-            where="127.0.0.1:1 (given as lighthouse_addr)",
+            lighthouse_label="127.0.0.1:1 (given as lighthouse_addr)",
             host="127.0.0.1",
             connect=self._connect,
-            connect_rank=no_rank,
+            connect_group_server=no_rank,
             open_server=no_server if identity.group_world_size == 1 else ZmqRankServer,
             start_process=self._start_process,
             observer=NullObserver(),
@@ -222,7 +222,7 @@ def test_leave_notifies_the_lighthouse_and_stops_the_listener() -> None:
 def test_a_forked_child_does_not_write_its_parents_status(harness: Harness) -> None:
     harness.membership.update_status(phase=Phase.COMPUTE, progress=1, step=2)
     harness.membership._detached = True
-    harness.membership.update_status(phase=Phase.PAUSED, progress=9, step=9, stops=StopScope.JOB)
+    harness.membership.update_status(phase=Phase.PAUSED, progress=9, step=9, stop_scope=StopScope.JOB)
     assert harness.membership.status.read() == Status(Phase.COMPUTE, 1, 2, 0)
 
 
@@ -278,10 +278,10 @@ def test_a_rejected_join_closes_all_connections() -> None:
     with pytest.raises(LighthouseRejected):
         Membership(
             IDENTITY,
-            where="127.0.0.1:1 (x)",
+            lighthouse_label="127.0.0.1:1 (x)",
             host="127.0.0.1",
             connect=connect,
-            connect_rank=no_rank,
+            connect_group_server=no_rank,
             open_server=no_server,
             start_process=None,
             observer=NullObserver(),

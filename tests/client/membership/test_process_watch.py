@@ -60,7 +60,7 @@ poller = select.poll()
 poller.register(watcher.fds()[0], select.POLLIN)
 print("ready", flush=True)
 poller.poll()
-print(watcher.look().death, flush=True)
+print(watcher.poll().death, flush=True)
 """
 
 
@@ -140,12 +140,12 @@ def await_mutex(watcher: ProcessWatcher) -> Death | None:
     """Wait for the mutex and return the exit. The pidfd is not polled, so it cannot mask a failure."""
     wake_fd, _ = watcher.fds()
     await_readable(wake_fd)
-    return watcher.look().death
+    return watcher.poll().death
 
 
 def await_pidfd(watcher: ProcessWatcher) -> Death | None:
     await_readable(watcher.fds()[-1])
-    return watcher.look().death
+    return watcher.poll().death
 
 
 # --- kinds of exit ------------------------------------------------------------------------------
@@ -184,10 +184,10 @@ def test_the_mutex_reports_how_the_trainer_exited(
 ) -> None:
     trainer = start_trainer(NO_CORE + MAIN_THREAD + body)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
-    assert watcher.look().death is None
+    assert watcher.poll().death is None
     trainer.go()
     assert await_mutex(watcher) == death
-    assert watcher.look().death == death
+    assert watcher.poll().death == death
 
 
 @pytest.mark.parametrize(("body", "death"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
@@ -200,7 +200,7 @@ def test_the_pidfd_alone_reports_how_the_trainer_exited(
     watcher = ProcessWatcher(None, trainer.pidfd)
     assert watcher.status is None
     assert watcher.fds() == (trainer.pidfd,)
-    assert watcher.look().death is None
+    assert watcher.poll().death is None
     trainer.go()
     assert await_pidfd(watcher) == death
 
@@ -236,7 +236,7 @@ def test_the_exit_of_a_forked_child_is_not_a_trainer_exit(start_trainer: StartTr
     trainer = start_trainer(MAIN_THREAD + "if os.fork() == 0: os._exit(1)\nos.wait(); link.send(b'w'); go()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert trainer.link.recv(1) == b"w"
-    assert watcher.look().death is None
+    assert watcher.poll().death is None
     trainer.kill()
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
 
@@ -246,7 +246,7 @@ def test_the_exit_of_a_reparented_trainer_is_detected(start_trainer: StartTraine
     trainer = start_trainer("if os.fork(): os._exit(0)\nos.setsid()\n" + MAIN_THREAD + "go(); os._exit(7)")
     trainer.process.wait()
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
-    assert watcher.look().death is None
+    assert watcher.poll().death is None
     trainer.go()
     assert await_mutex(watcher) in (Death(exit_code=7), Death())
 
@@ -260,7 +260,7 @@ def test_a_zombie_trainer_is_reported_with_its_signal(start_trainer: StartTraine
     os.waitid(os.P_PIDFD, trainer.pidfd, os.WEXITED | os.WNOWAIT)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert await_mutex(watcher) == await_pidfd(watcher) == Death(signal=signal.SIGKILL)
-    assert watcher.look() == ProcessState("Z", death=Death(signal=signal.SIGKILL))
+    assert watcher.poll() == ProcessState("Z", death=Death(signal=signal.SIGKILL))
 
 
 def test_an_already_reaped_trainer_is_reported_as_exited(start_trainer: StartTrainer) -> None:
@@ -268,7 +268,7 @@ def test_an_already_reaped_trainer_is_reported_as_exited(start_trainer: StartTra
     trainer.kill()
     trainer.process.wait()
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
-    assert watcher.look().letter == "X"
+    assert watcher.poll().state_code == "X"
     assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())  # unknown before Linux 6.15
 
 
@@ -278,7 +278,7 @@ def test_the_exit_status_is_kept_after_the_trainer_is_reaped(start_trainer: Star
     trainer.kill()
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
     trainer.process.wait()
-    assert watcher.look() == ProcessState("X", death=Death(signal=signal.SIGKILL))
+    assert watcher.poll() == ProcessState("X", death=Death(signal=signal.SIGKILL))
 
 
 # --- several listeners ---------------------------------------------------------------------------
@@ -332,7 +332,7 @@ def test_the_exit_of_the_thread_that_holds_the_mutex_is_not_a_trainer_exit(
     trainer.go()
     with caplog.at_level(logging.WARNING):
         assert await_mutex(watcher) is None
-        assert watcher.look().death is None
+        assert watcher.poll().death is None
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert "main thread" in caplog.text
     trainer.kill()
@@ -357,7 +357,7 @@ def test_a_trainer_stopped_by_sigstop_is_reported_as_stopped_and_not_as_exited(
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.process.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PIDFD, trainer.pidfd, os.WSTOPPED)
-    assert watcher.look() == ProcessState("T")
+    assert watcher.poll() == ProcessState("T")
     trainer.kill()
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
 
@@ -386,7 +386,7 @@ class ScriptedEntry(ProcEntry):
     def core_dumping(self) -> bool:
         return self._dumping
 
-    def may_leave_core(self) -> bool:
+    def core_dumps_enabled(self) -> bool:
         return not self._no_core
 
 
@@ -413,7 +413,7 @@ def test_a_core_dump_counts_as_an_exit_before_it_is_written(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int, entry: ProcEntry, state: ProcessState
 ) -> None:
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: entry)
-    assert ProcessWatcher(None, own_pidfd).look() == state
+    assert ProcessWatcher(None, own_pidfd).poll() == state
 
 
 def test_an_exit_status_that_the_kernel_hides_is_unknown(
@@ -425,8 +425,8 @@ def test_an_exit_status_that_the_kernel_hides_is_unknown(
     """
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: ScriptedEntry(HIDDEN, ENDED))
     watcher = ProcessWatcher(None, own_pidfd)
-    assert watcher.look() == ProcessState("S")
-    assert watcher.look().death == Death()
+    assert watcher.poll() == ProcessState("S")
+    assert watcher.poll().death == Death()
 
 
 def test_without_procfs_the_exit_is_detected_by_the_pidfd(
@@ -440,7 +440,7 @@ def test_without_procfs_the_exit_is_detected_by_the_pidfd(
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert "/proc" in caplog.text
     assert watcher.fds() == (trainer.pidfd,)
-    assert watcher.look() == ProcessState("?")
+    assert watcher.poll() == ProcessState("?")
     trainer.kill()
     assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())
 
@@ -502,7 +502,7 @@ def test_a_process_that_cannot_be_watched_logs_one_message(
     (text,) = caplog.messages
     assert "(Operation not permitted)" in text
     watched.status.write(phase=1, progress=2, step=3)
-    assert watched.status.read() == Status(phase=1, progress=2, step=3, stops=0)
+    assert watched.status.read() == Status(phase=1, progress=2, step=3, stop_scope=0)
     watched.close()
 
 
@@ -529,15 +529,15 @@ def test_the_listener_reads_the_status_that_the_trainer_writes(start_trainer: St
     trainer = start_trainer(body)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.status is not None
-    assert watcher.status.read() == Status(phase=0, progress=0, step=0, stops=0)
+    assert watcher.status.read() == Status(phase=0, progress=0, step=0, stop_scope=0)
     trainer.go()
     assert trainer.link.recv(1) == b"1"
-    assert watcher.status.read() == Status(phase=2, progress=2**63, step=7, stops=0)
+    assert watcher.status.read() == Status(phase=2, progress=2**63, step=7, stop_scope=0)
     trainer.go()
     assert trainer.link.recv(1) == b"2"
     trainer.kill()
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
-    assert watcher.status.read() == Status(phase=2, progress=8, step=7, stops=0)
+    assert watcher.status.read() == Status(phase=2, progress=8, step=7, stop_scope=0)
 
 
 # --- wait statuses ---------------------------------------------------------------------------------------
@@ -555,4 +555,4 @@ def test_the_listener_reads_the_status_that_the_trainer_writes(start_trainer: St
     ],
 )
 def test_a_wait_status_is_decoded(status: int | None, death: Death) -> None:
-    assert Death.of_exit_status(status) == death
+    assert Death.from_wait_status(status) == death

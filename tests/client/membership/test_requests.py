@@ -13,8 +13,8 @@ from math import inf
 import pytest
 
 from procguard.client.membership.requests import (
-    SILENCE_FIRST_S,
-    SILENCE_LAST_S,
+    SILENCE_TIMEOUT_MAX_S,
+    SILENCE_TIMEOUT_S,
     Effect,
     HeartbeatsLost,
     NewIncarnation,
@@ -67,7 +67,7 @@ class Driver:
         return self.requests.join(self.now)
 
     def ask(self, asked: int = 1, ttl_s: float = 60.0) -> tuple[Effect, ...]:
-        return self.requests.ask(participant("a", 0, round=asked), ttl_s, self.now)
+        return self.requests.request_quorum(participant("a", 0, round=asked), ttl_s, self.now)
 
     def leave(self, step: int = 5) -> tuple[Effect, ...]:
         return self.requests.leave(step, self.now)
@@ -144,12 +144,12 @@ def test_hello_is_retried_while_the_replica_id_is_in_use() -> None:
     driver = Driver()
     driver.join()
     driver.receive(IN_USE)
-    assert driver.requests.refusal == IN_USE
-    assert not driver.requests.refused
+    assert driver.requests.rejection == IN_USE
+    assert not driver.requests.is_permanently_rejected
     assert len(sent(driver.advance(1.0), Hello)) == 4
     driver.receive(welcome())
     assert driver.requests.done
-    assert driver.requests.refusal is None
+    assert driver.requests.rejection is None
 
 
 @pytest.mark.parametrize("reason", [r for r in Rejection if r is not Rejection.ID_IN_USE])
@@ -157,7 +157,7 @@ def test_all_rejections_except_id_in_use_are_permanent(reason: Rejection) -> Non
     driver = Driver()
     driver.join()
     driver.receive(Rejected(reason, "no", "", 0))
-    assert driver.requests.refused
+    assert driver.requests.is_permanently_rejected
 
 
 def test_nothing_is_sent_after_the_pending_request_is_cleared() -> None:
@@ -339,7 +339,7 @@ def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
     driver.ask()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     driver.receive(IN_USE)
-    assert not driver.requests.refused
+    assert not driver.requests.is_permanently_rejected
     assert len(sent(driver.advance(1.0), Hello)) == 4
     driver.receive(welcome(6))
     driver.receive(QuorumFormed(EPOCH, quorum(2, participant("a", 6))))
@@ -395,7 +395,7 @@ def test_a_quorum_with_a_lower_epoch_triggers_a_hello() -> None:
 def test_a_request_is_resent_on_a_new_connection_if_the_lighthouse_is_silent() -> None:
     driver = Driver().member()
     driver.ask()
-    effects = driver.advance(SILENCE_FIRST_S)
+    effects = driver.advance(SILENCE_TIMEOUT_S)
     assert isinstance(effects[-2], Reconnect)
     assert effects[-1] == ToLighthouse(QuorumRequest(TOKEN, 58.0, participant("a")))
 
@@ -404,7 +404,7 @@ def test_withdrawing_a_request_drops_its_undelivered_copies() -> None:
     """Otherwise a returning lighthouse would read the request first and form a quorum with this replica."""
     driver = Driver().member()
     driver.ask()
-    driver.advance(SILENCE_FIRST_S)
+    driver.advance(SILENCE_TIMEOUT_S)
     withdrawal = ToLighthouse(QuorumRequest(TOKEN, 0.0, participant("a", stops=StopScope.GROUP)))
     assert driver.requests.withdraw(StopScope.GROUP, driver.now) == (Reconnect(), withdrawal)
     assert set(driver.advance(0.5)) == {withdrawal}, "retried until acknowledged"
@@ -418,12 +418,12 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     gaps, last = [], driver.now
     for _ in range(5):
         while not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5)):
-            assert driver.now - last <= SILENCE_LAST_S
+            assert driver.now - last <= SILENCE_TIMEOUT_MAX_S
         gaps.append(driver.now - last)
         last = driver.now
-    assert gaps == [SILENCE_FIRST_S, 4, 8, SILENCE_LAST_S, SILENCE_LAST_S]
+    assert gaps == [SILENCE_TIMEOUT_S, 4, 8, SILENCE_TIMEOUT_MAX_S, SILENCE_TIMEOUT_MAX_S]
     driver.receive(WAITING)
-    assert Reconnect() in driver.advance(SILENCE_FIRST_S), "a reply resets the backoff"
+    assert Reconnect() in driver.advance(SILENCE_TIMEOUT_S), "a reply resets the backoff"
 
 
 def test_the_trainer_does_not_reconnect_while_it_receives_quorum_waiting_messages() -> None:

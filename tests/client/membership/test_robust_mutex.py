@@ -32,7 +32,7 @@ import sys
 from procguard.client.membership.robust_mutex import RobustMutex, map_shared
 mutex = RobustMutex(map_shared(int(sys.argv[1]), 4096))
 print("waiting", flush=True)
-mutex.wait_for_owner()
+mutex.wait_for_owner_exit()
 print("woken", flush=True)
 """
 
@@ -72,7 +72,7 @@ def spawn(script: str, memfd: int, *arguments: str) -> subprocess.Popen[str]:
 
 
 def waiting_thread(mutex: RobustMutex) -> threading.Thread:
-    thread = threading.Thread(target=mutex.wait_for_owner, daemon=True)
+    thread = threading.Thread(target=mutex.wait_for_owner_exit, daemon=True)
     thread.start()
     return thread
 
@@ -147,7 +147,7 @@ def test_a_waiter_wakes_when_the_holding_thread_exits(memfd: int) -> None:
 def test_waiting_for_an_unheld_mutex_raises_einval(memfd: int) -> None:
     mutex = RobustMutex.create(map_shared(memfd, mmap.PAGESIZE))
     with pytest.raises(OSError) as caught:
-        mutex.wait_for_owner()
+        mutex.wait_for_owner_exit()
     assert caught.value.errno == errno.EINVAL
 
 

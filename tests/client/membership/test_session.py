@@ -22,10 +22,10 @@ import pytest
 
 from procguard.client.membership.session import (
     BEACON_TIMEOUT_S,
+    BROADCAST_TIMEOUT_S,
     EXIT_REPORT_TIMEOUT_S,
-    NOTICES_TIMEOUT_S,
-    SILENCE_FIRST_S,
-    SILENCE_LAST_S,
+    SILENCE_TIMEOUT_MAX_S,
+    SILENCE_TIMEOUT_S,
     Effect,
     Reconnect,
     Session,
@@ -96,8 +96,8 @@ TOPIC = b"\0own topic"
 class Driver:
     """A session and a record of its messages to the lighthouse and the trainer."""
 
-    def __init__(self, *, threaded: bool = False, pass_notices: bool = True) -> None:
-        self.session = Session(threaded=threaded, topic=TOPIC, pass_notices=pass_notices)
+    def __init__(self, *, threaded: bool = False, forward_notices: bool = True) -> None:
+        self.session = Session(threaded=threaded, topic=TOPIC, forward_notices=forward_notices)
         self.now = 100.0
         self.trainer = TrainerStatus(Phase.COMPUTE, 7, 3)
         self.effects: list[Effect] = []
@@ -254,7 +254,7 @@ def test_heartbeats_from_a_thread_are_marked_as_threaded() -> None:
 
 def test_heartbeats_report_a_stopped_trainer() -> None:
     driver = Driver().registered()
-    driver.trainer = TrainerStatus(Phase.COLLECTIVE, 8, 4, stopped=True)
+    driver.trainer = TrainerStatus(Phase.COLLECTIVE, 8, 4, is_suspended=True)
     (beat,) = sent(driver.advance(0.1), Heartbeat)
     assert beat == Heartbeat(TOKEN, incarnation_id(1), False, True, Phase.COLLECTIVE, 8, 4)
 
@@ -277,7 +277,7 @@ def test_notifications_are_forwarded_with_their_lighthouses_epoch() -> None:
 
 
 def test_without_proactive_recovery_only_the_replicas_own_eviction_is_forwarded() -> None:
-    driver = Driver(pass_notices=False).registered()
+    driver = Driver(forward_notices=False).registered()
     assert to_trainer(driver.broadcast(batch(1, notice("b"))), PeerNotices) == []
     assert to_trainer(driver.broadcast(batch(2, notice("a", cause=STOPPED))), IncarnationEnded) == [
         IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)
@@ -479,10 +479,10 @@ def test_a_rejection_is_logged_once() -> None:
     assert driver.receive(refused) == []
 
 
-@pytest.mark.parametrize("pass_notices", [True, False])
-def test_beacons_prevent_a_reconnect(pass_notices: bool) -> None:
+@pytest.mark.parametrize("forward_notices", [True, False])
+def test_beacons_prevent_a_reconnect(forward_notices: bool) -> None:
     """The lighthouse does not answer heartbeats, so only its beacons show that it is alive."""
-    driver = Driver(pass_notices=pass_notices)
+    driver = Driver(forward_notices=forward_notices)
     (listen, _) = driver.from_trainer(joined())
     assert listen == Subscribe(29511, (notice_topic(JOB), TOPIC))
     driver.receive(welcome())
@@ -493,7 +493,7 @@ def test_beacons_prevent_a_reconnect(pass_notices: bool) -> None:
 
 def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     driver = Driver().registered()
-    assert not any(isinstance(effect, Reconnect) for effect in driver.advance(SILENCE_FIRST_S - 0.01))
+    assert not any(isinstance(effect, Reconnect) for effect in driver.advance(SILENCE_TIMEOUT_S - 0.01))
     effects = driver.advance(0.02)
     assert effects.index(Reconnect()) < effects.index(ToLighthouse(sent(effects, Hello)[0])), (
         "the Hello is sent on the new connection"
@@ -502,10 +502,10 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     gaps, last = [], driver.now
     for _ in range(4):
         while not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5)):
-            assert driver.now - last <= SILENCE_LAST_S
+            assert driver.now - last <= SILENCE_TIMEOUT_MAX_S
         gaps.append(round(driver.now - last))
         last = driver.now
-    assert gaps == [4, 8, SILENCE_LAST_S, SILENCE_LAST_S]
+    assert gaps == [4, 8, SILENCE_TIMEOUT_MAX_S, SILENCE_TIMEOUT_MAX_S]
     effects = driver.broadcast(Beacon(EPOCH, 0))
     assert to_trainer(effects, LogLine) == [LogLine(20, "The lighthouse is reachable again")]
     assert to_trainer(effects, LighthouseUnavailable) == [LighthouseUnavailable(is_away=False)]
@@ -514,7 +514,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
 def test_lost_beacons_trigger_resyncs_before_a_reconnect() -> None:
     driver = Driver().registered(seq=4)
     began = driver.now
-    while driver.now < began + NOTICES_TIMEOUT_S - BEACON_TIMEOUT_S:
+    while driver.now < began + BROADCAST_TIMEOUT_S - BEACON_TIMEOUT_S:
         effects = driver.advance(BEACON_TIMEOUT_S)
         assert sent(effects, Resync) == [Resync(TOKEN, EPOCH, 4)]
         assert not any(isinstance(effect, Reconnect) for effect in effects)
@@ -529,7 +529,7 @@ def test_lost_beacons_trigger_resyncs_before_a_reconnect() -> None:
 def test_an_evicted_session_reconnects_without_a_hello() -> None:
     driver = Driver().registered()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
-    effects = driver.advance(SILENCE_FIRST_S)
+    effects = driver.advance(SILENCE_TIMEOUT_S)
     assert any(isinstance(effect, Reconnect) for effect in effects)
     assert sent(effects, Hello) == []
 
@@ -727,7 +727,7 @@ def test_missed_notifications_reach_the_trainer_before_the_lease_renewal() -> No
     ]
 
 
-@pytest.mark.parametrize("how", [{"pass_notices": False}, {}])
+@pytest.mark.parametrize("how", [{"forward_notices": False}, {}])
 def test_no_lease_is_renewed_without_a_standing_quorum(how: dict[str, bool]) -> None:
     driver = in_standing_quorum(**how)
     if not how:

@@ -112,10 +112,10 @@ trainers = st.builds(
 
 
 class RandomSession(RuleBasedStateMachine):
-    @initialize(threaded=st.booleans(), pass_notices=st.sampled_from([True, True, False]))
-    def begin(self, threaded: bool, pass_notices: bool) -> None:
-        self.session = Session(threaded=threaded, topic=TOPIC, pass_notices=pass_notices)
-        self.threaded, self.pass_notices = threaded, pass_notices
+    @initialize(threaded=st.booleans(), forward_notices=st.sampled_from([True, True, False]))
+    def begin(self, threaded: bool, forward_notices: bool) -> None:
+        self.session = Session(threaded=threaded, topic=TOPIC, forward_notices=forward_notices)
+        self.threaded, self.forward_notices = threaded, forward_notices
         self.now = 100.0
         self.incarnation: Incarnation | None = None
         self.ended: set[Incarnation] = set()
@@ -237,7 +237,7 @@ class RandomSession(RuleBasedStateMachine):
         assert LINK.decode(LINK.encode(message)) == message
         assert isinstance(message, FromListener)
         if isinstance(message, PeerNotices):
-            assert self.pass_notices
+            assert self.forward_notices
             assert message.notices
             assert all(notice.replica_id != OWN for notice in message.notices)
         elif isinstance(message, IncarnationEnded):

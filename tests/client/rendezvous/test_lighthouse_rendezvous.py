@@ -16,7 +16,7 @@ import pytest
 
 from procguard.client.rendezvous import lighthouse_rendezvous
 from procguard.client.rendezvous.connect import connect
-from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, RoundOver
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, RoundCanceledError
 from procguard.errors import (
     LighthouseRejected,
     LighthouseUnreachable,
@@ -34,9 +34,10 @@ import sys
 import threading
 from procguard.client.rendezvous.connect import connect
 from procguard.wire.rendezvous_messages import RunLimits
-node = connect(sys.argv[1], sys.argv[2], RunLimits(1, 2, float(sys.argv[3]), None), where_set="a test")
+limits = RunLimits(1, 2, float(sys.argv[3]), None)
+node = connect(sys.argv[1], sys.argv[2], limits, lighthouse_source="a test")
 over = threading.Event()
-node.on_called_off(over.set)
+node.on_canceled(over.set)
 while True:
     print(node.join().number, flush=True)
     over.wait()
@@ -53,7 +54,7 @@ def address() -> Iterator[str]:
 def node(
     address: str, run_id: str, limits: RunLimits = UP_TO_TWO_NODES, **options: object
 ) -> LighthouseRendezvous:
-    return connect(address, run_id, limits, where_set="a test", **options)  # type: ignore[arg-type]
+    return connect(address, run_id, limits, lighthouse_source="a test", **options)  # type: ignore[arg-type]
 
 
 class Peer:
@@ -82,9 +83,9 @@ class Peer:
 def await_cancellation(local_node: LighthouseRendezvous) -> str:
     """Wait until the current round is canceled, and return the reason."""
     is_over = threading.Event()
-    local_node.on_called_off(is_over.set)
-    assert local_node.called_off() or is_over.wait(DEADLINE_S)
-    return local_node.called_off()
+    local_node.on_canceled(is_over.set)
+    assert local_node.cancel_reason() or is_over.wait(DEADLINE_S)
+    return local_node.cancel_reason()
 
 
 def test_a_round_provides_a_store_and_is_canceled_when_a_node_is_killed(address: str) -> None:
@@ -93,14 +94,14 @@ def test_a_round_provides_a_store_and_is_canceled_when_a_node_is_killed(address:
         formed = local_node.join()
         assert peer.joined() == formed.number == 1
         assert formed.nodes[formed.group_rank].local_world_size == 3
-        assert local_node.ask_store(StoreOperation.ADD, ("n",), amount=2, timeout_s=DEADLINE_S) == ((), 2)
-        assert local_node.ask_store(StoreOperation.GET, ("n",), timeout_s=DEADLINE_S) == ((b"2",), 0)
+        assert local_node.request_store(StoreOperation.ADD, ("n",), amount=2, timeout_s=DEADLINE_S) == ((), 2)
+        assert local_node.request_store(StoreOperation.GET, ("n",), timeout_s=DEADLINE_S) == ((b"2",), 0)
         with pytest.raises(TimeoutError, match="no value for x within 0"):
-            local_node.ask_store(StoreOperation.GET, ("x",), timeout_s=0.01)
+            local_node.request_store(StoreOperation.GET, ("x",), timeout_s=0.01)
         with ThreadPoolExecutor() as pool:
-            waits = pool.submit(local_node.ask_store, StoreOperation.GET, ("x",), timeout_s=DEADLINE_S)
+            waits = pool.submit(local_node.request_store, StoreOperation.GET, ("x",), timeout_s=DEADLINE_S)
             peer.kill()
-            assert isinstance(waits.exception(DEADLINE_S), RoundOver)
+            assert isinstance(waits.exception(DEADLINE_S), RoundCanceledError)
         assert await_cancellation(local_node) == f"{process_name(peer.pid)} was lost: killed by SIGKILL"
         assert local_node.join().number == 2
         local_node.finished()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.client.rendezvous.rounds import Node, unreachable_master
+from procguard.client.rendezvous.rounds import Node, check_master_reachable
 
 
 @pytest.mark.parametrize(
@@ -21,6 +21,6 @@ def test_a_loopback_master_address_is_flagged_if_other_nodes_are_remote(
     addresses: tuple[str, ...], is_wrong: bool
 ) -> None:
     nodes = tuple([Node(f"n{rank}", address, 1) for rank, address in enumerate(addresses)])
-    text = unreachable_master(nodes)
+    text = check_master_reachable(nodes)
     assert bool(text) is is_wrong
     assert text.startswith("n0 ") is is_wrong

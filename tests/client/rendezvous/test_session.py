@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from procguard.client.membership.session import Reconnect, ToLighthouse
-from procguard.client.rendezvous.session import RETRY_LAST_S, SILENCE_FIRST_S, NodeSession
+from procguard.client.rendezvous.session import RETRY_DELAY_MAX_S, SILENCE_TIMEOUT_S, NodeSession
 from procguard.wire.messages import (
     Cause,
     CauseKind,
@@ -94,13 +94,13 @@ def test_a_report_is_repeated_until_it_is_answered(driver: Driver) -> None:
     assert again and set(again) == {first}
     driver.receive(STATUS._replace(answers=first.serial))
     assert driver.session.is_answered
-    assert driver.advance(RETRY_LAST_S - 0.1) == []
+    assert driver.advance(RETRY_DELAY_MAX_S - 0.1) == []
     assert driver.advance(0.1) == [first]
 
 
 def test_the_session_reconnects_to_a_silent_lighthouse(driver: Driver) -> None:
     driver.session.request_round(OFFER, driver.now)
-    sent = driver.advance(SILENCE_FIRST_S)
+    sent = driver.advance(SILENCE_TIMEOUT_S)
     assert Reconnect() in sent
     assert isinstance(sent[-1], NodeReport)
 
@@ -109,37 +109,37 @@ def test_a_round_formed_for_an_earlier_request_is_ignored(driver: Driver) -> Non
     driver.session.request_round(OFFER, driver.now)
     report = driver.report()
     driver.form(1, report.serial - 1)
-    assert driver.session.place is None
+    assert driver.session.assignment is None
     formed = driver.form(1, report.serial)
-    assert driver.session.place == formed
+    assert driver.session.assignment == formed
 
 
 def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(driver: Driver) -> None:
     driver.join_round(3)
-    assert driver.session.called_off == ""
+    assert driver.session.cancel_reason == ""
     driver.receive(STATUS._replace(round=RoundId(7, 3), called_off="b is gone"))
-    assert driver.session.called_off == "b is gone"
+    assert driver.session.cancel_reason == "b is gone"
     driver.receive(STATUS._replace(round=RoundId(7, 4)))
-    assert driver.session.called_off == "the job continued without this node"
+    assert driver.session.cancel_reason == "the job continued without this node"
     driver.join_round(5)
-    assert driver.session.called_off == ""
+    assert driver.session.cancel_reason == ""
 
 
 def test_the_report_to_a_restarted_lighthouse_names_the_nodes_current_round(driver: Driver) -> None:
     formed = driver.join_round(3)
-    driver.advance(RETRY_LAST_S)
+    driver.advance(RETRY_DELAY_MAX_S)
     driver.receive(HelloWanted(8))
     driver.receive(STATUS._replace(epoch=8))
     assert driver.report().claim == formed
-    assert driver.session.called_off == ""
+    assert driver.session.cancel_reason == ""
     driver.receive(STATUS._replace(epoch=8, round=RoundId(7, 3)))
-    assert driver.advance(RETRY_LAST_S)[-1].claim is None
+    assert driver.advance(RETRY_DELAY_MAX_S)[-1].claim is None
 
 
 def test_an_evicted_node_cancels_its_round_and_rejoins(driver: Driver) -> None:
     driver.join_round()
     driver.receive(Rejoin(TOKEN, INCARNATION, Cause(CauseKind.HEARTBEAT_TIMEOUT)))
-    assert driver.session.called_off == "the lighthouse evicted this node: heartbeat timed out"
+    assert driver.session.cancel_reason == "the lighthouse evicted this node: heartbeat timed out"
     driver.session.rejoined(b"1" * 16, Incarnation(7, 9))
     driver.session.request_round(OFFER, driver.now)
     assert driver.report()[:2] == (b"1" * 16, (7, 9))
@@ -149,14 +149,14 @@ def test_a_rejection_is_cleared_by_a_later_response(driver: Driver) -> None:
     driver.session.request_round(OFFER, driver.now)
     report = driver.report()
     driver.receive(Rejected(Rejection.RUN_CONFLICT, "node rank 1 is that of b", "", 0))
-    assert driver.session.refusal and driver.session.refused_at == driver.now
+    assert driver.session.rejection and driver.session.first_rejected_at == driver.now
     driver.receive(STATUS._replace(answers=report.serial))
-    assert driver.session.refusal is None
+    assert driver.session.rejection is None
 
 
 def test_a_store_request_is_retried_until_the_matching_answer_arrives(driver: Driver) -> None:
     driver.join_round(2)
-    driver.session.ask_store(StoreOperation.GET, ("x",), (), 0, driver.now)
+    driver.session.request_store(StoreOperation.GET, ("x",), (), 0, driver.now)
     requests = [message for message in driver.advance(2.0) if isinstance(message, StoreRequest)]
     assert len(requests) == 3 and len(set(requests)) == 1
     driver.receive(StoreAnswer(2, requests[0].serial - 1, (b"old",), 0, "", round_over=False))

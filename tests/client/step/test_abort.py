@@ -104,9 +104,9 @@ def test_nothing_is_aborted_between_two_quorums(harness: Harness) -> None:
 
 
 def test_an_error_aborts_the_current_quorum_only_if_the_quorum_id_matches(harness: Harness) -> None:
-    harness.abort.end(QuorumId(EPOCH, 9), "late")
+    harness.abort.abort_quorum(QuorumId(EPOCH, 9), "late")
     assert harness.pg.aborted == []
-    harness.abort.end(PAIR.quorum_id, "error")
+    harness.abort.abort_quorum(PAIR.quorum_id, "error")
     assert harness.pg.aborted == [PAIR.quorum_id.packed]
 
 

@@ -95,7 +95,7 @@ def test_a_peer_terminated_by_a_signal_aborts_the_quorum_without_a_grace_period(
 
 def test_a_repeated_notification_is_recognized_as_a_duplicate_in_any_arrival_order() -> None:
     fence = Fence()
-    assert [fence.receive(notice("b", n), EPOCH, 0).news for n in (5, 2, 5, 2, 7)] == [
+    assert [fence.receive(notice("b", n), EPOCH, 0).is_new for n in (5, 2, 5, 2, 7)] == [
         True,
         True,
         False,
@@ -154,4 +154,4 @@ def test_the_failure_history_is_bounded_and_drops_the_oldest_entry(monkeypatch: 
         fence.receive(notice(name, 5), EPOCH, 0)
     assert fence.install(quorum(1, participant("c", 5)))
     assert not fence.install(quorum(2, participant("b", 5)))
-    assert fence.receive(notice("c", 5), EPOCH, 0).news
+    assert fence.receive(notice("c", 5), EPOCH, 0).is_new

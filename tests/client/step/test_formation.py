@@ -15,7 +15,7 @@ import pytest
 from procguard.client.checkpoint.device import QueuedWork
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.formation import Formation
-from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
+from procguard.client.step.machine import QuorumTerms, Round, StepMachine, StepOptions
 from procguard.client.step.process_group import as_process_group
 from procguard.client.step.train_state import DEFAULT_PART, Phases, Progress, TrainState
 from procguard.errors import (
@@ -76,7 +76,7 @@ class Harness:
 
     def run(self, *answers: Any, allow_heal: bool = True, shrink_only: bool = False) -> Round:
         self.membership.answer(*answers)
-        round_ = Round(Terms(allow_heal, shrink_only), MINUTE, queued=QueuedWork())
+        round_ = Round(QuorumTerms(allow_heal, shrink_only), MINUTE, queued_cuda_work=QueuedWork())
         self.formation.run(round_)
         return round_
 
@@ -193,7 +193,7 @@ def test_an_unreachable_peer_fails_the_step_and_aborts_the_process_group(harness
 
 def test_an_error_during_formation_aborts_the_quorum_once_it_has_formed(harness: Harness) -> None:
     """Otherwise the peers would wait in a collective that this replica never joins."""
-    round_ = Round(Terms(), MINUTE)
+    round_ = Round(QuorumTerms(), MINUTE)
     assert round_.fail(ValueError("in the forward pass"))
     harness.membership.answer(quorum_with(1, peer(step=8)))
     harness.formation.run(round_)
@@ -320,7 +320,7 @@ def test_without_allow_heal_replicas_start_with_their_own_state(harness: Harness
 
 
 def test_a_round_keeps_its_first_error() -> None:
-    round_ = Round(Terms(), MINUTE)
+    round_ = Round(QuorumTerms(), MINUTE)
     first = CheckpointError("first")
     assert round_.fail(first)
     assert not round_.fail(CheckpointError("second"))
@@ -328,7 +328,7 @@ def test_a_round_keeps_its_first_error() -> None:
 
 
 def test_a_concluded_round_ignores_later_errors() -> None:
-    round_ = Round(Terms(), MINUTE)
+    round_ = Round(QuorumTerms(), MINUTE)
     assert round_.conclude() is None
     assert not round_.fail(CheckpointError("late"))
     assert round_.error is None

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.heal_plan import recovery_plan
-from procguard.wire.divergence import StateSum, divergence_among, with_sum
+from procguard.wire.divergence import StateChecksum, append_checksum, divergence_among
 from tests.client.fakes import participant, quorum
 
 
 def with_digest(name, digest, healed_at, step=10):
-    return participant(name, step=step, data=with_sum(b"", StateSum(True, (digest,), healed_at)))
+    return participant(name, step=step, data=append_checksum(b"", StateChecksum(True, (digest,), healed_at)))
 
 
 def comparisons(name, members, is_loaded=False):

@@ -57,9 +57,9 @@ def test_recovery_plan_matches_the_expected_sources_and_healers(
 
 
 def test_a_plan_is_an_initial_sync_only_with_init_sync_and_all_replicas_at_step_0() -> None:
-    assert all(plan.initial for plan in plans(of((0, 0), (0, 0))))
-    assert not any(plan.initial for plan in plans(of((0, 0), (0, 0)), init_sync=False))
-    assert not any(plan.initial for plan in plans(of((0, 0), (1, 1))))
+    assert all(plan.is_initial_sync for plan in plans(of((0, 0), (0, 0))))
+    assert not any(plan.is_initial_sync for plan in plans(of((0, 0), (0, 0)), init_sync=False))
+    assert not any(plan.is_initial_sync for plan in plans(of((0, 0), (1, 1))))
 
 
 def test_the_heal_source_rotates_after_each_failed_step() -> None:
@@ -102,13 +102,15 @@ def test_all_replicas_compute_consistent_recovery_plans(
     formed = quorum(1, *found)
     all_plans = plans(formed, init_sync, group_rank)
     newest = max((p.step, p.committed_in) for p in formed.participants)
-    shared = {(p.step, p.up_to_date, p.contributors, p.initial, p.replica_world_size) for p in all_plans}
+    shared = {
+        (p.step, p.up_to_date, p.contributors, p.is_initial_sync, p.replica_world_size) for p in all_plans
+    }
     assert len(shared) == 1
     first = all_plans[0]
     assert first.step == newest[0]
     assert first.contributors, "somebody has the right state"
     assert set(first.contributors) <= set(first.up_to_date)
-    assert first.initial or first.contributors == first.up_to_date
+    assert first.is_initial_sync or first.contributors == first.up_to_date
     for rank, plan in enumerate(all_plans):
         member = formed.participants[rank]
         assert ((member.step, member.committed_in) == newest) == (rank in first.up_to_date)

@@ -33,7 +33,7 @@ def phases(status: Status) -> Phases:
 
 
 def test_the_default_phase_is_compute(phases: Phases, status: Status) -> None:
-    phases.progressed()
+    phases.record_progress()
     assert status.shown == [(COMPUTE, 1)]
 
 
@@ -42,7 +42,7 @@ def test_a_phase_is_reported_for_the_duration_of_its_block(
     phases: Phases, status: Status, phase: Phase
 ) -> None:
     with phases.during(phase):
-        phases.progressed()
+        phases.record_progress()
     assert status.shown == [(phase, 1), (phase, 2), (COMPUTE, 3)], "each change counts as progress"
 
 

@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 
 from procguard.client.checkpoint.stream import encode
-from procguard.client.step.machine import LOADS_MAX
+from procguard.client.step.machine import FAILED_LOADS_MAX
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
 from procguard.errors import (
@@ -596,7 +596,7 @@ def test_members_lists_the_quorum_and_hears_of_peers_needs_a_reachable_lighthous
     harness.start(quorum_with(1, *synced_peers("b", "c", step=5)))
     assert [each.replica_id for each in replica.members()] == ["a", "b", "c"]
     assert not replica.hears_of_peers()
-    membership.can_stand = True
+    membership.can_reuse_quorum = True
     assert replica.hears_of_peers()
     membership.is_lighthouse_unreachable = True
     assert not replica.hears_of_peers()
@@ -637,7 +637,7 @@ def test_with_async_quorums_a_healing_replica_contributes_zeros_and_loads_when_t
 
 
 def test_the_state_is_not_served_until_the_next_step_if_the_quorum_changes_mid_step(harness: Harness) -> None:
-    harness.membership.can_stand = True
+    harness.membership.can_reuse_quorum = True
     replica = harness.start(lambda request: quorum_with(1, *synced_peers("b"))(request)._replace(formation=1))
     replica.allreduce(np.ones(1))
     harness.pg.complete()
@@ -742,10 +742,10 @@ def test_a_state_that_fails_to_load_is_discarded_and_fetched_again(
 def test_repeated_load_failures_raise_checkpoint_error(harness: Harness) -> None:
     harness.serve("b", 8)
     harness.load_error = KeyError("layer.9.weight")
-    for number in range(1, LOADS_MAX):
+    for number in range(1, FAILED_LOADS_MAX):
         assert not harness.start(quorum_with(number, *synced_peers("b", step=8))).should_commit()
     with pytest.raises(CheckpointError, match="could not be loaded: KeyError"):
-        harness.start(quorum_with(LOADS_MAX, *synced_peers("b", step=8))).should_commit()
+        harness.start(quorum_with(FAILED_LOADS_MAX, *synced_peers("b", step=8))).should_commit()
 
 
 def test_a_heal_source_serves_its_committed_state(harness: Harness) -> None:

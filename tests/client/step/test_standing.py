@@ -302,7 +302,7 @@ def test_an_error_in_the_request_after_a_regroup_is_raised_by_wait_quorum(harnes
 def test_no_standing_quorum_is_requested_after_a_step_without_collectives(harness: Harness) -> None:
     harness.replica.start_quorum()
     assert harness.replica.should_commit()
-    harness.membership.can_stand = True
+    harness.membership.can_reuse_quorum = True
     harness.start(standing(1, *synced_peers("b", step=7), formation=2))
     take_step(harness)
     harness.membership.has_valid_lease = False

@@ -12,11 +12,11 @@ import pytest
 
 from procguard.client.step.replica import Replica
 from procguard.client.step.state_check import StateCheck
-from procguard.wire.divergence import StateSum, split_checksum, with_sum
+from procguard.wire.divergence import StateChecksum, append_checksum, split_checksum
 from procguard.wire.messages import Divergence, Participant
 from tests.client.step.test_replica import Harness, quorum_with, synced_peers
 
-OTHER = with_sum(b"", StateSum(True, (1,)))
+OTHER = append_checksum(b"", StateChecksum(True, (1,)))
 """The checksum data of peers that agree with each other but not with this replica."""
 
 
@@ -34,8 +34,8 @@ def close(replica: Replica) -> None:
 
 def test_a_state_check_is_due_every_n_steps_but_not_at_step_0() -> None:
     check = StateCheck(5)
-    assert [step for step in range(16) if check.sum_at(step, dict)] == [5, 10, 15]
-    assert StateCheck().sum_at(5, dict) is None
+    assert [step for step in range(16) if check.checksum_if_due(step, dict)] == [5, 10, 15]
+    assert StateCheck().checksum_if_due(5, dict) is None
 
 
 def test_the_checksum_is_sent_only_with_the_request_of_a_checked_step() -> None:
@@ -50,7 +50,7 @@ def test_the_checksum_is_sent_only_with_the_request_of_a_checked_step() -> None:
 
 @pytest.mark.parametrize("use_async_quorum", [True, False])
 def test_a_diverged_replica_heals_in_the_step_that_detects_it(use_async_quorum: bool) -> None:
-    harness = harness_with(StateCheck(10, heals=True), use_async_quorum=use_async_quorum)
+    harness = harness_with(StateCheck(10, heal_on_divergence=True), use_async_quorum=use_async_quorum)
     harness.serve("b", 10)
     reported: list[Divergence] = []
     harness.replica.on_divergence(reported.append)
@@ -63,7 +63,7 @@ def test_a_diverged_replica_heals_in_the_step_that_detects_it(use_async_quorum: 
 
 
 def test_a_diverged_replica_retries_a_failed_heal_and_reports_the_divergence_once() -> None:
-    harness = harness_with(StateCheck(10, heals=True))
+    harness = harness_with(StateCheck(10, heal_on_divergence=True))
     reported: list[Divergence] = []
     harness.replica.on_divergence(reported.append)
     assert not harness.start(quorum_with(1, *others("b", "c"))).should_commit()
@@ -80,7 +80,7 @@ def test_a_diverged_replica_retries_a_failed_heal_and_reports_the_divergence_onc
 def test_a_diverged_replica_does_not_heal_in_report_mode_or_without_a_majority(
     heals: bool, peers: tuple[str, ...]
 ) -> None:
-    harness = harness_with(StateCheck(10, heals=heals))
+    harness = harness_with(StateCheck(10, heal_on_divergence=heals))
     replica = harness.start(quorum_with(1, *others(*peers)))
     assert replica.is_participating() and replica.should_commit()
     assert harness.weights == "own" and len(replica.divergences()) == 1
@@ -88,10 +88,10 @@ def test_a_diverged_replica_does_not_heal_in_report_mode_or_without_a_majority(
 
 
 def test_a_replica_in_the_majority_sends_its_state_to_the_diverged_replica() -> None:
-    harness = harness_with(StateCheck(10, heals=True))
-    like_ours = harness.replica._state_check.sum_at(10, harness.replica._state.parts)
+    harness = harness_with(StateCheck(10, heal_on_divergence=True))
+    like_ours = harness.replica._state_check.checksum_if_due(10, harness.replica._state.parts)
     b, c = others("b", "c")
-    replica = harness.start(quorum_with(1, b, c._replace(data=with_sum(b"", like_ours))))
+    replica = harness.start(quorum_with(1, b, c._replace(data=append_checksum(b"", like_ours))))
     ((_, ranks, step),) = harness.transport.sent
     assert (ranks, step) == ([1], 10)
     assert replica.num_participants() == 2 and replica.should_commit()

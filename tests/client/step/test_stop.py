@@ -57,7 +57,7 @@ def test_should_stop_is_false_without_a_stop_request() -> None:
 def test_a_replica_keeps_training_until_a_quorum_announces_its_stop() -> None:
     harness = standing_harness()
     harness.replica.request_stop(reason="new disk")
-    assert harness.membership.status["stops"] is StopScope.GROUP
+    assert harness.membership.status["stop_scope"] is StopScope.GROUP
     harness.replica.start_quorum()
     take_step(harness)
     assert not harness.replica.should_stop(), "the others would wait for it in their next step"
@@ -82,7 +82,7 @@ def test_a_replica_that_ignores_should_stop_keeps_its_standing_quorum() -> None:
     harness.replica.request_stop()
     step_in_new_quorum(harness, *synced_peers("b", step=6))
     assert harness.replica.should_stop()
-    assert harness.membership.status["stops"] is StopScope.NONE
+    assert harness.membership.status["stop_scope"] is StopScope.NONE
     harness.replica.start_quorum()
     take_step(harness)
     assert len(harness.membership.asked) == 2, "it continues in its current quorum"
@@ -155,7 +155,7 @@ def test_a_drain_stops_a_replica_that_waits_for_a_quorum() -> None:
 def trained_with(first: Participant) -> Harness:
     """Return a replica that has trained in a quorum whose first member is the peer ``first``."""
     harness = Harness(5, max_retries=0)
-    harness.membership.can_stand = True
+    harness.membership.can_reuse_quorum = True
     harness.start(quorum_with(1, first))
     take_step(harness)
     return harness
@@ -183,7 +183,7 @@ def test_each_stopping_replica_saves_a_checkpoint_if_peer_liveness_is_unknown() 
     stopped_while_waiting(harness, all_wait=False)
     assert harness.replica.participating_rank() == 0
     harness = trained_with(peer("A", 2, 5, 1))
-    harness.membership.can_stand = False  # so no failure notifications arrive either
+    harness.membership.can_reuse_quorum = False  # so no failure notifications arrive either
     stopped_while_waiting(harness, all_wait=True)
     assert harness.replica.participating_rank() == 0
 

@@ -19,7 +19,7 @@ from procguard.client.step.work import (
     WrappedFuture,
     divide_in_place,
     fill_zeros,
-    floating,
+    floating_point_views,
     is_finite,
     op_name,
     writable_view,
@@ -66,7 +66,7 @@ class Harness:
             timeout=MINUTE,
             finish=finish or self._finish,
             on_error=self.errors.append,
-            waiting=self.wait,
+            wait_context=self.wait,
         )
 
     def _finish(self) -> None:
@@ -147,7 +147,7 @@ def test_a_float_timeout_is_rejected_without_failing_the_step() -> None:
 def test_a_wrapped_future_returns_its_default_on_timeout() -> None:
     harness, inner = Harness(), Future[str]()
     wrapped = WrappedFuture(
-        inner, "default", timeout=ZERO, on_error=harness.errors.append, waiting=harness.wait
+        inner, "default", timeout=ZERO, on_error=harness.errors.append, wait_context=harness.wait
     )
     assert wrapped.get_future().result() == "default"
     assert "no result after 0 s" in str(harness.errors)
@@ -203,7 +203,7 @@ class Op(Enum):
 
 def test_the_nonfinite_check_covers_the_imaginary_part_of_complex_buffers() -> None:
     buffers = [np.ones(1, np.int32), np.array([complex(1, np.inf)])]
-    assert [is_finite(part) for part in floating(buffers)] == [True, False]
+    assert [is_finite(part) for part in floating_point_views(buffers)] == [True, False]
 
 
 def test_op_name_normalizes_strings_and_enum_members() -> None:
@@ -236,5 +236,5 @@ def test_wrapped_future_supports_futures_with_a_value_method() -> None:
             return 7
 
     errors: list[Exception] = []
-    wrapped = WrappedFuture(Inner(), 0, timeout=MINUTE, on_error=errors.append, waiting=nullcontext)
+    wrapped = WrappedFuture(Inner(), 0, timeout=MINUTE, on_error=errors.append, wait_context=nullcontext)
     assert wrapped.get_future().result(0) == 7 and not errors

@@ -19,7 +19,7 @@ import pytest
 
 from procguard.adapters import ZMQCommunicationAdapter
 from procguard.client import Heart, beat
-from procguard.client.worker.heartbeat import EXCHANGE_INTERVAL_S, _process_heart
+from procguard.client.worker.heartbeat import EXCHANGE_INTERVAL_S, _default_heart
 from procguard.errors import ConfigError, UsageError
 from procguard.wire.guard_messages import GUARD, Answer, Command, FromGuard, GuardMessage
 from procguard.wire.messages import (
@@ -104,7 +104,7 @@ def test_beat_does_nothing_without_a_guard() -> None:
     assert heart.beat() is False
     assert heart.start().connected is False
     heart.close()
-    _process_heart.cache_clear()
+    _default_heart.cache_clear()
     assert beat() is False
 
 
@@ -251,11 +251,11 @@ def test_close_does_not_drop_queued_messages_if_the_guard_is_connected(harness: 
 
 
 def test_a_forked_child_does_not_use_its_parents_connection(harness: Harness) -> None:
-    harness.heart._process = -1  # as seen from a child
+    harness.heart._pid = -1  # as seen from a child
     assert harness.heart.beat() is False
     harness.heart.close()
     assert harness.connection.calls == []
-    harness.heart._process = os.getpid()
+    harness.heart._pid = os.getpid()
 
 
 # --- with a real guard

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.errors import UsageError
-from procguard.guard.control.api import VERBS, perform
-from procguard.guard.control.protocol import Request, read_answer, read_request, result_line
+from procguard.guard.control.api import VERBS, dispatch_request
+from procguard.guard.control.protocol import Request, read_request, read_response, result_line
 from tests.guard.fake_guard import FakeCommands, worker
 
 CHANGING = ("start", "stop", "restart", "kill")
@@ -20,7 +20,7 @@ CHANGING = ("start", "stop", "restart", "kill")
 
 def dispatch(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
     commands = FakeCommands()
-    return perform(commands, Request(verb, args)), commands.calls
+    return dispatch_request(commands, Request(verb, args)), commands.calls
 
 
 def test_each_command_reaches_the_guard() -> None:
@@ -49,16 +49,19 @@ def test_resolving_worker_ids_takes_no_snapshot(verb: str, monkeypatch: pytest.M
 
 def test_reload_is_dispatched_without_worker_ids() -> None:
     commands = FakeCommands()
-    assert perform(commands, Request("reload", {})) == commands.reloaded
+    assert dispatch_request(commands, Request("reload", {})) == commands.reloaded
     assert commands.calls == [("reload", [])]
 
 
 def test_events_honor_count_and_after_seq() -> None:
     commands = FakeCommands()
     commands.happened = [{"seq": seq} for seq in range(1, 8)]
-    assert perform(commands, Request("events", {"count": 2})) == [{"seq": 6}, {"seq": 7}]
-    assert perform(commands, Request("events", {"after_seq": 3, "count": 2})) == [{"seq": 4}, {"seq": 5}]
-    assert len(perform(commands, Request("events", {"count": 1 << 80}))) == 7
+    assert dispatch_request(commands, Request("events", {"count": 2})) == [{"seq": 6}, {"seq": 7}]
+    assert dispatch_request(commands, Request("events", {"after_seq": 3, "count": 2})) == [
+        {"seq": 4},
+        {"seq": 5},
+    ]
+    assert len(dispatch_request(commands, Request("events", {"count": 1 << 80}))) == 7
 
 
 @pytest.mark.parametrize(
@@ -84,7 +87,7 @@ def test_events_honor_count_and_after_seq() -> None:
 def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], message: str) -> None:
     commands = FakeCommands()
     with pytest.raises(UsageError) as error:
-        perform(commands, Request(verb, args))
+        dispatch_request(commands, Request(verb, args))
     assert message in str(error.value)
     assert commands.calls == []
 
@@ -93,7 +96,7 @@ def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], message:
 def test_unknown_worker_rejects_the_whole_command_with_suggestions(verb: str) -> None:
     commands = FakeCommands(worker("trainer-0"), worker("trainer-1"), worker("loader"))
     with pytest.raises(UsageError, match="no worker 'trainer_1'; did you mean trainer-1 or trainer-0"):
-        perform(commands, Request(verb, {"ids": ["loader", "trainer_1"]}))
+        dispatch_request(commands, Request(verb, {"ids": ["loader", "trainer_1"]}))
     assert commands.calls == []
 
 
@@ -102,11 +105,11 @@ def test_unknown_worker_without_a_close_match_lists_the_known_workers() -> None:
         dispatch("stop", ids=["zzz"])
     commands = FakeCommands(*(worker(f"w{i}") for i in range(50)))
     with pytest.raises(UsageError, match=r"w19 and 30 more"):
-        perform(commands, Request("stop", {"ids": ["zzz"]}))
+        dispatch_request(commands, Request("stop", {"ids": ["zzz"]}))
     commands.workers = []
     with pytest.raises(UsageError, match="this guard has none"):
-        perform(commands, Request("stop", {"ids": ["zzz"]}))
-    assert perform(commands, Request("stop", {"ids": None})) == {}
+        dispatch_request(commands, Request("stop", {"ids": ["zzz"]}))
+    assert dispatch_request(commands, Request("stop", {"ids": None})) == {}
 
 
 def test_every_command_validates_its_arguments() -> None:
@@ -138,8 +141,8 @@ REQUESTS = st.fixed_dictionaries(
 @given(st.binary(max_size=60) | (REQUESTS | ANYTHING).map(lambda request: json.dumps(request).encode()))
 def test_any_request_succeeds_or_raises_a_usage_error(line: bytes) -> None:
     try:
-        result = perform(FakeCommands(), read_request(line))
+        result = dispatch_request(FakeCommands(), read_request(line))
     except UsageError as error:
         assert len(str(error)) < 5000
     else:
-        assert read_answer(result_line(result)) is not None
+        assert read_response(result_line(result)) is not None

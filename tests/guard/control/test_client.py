@@ -14,7 +14,7 @@ import pytest
 
 from procguard.errors import GuardError, GuardUnreachable, UsageError
 from procguard.guard.control.client import ControlClient
-from procguard.guard.control.socket_file import Peer, claim, listener_pid
+from procguard.guard.control.socket_file import Peer, listen_at, listener_pid
 from tests.guard.fake_guard import DEADLINE_S, FakeCommands, fake_guard
 
 
@@ -27,7 +27,7 @@ def directory() -> Iterator[Path]:
 @contextlib.contextmanager
 def fake_server(path: Path, response: bytes | None) -> Iterator[None]:
     """Run a server that answers each connection with ``response``, or disconnects if that is None."""
-    listener = claim(path)
+    listener = listen_at(path)
     listener.settimeout(DEADLINE_S)
     over = threading.Event()
 
@@ -66,7 +66,7 @@ def test_client_returns_results_and_raises_guard_errors(directory: Path) -> None
 def test_missing_guard_raises_guard_unreachable(directory: Path) -> None:
     with pytest.raises(GuardUnreachable, match=r"socket does not exist"):
         ControlClient(directory / "none.sock").ask("status")
-    claim(directory / "s.sock").close()
+    listen_at(directory / "s.sock").close()
     with pytest.raises(GuardUnreachable, match=r"has exited"):
         ControlClient(directory / "s.sock").ask("status")
     (directory / "file").write_text("")

@@ -12,7 +12,7 @@ import pytest
 
 from procguard.config.worker import WorkerConfig
 from procguard.errors import UsageError
-from procguard.guard.control.api import perform
+from procguard.guard.control.api import dispatch_request
 from procguard.guard.control.client import ControlClient
 from procguard.guard.control.commands import GuardCommands
 from procguard.guard.control.protocol import Request, result_line
@@ -63,7 +63,7 @@ def commands(
         "state": SimpleNamespace(document=document),
     }
     parts |= {"event_log": EventLog(), "reports": reports or FailureReports(None)}
-    return GuardCommands(about=about, ended_at={"a": 4.0}, reload=dict, **parts)
+    return GuardCommands(get_guard_status=about, ended_at={"a": 4.0}, reload=dict, **parts)
 
 
 def test_unknown_failure_id_is_rejected() -> None:
@@ -75,7 +75,7 @@ def test_unknown_failure_id_is_rejected() -> None:
 
 def test_status_json_has_the_stable_field_names_and_values() -> None:
     about = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
-    line = result_line(perform(commands(lambda: about), Request("status", {})))
+    line = result_line(dispatch_request(commands(lambda: about), Request("status", {})))
     assert line == result_line(SNAPSHOT)
 
 

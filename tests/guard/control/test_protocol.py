@@ -9,13 +9,13 @@ import pytest
 
 from procguard.errors import GuardError, ProtocolError, UsageError
 from procguard.guard.control.protocol import (
-    ANSWER_BYTES_MAX,
     REQUEST_BYTES_MAX,
+    RESPONSE_BYTES_MAX,
     Request,
+    error_line,
     lines,
-    read_answer,
     read_request,
-    refusal_line,
+    read_response,
     request_line,
     result_line,
 )
@@ -57,18 +57,18 @@ def test_oversized_request_is_not_sent() -> None:
 
 
 def test_responses_round_trip() -> None:
-    assert read_answer(result_line({"w0": True})) == {"w0": True}
-    assert read_answer(result_line(None)) is None
+    assert read_response(result_line({"w0": True})) == {"w0": True}
+    assert read_response(result_line(None)) is None
     with pytest.raises(UsageError, match="no worker"):
-        read_answer(refusal_line("no worker", True))
+        read_response(error_line("no worker", True))
     with pytest.raises(GuardError, match="the disk is full"):
-        read_answer(refusal_line("the disk is full", False))
+        read_response(error_line("the disk is full", False))
 
 
 def test_oversized_response_becomes_an_error() -> None:
-    line = result_line("x" * ANSWER_BYTES_MAX)
+    line = result_line("x" * RESPONSE_BYTES_MAX)
     with pytest.raises(UsageError, match="too large"):
-        read_answer(line)
+        read_response(line)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_oversized_response_becomes_an_error() -> None:
 )
 def test_invalid_response_is_rejected(answer: dict[str, object]) -> None:
     with pytest.raises(ProtocolError, match="not a guard response"):
-        read_answer(json.dumps(answer).encode())
+        read_response(json.dumps(answer).encode())
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 100])

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from procguard.guard.control.registry import Entry, register, remove_stale_entries, running
-from procguard.guard.control.socket_file import claim
+from procguard.guard.control.registry import Entry, register, remove_stale_entries, running_guards
+from procguard.guard.control.socket_file import listen_at
 
 
 @pytest.fixture
@@ -26,24 +26,24 @@ def entry(directory: Path, name: str, started_at: float = 1.0) -> Entry:
 
 def test_listening_guards_are_listed_oldest_first(directory: Path) -> None:
     young, old = entry(directory, "young", 2.0), entry(directory, "old", 1.0)
-    with closing(claim(directory / "young.sock")), closing(claim(directory / "old.sock")):
+    with closing(listen_at(directory / "young.sock")), closing(listen_at(directory / "old.sock")):
         assert register(young, [directory])
         assert register(old, [directory])
-        assert running([directory]) == [old, young]
-        assert running([directory, directory]) == [old, young]
-    assert running([directory]) == []
+        assert running_guards([directory]) == [old, young]
+        assert running_guards([directory, directory]) == [old, young]
+    assert running_guards([directory]) == []
 
 
 def test_a_restarted_guard_replaces_its_earlier_entry(directory: Path) -> None:
-    with closing(claim(directory / "a.sock")):
+    with closing(listen_at(directory / "a.sock")):
         register(entry(directory, "a", 1.0), [directory])
         register(entry(directory, "a", 2.0), [directory])
-        assert running([directory]) == [entry(directory, "a", 2.0)]
+        assert running_guards([directory]) == [entry(directory, "a", 2.0)]
         assert sorted(path.suffix for path in directory.iterdir()) == [".json", ".sock"]
 
 
 def test_entries_of_dead_guards_are_removed(directory: Path) -> None:
-    with closing(claim(directory / "alive.sock")):
+    with closing(listen_at(directory / "alive.sock")):
         dead, alive = (
             register(entry(directory, "dead"), [directory]),
             register(entry(directory, "alive"), [directory]),
@@ -64,13 +64,13 @@ def test_entry_is_written_to_the_first_private_directory(directory: Path) -> Non
 
 
 def test_entries_in_a_group_writable_directory_are_ignored(directory: Path) -> None:
-    with closing(claim(directory / "a.sock")):
+    with closing(listen_at(directory / "a.sock")):
         path = register(entry(directory, "a"), [directory])
         assert path
         directory.chmod(0o770)
-        assert running([directory]) == []
+        assert running_guards([directory]) == []
         directory.chmod(0o700)
-        assert len(running([directory])) == 1
+        assert len(running_guards([directory])) == 1
 
 
 @pytest.mark.parametrize(
@@ -79,6 +79,6 @@ def test_entries_in_a_group_writable_directory_are_ignored(directory: Path) -> N
 def test_invalid_entry_is_skipped(directory: Path, content: bytes) -> None:
     (directory / "guard-0.json").write_bytes(content)
     (directory / "guard-1.json").mkdir()
-    assert running([directory]) == []
+    assert running_guards([directory]) == []
     remove_stale_entries([directory])
     assert (directory / "guard-0.json").exists()

@@ -23,7 +23,7 @@ from procguard.errors import GuardError, StateError, UsageError
 from procguard.guard.control import server as control_server
 from procguard.guard.control.client import ControlClient
 from procguard.guard.control.protocol import REQUEST_BYTES_MAX
-from procguard.guard.control.registry import running
+from procguard.guard.control.registry import running_guards
 from procguard.guard.control.server import CONNECTIONS_MAX, REQUEST_INTERVAL_S, ControlServer
 from procguard.guard.control.socket_file import listener_pid
 from tests.guard.fake_guard import DEADLINE_S, FakeCommands, fake_guard, worker
@@ -44,14 +44,14 @@ def test_socket_and_registry_entry_exist_only_while_the_server_runs(directory: P
     run = directory / "run"
     with fake_guard(directory, config=directory / "g.yaml", folders=[run]) as (server, _):
         assert server.path == directory / "s.json.sock"
-        (entry,) = running([run])
+        (entry,) = running_guards([run])
         assert (entry.pid, entry.socket, entry.config) == (
             os.getpid(),
             str(server.path),
             str(directory / "g.yaml"),
         )
         assert entry.state_file == str(directory / "s.json")
-    assert running([run]) == []
+    assert running_guards([run]) == []
     assert list(run.iterdir()) == []
     assert not server.path.exists()
 
@@ -76,7 +76,7 @@ def test_socket_and_entry_of_a_killed_guard_are_replaced(directory: Path) -> Non
     killed._listener.close()
     assert (directory / "s.json.sock").exists()
     assert list((directory / "run").iterdir())
-    assert running([directory / "run"]) == []
+    assert running_guards([directory / "run"]) == []
     with (
         fake_guard(directory, folders=[directory / "run"]) as (server, _),
         ControlClient(server.path) as client,
@@ -88,15 +88,15 @@ def test_socket_and_entry_of_a_killed_guard_are_replaced(directory: Path) -> Non
 
 def test_deleted_socket_and_entry_are_recreated(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = directory / "run"
-    monkeypatch.setattr(control_server, "UPKEEP_S", 0.02)
+    monkeypatch.setattr(control_server, "FILE_CHECK_INTERVAL_S", 0.02)
     with fake_guard(directory, folders=[run]) as (server, _):
         server.path.unlink()
         for path in run.iterdir():
             path.unlink()
-        until(lambda: listener_pid(server.path) is not None and running([run]), "socket and entry")
+        until(lambda: listener_pid(server.path) is not None and running_guards([run]), "socket and entry")
         with ControlClient(server.path) as client:
             assert client.ask("status")["guard"]["pid"] == 4242
-        assert len(running([run])) == 1
+        assert len(running_guards([run])) == 1
     assert not server.path.exists()
 
 
@@ -298,7 +298,7 @@ def test_client_that_never_reads_is_evicted_at_the_connection_limit(harness: Har
     harness.commands.workers = [worker("w" * 10_000) for _ in range(50)]
     for silent in harness.clients(CONNECTIONS_MAX):
         silent.send(STATUS)
-    until(lambda: len(harness.server._waiting) == CONNECTIONS_MAX, "all answers")
+    until(lambda: len(harness.server._idle_connections) == CONNECTIONS_MAX, "all answers")
     assert harness.client().request(TASKS)["ok"] is True
 
 
@@ -307,7 +307,7 @@ def test_client_with_a_running_request_is_never_evicted(harness: Harness) -> Non
     harness.commands.slow = {"stop"}
     for client in clients:
         client.send(STOP)
-    until(lambda: not harness.server._waiting, "all requests are running")
+    until(lambda: not harness.server._idle_connections, "all requests are running")
     answer = harness.client().answer()
     assert answer["error"] == f"the guard is busy with {CONNECTIONS_MAX} requests; try again later"
     harness.commands.release.set()

@@ -15,13 +15,13 @@ import pytest
 from procguard.errors import StateError
 from procguard.guard.control.socket_file import (
     PATH_BYTES_MAX,
-    claim,
+    candidate_socket_paths,
     is_private,
+    listen_at,
     listener_pid,
     make_private,
     open_listener,
     peer_of,
-    socket_places,
 )
 
 
@@ -35,17 +35,17 @@ def short_dir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def test_only_the_owner_may_connect(short_dir: Path) -> None:
-    with closing(claim(short_dir / "s.sock")):
+    with closing(listen_at(short_dir / "s.sock")):
         assert stat.S_IMODE(os.stat(short_dir / "s.sock").st_mode) == 0o600
         assert listener_pid(short_dir / "s.sock") == os.getpid()
 
 
 def test_a_dead_guards_socket_is_replaced(short_dir: Path) -> None:
     path = short_dir / "s.sock"
-    claim(path).close()
+    listen_at(path).close()
     assert path.exists()
     assert listener_pid(path) is None
-    with closing(claim(path)) as listener, socket.socket(socket.AF_UNIX) as client:
+    with closing(listen_at(path)) as listener, socket.socket(socket.AF_UNIX) as client:
         client.connect(str(path))
         accepted, _ = listener.accept()
         with accepted:
@@ -54,16 +54,16 @@ def test_a_dead_guards_socket_is_replaced(short_dir: Path) -> None:
 
 def test_running_guards_socket_is_not_replaced(short_dir: Path) -> None:
     path = short_dir / "s.sock"
-    with closing(claim(path)):
+    with closing(listen_at(path)):
         inode = path.stat().st_ino
         with pytest.raises(StateError, match=rf"already listening at .* \(pid {os.getpid()}\)"):
-            claim(path)
+            listen_at(path)
         assert path.stat().st_ino == inode
 
 
 def test_a_socket_with_a_full_backlog_is_not_replaced(short_dir: Path) -> None:
     path = short_dir / "s.sock"
-    with closing(claim(path)) as listener:
+    with closing(listen_at(path)) as listener:
         listener.listen(0)
         clients = []
         try:
@@ -76,7 +76,7 @@ def test_a_socket_with_a_full_backlog_is_not_replaced(short_dir: Path) -> None:
                 except BlockingIOError:
                     break
             with pytest.raises(StateError, match="already"):
-                claim(path)
+                listen_at(path)
         finally:
             for client in clients:
                 client.close()
@@ -86,20 +86,20 @@ def test_file_that_is_not_a_socket_is_kept(short_dir: Path) -> None:
     path = short_dir / "s.sock"
     path.write_text("precious")
     with pytest.raises(StateError, match="not a socket"):
-        claim(path)
+        listen_at(path)
     assert path.read_text() == "precious"
 
 
 def test_only_one_of_several_concurrent_attempts_to_bind_the_socket_succeeds(short_dir: Path) -> None:
     path = short_dir / "s.sock"
-    claim(path).close()
+    listen_at(path).close()
     listeners, refusals = [], []
     together = threading.Barrier(8)
 
     def start() -> None:
         together.wait()
         try:
-            listeners.append(claim(path))
+            listeners.append(listen_at(path))
         except StateError as error:
             refusals.append(error)
 
@@ -116,7 +116,7 @@ def test_only_one_of_several_concurrent_attempts_to_bind_the_socket_succeeds(sho
 def test_socket_is_created_next_to_the_state_file(short_dir: Path) -> None:
     (short_dir / "link").symlink_to(short_dir)
     assert (
-        socket_places(short_dir / "link" / "state.json", [])[0]
+        candidate_socket_paths(short_dir / "link" / "state.json", [])[0]
         == Path(os.path.realpath(short_dir)) / "state.json.sock"
     )
     listener, path = open_listener(short_dir / "state.json", [])
@@ -130,7 +130,7 @@ def test_a_socket_path_that_is_too_long_falls_back_to_the_runtime_directory(shor
     listener, path = open_listener(deep / "s.json", [short_dir / "run"])
     with closing(listener):
         assert path.parent == short_dir / "run"
-        assert [path] == socket_places(deep / "s.json", [short_dir / "run"])
+        assert [path] == candidate_socket_paths(deep / "s.json", [short_dir / "run"])
         assert listener_pid(path) == os.getpid()
     with pytest.raises(StateError, match=r"every path is longer than 107 bytes.*PROCGUARD_RUNTIME_DIR"):
         open_listener(deep / "s.json", [])

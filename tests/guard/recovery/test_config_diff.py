@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from procguard.guard.recovery.config_diff import Change, change_between, keys_that_differ
+from procguard.guard.recovery.config_diff import WorkerChanges, changed_keys, diff_workers
 
 WORKERS = st.dictionaries(st.sampled_from("abcdef"), st.integers(0, 2))
 SOME = st.sets(st.sampled_from("abcdef"))
@@ -15,7 +15,7 @@ def test_workers_are_classified_as_started_restarted_stopped_or_unchanged() -> N
     before = {"same": 1, "down": 1, "changed": 1, "changed while down": 1, "gone": 1, "old": 1}
     after = {"new": 1, "same": 1, "down": 1, "changed": 2, "changed while down": 2, "old": 1}
     running = {"same", "changed", "gone", "old"}
-    assert change_between(before, after, running=running, outdated=["old"]) == Change(
+    assert diff_workers(before, after, running=running, outdated=["old"]) == WorkerChanges(
         started=("new", "changed while down"),
         restarted=("changed", "old"),
         stopped=("gone",),
@@ -27,7 +27,7 @@ def test_workers_are_classified_as_started_restarted_stopped_or_unchanged() -> N
 def test_each_worker_is_in_exactly_one_category(
     before: dict[str, int], after: dict[str, int], running: set[str], outdated: set[str]
 ) -> None:
-    change = change_between(before, after, running=running, outdated=outdated)
+    change = diff_workers(before, after, running=running, outdated=outdated)
     listed = [worker_id for ids in change for worker_id in ids]
     assert sorted(listed) == sorted({*before, *after})
     assert set(change.stopped) == before.keys() - after.keys()
@@ -38,11 +38,11 @@ def test_each_worker_is_in_exactly_one_category(
 
 @given(workers=WORKERS, running=SOME)
 def test_identical_configuration_changes_nothing(workers: dict[str, int], running: set[str]) -> None:
-    assert change_between(workers, dict(workers), running=running) == Change(unchanged=tuple(workers))
+    assert diff_workers(workers, dict(workers), running=running) == WorkerChanges(unchanged=tuple(workers))
 
 
 def test_differing_keys_are_returned_as_dotted_paths() -> None:
     before = {"a": {"b": 1, "c": {"d": 1}}, "e": 1, "gone": 1}
     after = {"a": {"b": 1, "c": {"d": 2}}, "e": 1, "new": {"x": 1}}
-    assert list(keys_that_differ(before, after)) == ["a.c.d", "gone", "new"]
-    assert not list(keys_that_differ(before, before))
+    assert list(changed_keys(before, after)) == ["a.c.d", "gone", "new"]
+    assert not list(changed_keys(before, before))

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from procguard.guard.recovery.plan import longest_stop, stop_order
+from procguard.guard.recovery.plan import max_stop_duration, stop_order
 from procguard.process.exits import WorkerState
 from tests.guard.recovery.world import Guard, World, by_id, worker
 
@@ -30,8 +30,8 @@ def test_stop_order_respects_indirect_dependencies_through_workers_that_keep_run
 
 def test_longest_stop_time_is_the_sum_along_the_slowest_dependency_chain():
     depends_on = {"a": ["b"], "b": ["c"], "d": ["c"]}
-    assert longest_stop({"c": 1, "b": 2, "a": 4, "d": 5, "e": 6}, depends_on) == 7
-    assert longest_stop({}, depends_on) == 0
+    assert max_stop_duration({"c": 1, "b": 2, "a": 4, "d": 5, "e": 6}, depends_on) == 7
+    assert max_stop_duration({}, depends_on) == 0
 
 
 @pytest.mark.parametrize("trigger", ["shutdown", "stop", "restart"])

@@ -952,7 +952,7 @@ def test_shutdown_before_adoption_does_not_hide_later_failures(machine: Machine)
 
 def join_background_threads(guard: Guard) -> None:
     """Wait for the handler's background threads."""
-    for thread in tuple(guard.failures._background):
+    for thread in tuple(guard.failures._background_threads):
         thread.join(30.0)
 
 
@@ -974,7 +974,7 @@ def test_finished_worker_runs_again_only_after_a_graceful_shutdown(machine: Mach
 
 def test_worker_restarted_by_an_operator_is_not_marked_finished(machine: Machine) -> None:
     guard = machine.running(**NO_STOP_ALL)
-    with guard.failures._desired._starting:  # Holding this lock delays recording the worker as finished.
+    with guard.failures._desired._start_lock:  # Holding this lock delays recording the worker as finished.
         machine.world.end("c", WorkerState.FINISHED)
         guard.failures.worker_finished("c")
         assert guard.failures.start(["c"]) == {"c": True}
@@ -1005,7 +1005,7 @@ def test_stale_clean_exit_is_not_recorded_after_a_later_failure(machine: Machine
     It must not be marked as finished.
     """
     guard = machine.running()
-    with guard.failures._desired._starting:
+    with guard.failures._desired._start_lock:
         machine.world.end("c", WorkerState.FINISHED)
         guard.failures.worker_finished("c")
         guard.failures.start(["c"])
@@ -1021,7 +1021,7 @@ def test_close_waits_for_pending_records_and_ignores_later_ones(machine: Machine
     """
     guard = machine.running()
     closing = threading.Thread(target=guard.failures.close, daemon=True)
-    with guard.failures._desired._starting:
+    with guard.failures._desired._start_lock:
         machine.world.end("b", WorkerState.FINISHED)
         guard.failures.worker_finished("b")
         closing.start()
@@ -1044,10 +1044,10 @@ def test_remote_workers_that_reconnect_together_are_handled_in_one_batch(machine
         for worker_id in ABC:
             machine.world.reconnect(worker_id)
             guard.failures.worker_returned(worker_id)
-        (thread,) = [each for each in guard.failures._background if each.is_alive()]
+        (thread,) = [each for each in guard.failures._background_threads if each.is_alive()]
     thread.join(30.0)
     assert set(machine.world.living) == set(ABC)
-    assert not guard.failures._returned
+    assert not guard.failures._reconnected
 
 
 def test_scheduled_start_time_is_cleared_after_the_delayed_start(machine: Machine) -> None:

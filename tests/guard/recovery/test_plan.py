@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.guard.recovery import plan
-from procguard.guard.recovery.plan import Journal, Rules, Step, WorkerView, start_order
+from procguard.guard.recovery.plan import Journal, RecoveryPolicy, Step, WorkerView, start_order
 from procguard.guard.recovery.tasks import Task, TaskTable
 from procguard.process.exits import WorkerState
 
@@ -24,7 +24,7 @@ def table(**owners: str) -> TaskTable:
 def journal_for(
     views: dict[str, WorkerView], *failed: str, tasks: TaskTable | None = None, **rules: bool
 ) -> Journal:
-    return plan.new_journal(1, failed, views, tasks or TaskTable(), Rules(**rules))
+    return plan.new_journal(1, failed, views, tasks or TaskTable(), RecoveryPolicy(**rules))
 
 
 @pytest.mark.parametrize(
@@ -36,13 +36,13 @@ def journal_for(
         (WorkerView(WorkerState.STOPPED, wanted=True), True),
         (WorkerView(WorkerState.FAILED, wanted=True), True),
         (WorkerView(WorkerState.FINISHED, wanted=True), False),
-        (WorkerView(WorkerState.FINISHED, wanted=True, runs_always=True), True),
+        (WorkerView(WorkerState.FINISHED, wanted=True, restart_always=True), True),
         (WorkerView(WorkerState.RUNNING, wanted=False), False),
-        (WorkerView(WorkerState.RUNNING, wanted=True, out=True), False),
+        (WorkerView(WorkerState.RUNNING, wanted=True, stays_stopped=True), False),
     ],
 )
 def test_whether_a_worker_should_run_depends_on_its_state(view: WorkerView, runs: bool) -> None:
-    assert view.to_run is runs
+    assert view.should_run is runs
 
 
 def test_workers_to_stop_depend_on_stop_all_and_task_reassignment() -> None:
@@ -61,7 +61,9 @@ def test_workers_to_stop_depend_on_stop_all_and_task_reassignment() -> None:
 def test_checkpoint_ready_and_resume_steps_are_planned_only_if_enabled() -> None:
     views = {"a": DEAD}
     assert journal_for(views, "a").steps == (Step.STOP, Step.RESTART)
-    full = plan.new_journal(1, ["a"], views, TaskTable(), Rules(), saves=True, ready=True)
+    full = plan.new_journal(
+        1, ["a"], views, TaskTable(), RecoveryPolicy(), with_checkpoint=True, wait_until_ready=True
+    )
     assert full.steps == (Step.CHECKPOINT, Step.STOP, Step.RESTART, Step.READY, Step.RESUME)
     assert (full.step, plan.next_step(full).step) == (Step.CHECKPOINT, Step.STOP)
     done = full
@@ -88,14 +90,14 @@ def test_second_recovery_attempt_does_not_count_restarts_twice() -> None:
     first = decided(journal_for(views, "a"), views, TaskTable())
     assert set(first.restarts) == {"a"}
     second = decided(plan.next_attempt(first.journal, "why", from_stop_step=True), views, TaskTable())
-    assert (second.restarts, second.due) == ({}, {"a": 100.0, "b": 100.0})
-    rewound = plan.back_to_stop(first.journal, ["b"], views, TaskTable())
+    assert (second.restarts, second.start_times) == ({}, {"a": 100.0, "b": 100.0})
+    rewound = plan.rewind_to_stop_step(first.journal, ["b"], views, TaskTable())
     assert set(decided(rewound, views, TaskTable()).restarts) == {"b"}
 
 
 def test_recovery_does_not_reschedule_a_start_that_is_already_scheduled() -> None:
     views = {"a": DEAD, "b": WorkerView(WorkerState.WAITING, wanted=True, start_due=130.0)}
-    assert decided(journal_for(views, "a"), views, TaskTable()).due == {"a": 100.0, "b": 130.0}
+    assert decided(journal_for(views, "a"), views, TaskTable()).start_times == {"a": 100.0, "b": 130.0}
 
 
 def test_restart_limit_fails_the_recovery_only_if_the_worker_is_required() -> None:
@@ -119,7 +121,7 @@ def test_tasks_move_only_to_workers_with_takes_tasks() -> None:
     alone = {"a": DEAD, "server": server}
     after = decided(journal_for(alone, "a", stop_all=False, reassign=True), alone, table(t1="a"))
     assert after.moves == ()
-    assert "a" in after.due, "no worker can take the task, so a restarts"
+    assert "a" in after.start_times, "no worker can take the task, so a restarts"
 
 
 # --- start order

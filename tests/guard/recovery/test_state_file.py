@@ -20,7 +20,7 @@ from procguard.guard.recovery.state_file import (
     PermanentFailure,
     StateFile,
     WorkerRecord,
-    encoded,
+    serialize,
 )
 from procguard.guard.recovery.tasks import Move, Task
 from procguard.process.restart_policy import RestartHistory
@@ -56,9 +56,9 @@ class Read:
     def __init__(self, path: Path) -> None:
         self.renamed_to: list[Path] = []
         self.problems: list[str] = []
-        self.document = StateFile(path).read(self.on_broken)
+        self.document = StateFile(path).read(self.on_corrupt)
 
-    def on_broken(self, aside: Path, wrong: str) -> None:
+    def on_corrupt(self, aside: Path, wrong: str) -> None:
         self.renamed_to.append(aside)
         self.problems.append(wrong)
 
@@ -69,7 +69,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_document_round_trips(path: Path) -> None:
-    StateFile(path).write(encoded(FULL), durable=True)
+    StateFile(path).write(serialize(FULL), durable=True)
     assert Read(path).document == FULL
     assert path.stat().st_mode & 0o777 == 0o600
     assert os.listdir(path.parent) == [path.name]
@@ -81,7 +81,7 @@ def test_missing_file_reads_as_none(path: Path) -> None:
 
 BROKEN = {
     "empty": b"",
-    "truncated": encoded(FULL)[:-200],
+    "truncated": serialize(FULL)[:-200],
     "not text": b"\x00\xff\xfe\x80",
     "not an object": b"17",
     "no version": b"{}",
@@ -93,8 +93,8 @@ BROKEN = {
     "a task in two places": b'{"version": 1, "tasks": {"t": {"worker_id": "a"}}, "task_queue": ["t"]}',
     "an unqueued task without an owner": b'{"version": 1, "tasks": {"t": {}}}',
     "an unknown task in the queue": b'{"version": 1, "task_queue": ["t"]}',
-    "an unknown step": encoded(FULL).replace(b'"checkpoint"', b'"check"'),
-    "a step beyond the last": encoded(FULL).replace(b'"at": 1,', b'"at": 9,'),
+    "an unknown step": serialize(FULL).replace(b'"checkpoint"', b'"check"'),
+    "a step beyond the last": serialize(FULL).replace(b'"at": 1,', b'"at": 9,'),
 }
 
 
@@ -141,14 +141,14 @@ def test_a_file_from_a_newer_version_is_rejected_and_kept(path: Path) -> None:
 
 def test_a_failed_write_keeps_the_previous_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = StateFile(path)
-    file.write(encoded(FULL), durable=False)
+    file.write(serialize(FULL), durable=False)
 
     def full(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(StateError, match=r"cannot be written \(No space left on device\); state_file"):
-        file.write(encoded(Document()), durable=False)
+        file.write(serialize(Document()), durable=False)
     monkeypatch.undo()
     assert Read(path).document == FULL
 
@@ -176,7 +176,7 @@ def test_uncreatable_directory_is_reported(tmp_path: Path) -> None:
 
 def test_write_follows_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "target")
-    StateFile(tmp_path / "link").write(encoded(FULL), durable=False)
+    StateFile(tmp_path / "link").write(serialize(FULL), durable=False)
     assert (tmp_path / "link").is_symlink()
     assert Read(tmp_path / "target").document == FULL
 
@@ -187,7 +187,7 @@ def test_only_one_guard_can_hold_the_lock(path: Path) -> None:
     first.lock()
     with pytest.raises(StateError, match=rf"in use by another guard \(pid {os.getpid()}\)"):
         second.lock()
-    first.write(encoded(FULL), durable=False)  # The lock survives replacement of the file.
+    first.write(serialize(FULL), durable=False)  # The lock survives replacement of the file.
     with pytest.raises(StateError, match="in use"):
         second.lock()
     first.close()

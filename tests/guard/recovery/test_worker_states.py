@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from procguard.guard.recovery.plan import LIVING
+from procguard.guard.recovery.plan import ALIVE_STATES
 from procguard.guard.recovery.workers import Workers
 from procguard.process.events import WorkerStatus
 from procguard.process.exits import WorkerState
@@ -23,7 +23,7 @@ def combined_state(state: WorkerState, health: HealthStatus) -> WorkerState:
     workers = Workers(
         manager, unused, unused, config_of=unused, environment_of=unused, health_of={"a": health}.__getitem__
     )
-    assert workers.pids() == {"a": 7 if state in LIVING else None}
+    assert workers.pids() == {"a": 7 if state in ALIVE_STATES else None}
     return workers.states()["a"]
 
 

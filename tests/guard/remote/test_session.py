@@ -118,7 +118,7 @@ def test_heartbeat_timeout_marks_the_remote_worker_as_failed() -> None:
     assert remote.next_deadline() == 10.0
     assert remote.time_passed(10.0) == (
         HealthChanged("w", HealthStatus.UNKNOWN, (TIMEOUT_TEXT,)),
-        WorkerFailed("w", 7, TIMEOUT_TEXT, hung=True, at=0.0, silent=True),
+        WorkerFailed("w", 7, TIMEOUT_TEXT, hung=True, at=0.0, launcher_lost=True),
     )
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
     assert remote.time_passed(1000.0) == ()
@@ -138,7 +138,9 @@ def test_guard_that_reaches_no_agent_defers_failures_until_another_agent_reconne
     remote.isolation_ended(60.0)
     remote.isolation_ended(65.0)
     assert remote.time_passed(69.9) == ()
-    assert remote.time_passed(70.0) == (WorkerFailed("w", 7, TIMEOUT_TEXT, hung=True, at=0.0, silent=True),)
+    assert remote.time_passed(70.0) == (
+        WorkerFailed("w", 7, TIMEOUT_TEXT, hung=True, at=0.0, launcher_lost=True),
+    )
     remote.isolation_ended(75.0)
     assert remote.next_deadline() == inf
 
@@ -196,8 +198,8 @@ def test_commands_for_a_lost_agent_do_not_accumulate() -> None:
     for _ in range(3):
         _, stopped = remote.command(STOP)
         _, started = remote.command(START)
-        assert stopped == (CommandDone("w", remote._number - 1, False, TIMEOUT_TEXT),)
-        assert started == (CommandDone("w", remote._number, True),)
+        assert stopped == (CommandDone("w", remote._last_number - 1, False, TIMEOUT_TEXT),)
+        assert started == (CommandDone("w", remote._last_number, True),)
     assert remote.command(SIGNAL)[1] == (CommandDone("w", 7, False, TIMEOUT_TEXT),)
     assert [(c.number, c.verb) for c in remote.commands_after(0)] == [
         (5, CommandVerb.STOP),

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from procguard.lighthouse.health.attribution import Fault, attribute, smallest_cover
-from procguard.lighthouse.health.probes import reliable
+from procguard.lighthouse.health.probes import confirmed_failures
 from procguard.lighthouse.health.stragglers import find_stragglers, worth_evicting
 from procguard.wire.messages import Failure, StepReport
 
@@ -85,8 +85,8 @@ def test_in_a_large_job_the_isolated_replicas_are_blamed_for_the_failed_links():
 
 def test_a_single_probe_failure_in_one_direction_counts_only_if_it_repeats():
     lone = frozenset({("a", "b")})
-    assert reliable(lone, frozenset()) == frozenset()
-    assert reliable(lone, lone) == lone
+    assert confirmed_failures(lone, frozenset()) == frozenset()
+    assert confirmed_failures(lone, lone) == lone
 
 
 def test_a_straggler_is_reported_with_its_slowdown_and_the_fraction_of_step_time_lost():

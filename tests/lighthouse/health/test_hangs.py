@@ -132,7 +132,7 @@ def test_a_hung_replica_is_evicted_if_it_blocks_a_replica_that_waits_to_join(nam
 
 def test_a_drained_replica_stops_waiting_for_a_hung_peer_in_its_first_step():
     job = AutoJob("ab", steps=0)
-    job.core.members.stop_wanted(job.core.members.jobs["train"].members["a"], StopScope.GROUP)
+    job.core.members.schedule_stop(job.core.members.jobs["train"].members["a"], StopScope.GROUP)
     job.hang("b", 5)
     assert not [message for message in job.trainer("a").inbox if isinstance(message, Abort)]
     job.advance(2.0)

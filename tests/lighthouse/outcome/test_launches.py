@@ -283,7 +283,7 @@ def test_a_lagging_replica_may_repeat_the_last_steps_only_if_it_was_once_up_to_d
 def test_a_job_is_finished_not_stopped_if_its_replica_exits_without_receiving_a_drain():
     job = job_without_b()
     member = job.core.members.jobs[JOB].members["a"]
-    job.core.members.stop_wanted(member, StopScope.GROUP, "requested by ann")
+    job.core.members.schedule_stop(member, StopScope.GROUP, "requested by ann")
     job.finish("a", LeaveReason.UNSTATED)
     assert job.outcome.outcome is JobOutcome.FINISHED
 
@@ -293,9 +293,9 @@ def test_a_peer_at_the_same_step_can_restore_a_replica_only_while_it_requests_a_
     job.start("a", "b")
     job.train("a", "b", until=10)
     member = job.core.members.jobs[JOB].members["a"]
-    assert member.launch.replaceable_below(member) == 10
+    assert member.launch.recoverable_step_bound(member) == 10
     job.request_quorum("b", step=10)
-    assert member.launch.replaceable_below(member) == 11
+    assert member.launch.recoverable_step_bound(member) == 11
 
 
 def test_a_rollback_names_a_replica_that_left_after_an_error():

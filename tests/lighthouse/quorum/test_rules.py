@@ -21,11 +21,11 @@ from procguard.lighthouse.quorum.rules import (
     MemberStatus,
     Waiting,
     decide,
-    formed_by_all,
+    decide_fast_path,
 )
 from procguard.wire.messages import Incarnation, Participant, QuorumClaim, QuorumId, QuorumWaiting, Reason
 
-PLAIN = Conditions(min_replicas=1, settling=False, claimed=False, join_timeout_expired=False)
+PLAIN = Conditions(min_replicas=1, settling=False, is_quorum_restored=False, join_timeout_expired=False)
 
 
 def requesting(
@@ -33,7 +33,7 @@ def requesting(
 ) -> MemberStatus:
     incarnation = Incarnation(1, number)
     request = Participant(name, incarnation, 1, 0, 0, 1, "", shrink_only, 0, b"", ())
-    return MemberStatus(name, incarnation, suspect, request, counted=True)
+    return MemberStatus(name, incarnation, suspect, request, counts_toward_majority=True)
 
 
 def idle(name: str, number: int = 1, *, suspect: bool = False, counted: bool = True) -> MemberStatus:
@@ -175,7 +175,7 @@ class TestShrinkOnly:
 
 class TestAfterARestart:
     SETTLING = replace(PLAIN, settling=True)
-    CLAIMED = replace(PLAIN, claimed=True)
+    CLAIMED = replace(PLAIN, is_quorum_restored=True)
 
     def test_new_members_wait_while_the_lighthouse_is_settling(self) -> None:
         """The lighthouse is settling just after a restart, while previous members may still reconnect."""
@@ -184,7 +184,7 @@ class TestAfterARestart:
 
     def test_previous_members_do_not_wait_while_the_lighthouse_is_settling(self) -> None:
         """The lighthouse is settling just after a restart, while previous members may still reconnect."""
-        conditions = replace(PLAIN, settling=True, claimed=True)
+        conditions = replace(PLAIN, settling=True, is_quorum_restored=True)
         assert names(decide([requesting("a"), requesting("b")], quorum("a", "b"), conditions)) == "ab"
         live = [requesting("a"), requesting("b"), idle("c", suspect=True)]
         outcome = decide(live, quorum("a", "b", "c"), conditions)
@@ -200,7 +200,7 @@ class TestAfterARestart:
 
 
 class TestDuringAStandingQuorum:
-    STANDS = replace(PLAIN, quorum_stands=True)
+    STANDS = replace(PLAIN, is_quorum_in_use=True)
 
     @pytest.mark.parametrize("expired", [False, True])
     @pytest.mark.parametrize("members", [[idle("a"), idle("b")], [idle("a", suspect=True)], []])
@@ -245,7 +245,12 @@ def variants(name: str) -> list[MemberStatus | None]:
 LIVE = st.tuples(*[st.sampled_from(variants(name)) for name in NAMES])
 PREVIOUS = st.none() | st.sets(st.sampled_from(NAMES)).map(lambda chosen: quorum(*sorted(chosen)))
 CONDITIONS = st.builds(
-    Conditions, st.integers(1, 4), st.booleans(), st.booleans(), st.booleans(), quorum_stands=st.just(False)
+    Conditions,
+    st.integers(1, 4),
+    st.booleans(),
+    st.booleans(),
+    st.booleans(),
+    is_quorum_in_use=st.just(False),
 )
 
 
@@ -255,9 +260,11 @@ def test_the_quorum_rules_hold_for_random_member_states(
     statuses: tuple[MemberStatus | None, ...], previous: QuorumClaim | None, conditions: Conditions
 ) -> None:
     live = [status for status in statuses if status is not ABSENT]
-    conditions = replace(conditions, claimed=conditions.claimed and previous is not None)
+    conditions = replace(
+        conditions, is_quorum_restored=conditions.is_quorum_restored and previous is not None
+    )
     outcome = decide(live, previous, conditions)
-    by_all = formed_by_all([None if m.suspect else m.request for m in live], conditions)
+    by_all = decide_fast_path([None if m.suspect else m.request for m in live], conditions)
     assert by_all in (None, outcome), "the fast path disagrees with decide()"
     was_in = set(previous.members) if previous else set()
     incumbents = {m.replica_id for m in live if (m.replica_id, m.incarnation) in was_in}
@@ -266,7 +273,7 @@ def test_the_quorum_rules_hold_for_random_member_states(
     if incumbents and shrinking:
         live = [m for m in live if m.replica_id in incumbents]
         waiting &= incumbents
-    counted = {m.replica_id for m in live if m.counted}
+    counted = {m.replica_id for m in live if m.counts_toward_majority}
     enough_ask = len(waiting) >= conditions.min_replicas and 2 * len(waiting & counted) > len(counted)
 
     if isinstance(outcome, Waiting):
@@ -284,4 +291,4 @@ def test_the_quorum_rules_hold_for_random_member_states(
     assert not left_behind or conditions.join_timeout_expired or incumbents
     assert not outcome.excluded or conditions.join_timeout_expired
     assert incumbents or not conditions.settling
-    assert incumbents or not conditions.claimed or conditions.join_timeout_expired
+    assert incumbents or not conditions.is_quorum_restored or conditions.join_timeout_expired

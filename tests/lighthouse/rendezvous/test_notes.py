@@ -12,7 +12,7 @@ from tests.lighthouse.rendezvous.nodes import Nodes
 
 def write(notes, node, serial, note, topic="a"):
     request = StoreRequest(b"", 1, serial, StoreOperation.SET, (NOTES_PREFIX + topic,), (note,), 0)
-    assert notes.handles(request)
+    assert notes.is_note_request(request)
     return notes.exchange(node, request).values
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.lighthouse.rendezvous.formation import STOP_S
+from procguard.lighthouse.rendezvous.formation import WORKER_STOP_TIMEOUT_S
 from procguard.lighthouse.rendezvous.run import LiveNode, Run
 from procguard.wire.messages import Cause, CauseKind, Incarnation, Rejected, Rejoin
 from procguard.wire.rendezvous_messages import (
@@ -109,7 +109,7 @@ class TestCanceling:
         nodes.expect_round("a", "b", "c")
         nodes.kill("a")
         nodes.request_round("c")
-        nodes.advance(STOP_S - 0.1)
+        nodes.advance(WORKER_STOP_TIMEOUT_S - 0.1)
         nodes.expect_no_round()
         nodes.advance(0.2)
         nodes.expect_round("c")

@@ -25,7 +25,7 @@ def failed(table: HealthTable, now: float) -> list[str]:
 def test_events_of_unknown_workers_are_ignored() -> None:
     table = HealthTable()
     assert table.step("a", Heartbeat(), 0.0) == ()
-    assert table.due() is None
+    assert table.next_deadline() is None
     assert table.tick(1e9) == []
 
 
@@ -35,11 +35,11 @@ def test_each_worker_is_checked_at_its_own_deadline() -> None:
         table.add(worker_id, RULES)
         table.step(worker_id, Started(1), 0.0)
         table.step(worker_id, Heartbeat(), float(at))
-    assert table.due() == 10.0
+    assert table.next_deadline() == 10.0
     assert failed(table, 9.9) == []
     assert failed(table, 11.5) == ["a", "b"]
     assert failed(table, 100.0) == ["c"]
-    assert table.due() is None
+    assert table.next_deadline() is None
 
 
 def test_removed_worker_has_no_deadline() -> None:

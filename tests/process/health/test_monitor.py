@@ -545,7 +545,7 @@ def test_reused_pidfd_number_does_not_fail_a_worker() -> None:
         pidfd = recorder.monitor._workers._workers["w"].pidfd
         assert pidfd is not None
         with recorder.monitor._workers._lock:
-            recorder.monitor._workers._pidfd_ended(pidfd)
+            recorder.monitor._workers._on_pidfd_ready(pidfd)
         assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
 
 

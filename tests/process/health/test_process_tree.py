@@ -7,7 +7,7 @@ import signal
 import sys
 from pathlib import Path
 
-from procguard.process.health.monitor_settings import MEMORY_BYTES
+from procguard.process.health.monitor_settings import PHYSICAL_MEMORY_BYTES
 from procguard.process.health.process_tree import ProcessTree, descendants, owner_of
 from tests.guard.programs import SPIN, WAIT, no_descriptor_left, process, state_letter_of, until
 
@@ -28,7 +28,7 @@ def test_cpu_time_and_memory_of_a_single_process_are_measured() -> None:
         assert cpu_s(waiting) <= before + 0.02
         usage = waiting.root_usage()
         assert usage is not None
-        assert 1 << 20 < usage.memory_bytes < MEMORY_BYTES
+        assert 1 << 20 < usage.memory_bytes < PHYSICAL_MEMORY_BYTES
         spinning.close()
         waiting.close()
         waiting.close()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.process.health.reports import FailureReports, machine
+from procguard.process.health.reports import FailureReports, host_load_and_memory
 
 
 def test_a_report_is_a_json_file(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_invalid_report_file_is_ignored(content: str, tmp_path: Path) -> None:
 
 
 def test_machine_info_includes_memory_and_is_serializable() -> None:
-    seen = machine()
+    seen = host_load_and_memory()
     assert seen is not None
     assert 0 < seen["memory_available_bytes"] <= seen["memory_bytes"]
     json.dumps(seen)
@@ -100,13 +100,13 @@ def test_failures_are_listed_newest_first_and_found_by_their_id(tmp_path: Path) 
         reports.add(worker_id, float(at), {"status": "failed", "text": f"no. {at}", "stderr": "x"})
     (tmp_path / "99990101T000000.000000Z-x.json").write_text("not ours")
     for _ in range(2):  # The second iteration reads from the cache.
-        listed = reports.listed(10)
+        listed = reports.latest_summaries(10)
         assert [(one["worker_id"], one["text"]) for one in listed] == [
             ("a", "no. 2"),
             ("b", "no. 1"),
             ("a", "no. 0"),
         ]
-    assert reports.listed(1) == listed[:1]
+    assert reports.latest_summaries(1) == listed[:1]
     assert "stderr" not in listed[0]
     found = reports.find(listed[1]["id"])
     assert found is not None
@@ -116,7 +116,7 @@ def test_failures_are_listed_newest_first_and_found_by_their_id(tmp_path: Path) 
 def test_report_id_cannot_escape_the_directory(tmp_path: Path) -> None:
     (tmp_path / "secret.json").write_text('{"key": 1}')
     reports = FailureReports(tmp_path / "failures")
-    assert reports.listed(10) == []
+    assert reports.latest_summaries(10) == []
     reports.add("w", 1.0, {})
     for wrong in (
         "../secret",
@@ -125,7 +125,7 @@ def test_report_id_cannot_escape_the_directory(tmp_path: Path) -> None:
         ".",
         "w",
         "\0",
-        "a/../" + reports.listed(1)[0]["id"],
+        "a/../" + reports.latest_summaries(1)[0]["id"],
     ):
         assert reports.find(wrong) is None
 
@@ -134,5 +134,5 @@ def test_without_a_directory_each_workers_latest_report_is_listed() -> None:
     reports = FailureReports(None)
     reports.add("w", 1.0, {})
     reports.add("v", 2.0, {"text": "why"})
-    assert [one["worker_id"] for one in reports.listed(10)] == ["v", "w"]
-    assert (reports.find(reports.listed(1)[0]["id"]) or {})["text"] == "why"
+    assert [one["worker_id"] for one in reports.latest_summaries(10)] == ["v", "w"]
+    assert (reports.find(reports.latest_summaries(1)[0]["id"]) or {})["text"] == "why"

@@ -73,7 +73,7 @@ class SimulatedWorker:
         """Advance the clock through each deadline while the process works at the given rates."""
         end = self.now + span_s
         while self.now < end:
-            due = self.health.due()
+            due = self.health.next_deadline()
             assert due is None or due > self.now, (
                 "a deadline that is due again immediately would make the monitor spin"
             )
@@ -127,7 +127,7 @@ class SimulatedWorker:
 def test_worker_that_never_started_has_unknown_status() -> None:
     worker = SimulatedWorker(started=False)
     assert worker.status is HealthStatus.UNKNOWN
-    assert worker.health.due() is None
+    assert worker.health.next_deadline() is None
 
 
 def test_worker_without_a_readiness_check_is_healthy_immediately() -> None:
@@ -147,7 +147,7 @@ def test_exit_determines_the_health_status(ended: Ended, status: HealthStatus, c
     worker = SimulatedWorker().send(ended)
     assert worker.status is status
     assert worker.causes == causes
-    assert worker.health.due() is None
+    assert worker.health.next_deadline() is None
 
 
 def test_worker_fails_only_once_per_run() -> None:
@@ -381,7 +381,7 @@ def test_worker_that_cannot_be_sampled_is_not_idle() -> None:
     worker.root = Usage(0.0, 0)
     health, now = worker.health, worker.now
     for _ in range(100):
-        now = health.due() or now
+        now = health.next_deadline() or now
         effects = health.step(Tick(), now)
         assert effects == (Sample(),)
         assert health.step(Sampled(None), now) == ()
@@ -401,7 +401,7 @@ SERVER = Rules(idle_fails=False, url=URL, start_period_s=30.0)
 
 def tick_if_due(worker: SimulatedWorker) -> SimulatedWorker:
     """Send a Tick if a deadline is due, as the monitor loop does."""
-    return worker.send(Tick()) if (worker.health.due() or 0.0) <= worker.now else worker
+    return worker.send(Tick()) if (worker.health.next_deadline() or 0.0) <= worker.now else worker
 
 
 def test_worker_is_starting_until_a_url_check_succeeds_or_the_start_period_ends() -> None:
@@ -546,11 +546,11 @@ def test_progress_reports_renew_and_pause_the_heartbeat_timeout_but_do_not_start
     health = WorkerHealth(NO_IDLE_DETECTION)
     health.step(Started(1), 0.0)
     health.step(Reported(1, Report(1, step=1)), 1.0)
-    assert health.due() is None
+    assert health.next_deadline() is None
     health.step(Heartbeat(), 2.0)
     health.step(Reported(1, Report(1, step=2)), 5.0)
-    assert health.due() == 15.0
+    assert health.next_deadline() == 15.0
     health.step(Reported(2, Report(2, paused=1, is_state=True)), 6.0)
-    assert health.due() is None
+    assert health.next_deadline() is None
     health.step(Reported(2, Report(2, is_state=True)), 100.0)
-    assert health.due() == 110.0
+    assert health.next_deadline() == 110.0

@@ -85,10 +85,10 @@ class Walk:
                 self.send(self.rng.choice(STARTS_AND_ENDS if kind < 0.55 else OTHER_EVENTS)(self.rng))
 
     def _pass_time(self) -> None:
-        due = self.health.due()
+        due = self.health.next_deadline()
         self.now += self.rng.random() if due is None else max(due - self.now, 0.0)
         self.send(Tick())
-        after = self.health.due()
+        after = self.health.next_deadline()
         assert after is None or after > self.now, (
             "a deadline that is due again immediately would make the monitor spin"
         )

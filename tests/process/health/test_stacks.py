@@ -12,7 +12,7 @@ from procguard.client.stack_dumps import STACK_SIGNAL
 from procguard.process.health import stacks
 from procguard.process.health.process_tree import descendants
 from procguard.process.health.stacks import take_stacks, threads
-from procguard.system.proc import catches
+from procguard.system.proc import signal_in_mask
 from tests.guard.programs import WAIT, process, state_letter_of, until
 
 HANGS = """
@@ -42,7 +42,7 @@ def test_stacks_are_collected_through_a_registered_faulthandler_signal(tmp_path:
     with process(HANGS.format(signal=STACK_SIGNAL), output=log) as worker:
         until(lambda: "hanging" in log.read_text())
         taken = take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)])
-        assert taken.by == "faulthandler"
+        assert taken.tool_or_error == "faulthandler"
         assert "the_place_where_it_hangs" in taken.text
         assert "hanging" not in taken.text
         assert worker.poll() is None
@@ -56,12 +56,12 @@ def test_stack_dump_signal_is_not_sent_to_a_worker_that_has_no_handler_for_it(
         until(lambda: state_letter_of(worker.pid) == "S")
         taken = take_stacks(worker.pid, [(worker.pid, number)])
         assert (taken.text, worker.poll()) == ("", None)
-        assert f"process {worker.pid} wrote no stack trace after signal {number}" in taken.by
+        assert f"process {worker.pid} wrote no stack trace after signal {number}" in taken.tool_or_error
 
 
 def test_no_stacks_are_collected_if_stderr_is_not_a_regular_file() -> None:
     with process(HANGS.format(signal=STACK_SIGNAL)) as worker:
-        until(lambda: catches(worker.pid, STACK_SIGNAL))
+        until(lambda: signal_in_mask(worker.pid, STACK_SIGNAL))
         assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).text == ""
         assert worker.poll() is None
 
@@ -70,7 +70,7 @@ def test_result_explains_that_py_spy_and_the_signal_handler_are_missing() -> Non
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid)
         assert taken.text == ""
-        assert taken.by.startswith(
+        assert taken.tool_or_error.startswith(
             "py-spy is not installed; the worker did not call procguard.client.stack_dumps"
         )
 
@@ -79,7 +79,7 @@ def test_py_spy_is_preferred_over_faulthandler(tmp_path: Path, monkeypatch: pyte
     fake_py_spy(tmp_path, monkeypatch, 'echo "stacks of $*"')
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid, [(worker.pid, signal.SIGKILL)])
-        assert (taken.by, taken.text) == ("py-spy", f"stacks of dump --pid {worker.pid}\n")
+        assert (taken.tool_or_error, taken.text) == ("py-spy", f"stacks of dump --pid {worker.pid}\n")
 
 
 @pytest.mark.parametrize("command", ["train.py --key SECRET", "-c import os\nSECRET = 1\n"])
@@ -111,8 +111,8 @@ def test_failing_or_hanging_py_spy_falls_back_to_faulthandler(
     log = tmp_path / "err"
     with process(HANGS.format(signal=STACK_SIGNAL), output=log) as worker:
         until(lambda: "hanging" in log.read_text())
-        assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).by == "faulthandler"
-        assert "py-spy could not read its processes" in take_stacks(worker.pid).by
+        assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).tool_or_error == "faulthandler"
+        assert "py-spy could not read its processes" in take_stacks(worker.pid).tool_or_error
 
 
 def test_long_stacks_are_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

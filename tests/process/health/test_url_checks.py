@@ -13,7 +13,7 @@ import pytest
 from procguard.errors import UsageError
 from procguard.process.health.active_checks import UrlCheck
 from procguard.process.health.events import UrlCheckDone, UrlCheckRule, UrlCheckStarted
-from procguard.process.health.url_checks import UrlChecks, ask, checked_url
+from procguard.process.health.url_checks import UrlChecks, check_health, parse_health_url
 from tests.guard.programs import until
 from tests.lighthouse.running import closed_port
 
@@ -74,7 +74,7 @@ def respond_with(text: bytes) -> Callable[[socket.socket, bytes], None]:
 )
 def test_response_determines_the_check_result(text: bytes, good: bool, message: str) -> None:
     with server(respond_with(text)) as url:
-        assert ask(url, 5.0) == (good, message)
+        assert check_health(url, 5.0) == (good, message)
 
 
 def test_request_has_the_path_query_and_host() -> None:
@@ -85,8 +85,8 @@ def test_request_has_the_path_query_and_host() -> None:
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
     with server(note) as url:
-        ask(f"{url}?deep=1#part", 5.0)
-        ask(url.removesuffix("/health"), 5.0)
+        check_health(f"{url}?deep=1#part", 5.0)
+        check_health(url.removesuffix("/health"), 5.0)
     host = url.split("/")[2].encode()
     assert received[0].startswith(b"GET /health?deep=1 HTTP/1.1\r\nHost: " + host + b"\r\n")
     assert received[1].startswith(b"GET / HTTP/1.1\r\n")
@@ -108,18 +108,18 @@ def test_slow_server_cannot_extend_the_timeout(
 ) -> None:
     with server(slow) as url:
         begun = time.monotonic()
-        assert ask(url, 0.2) == (False, "no response within 0.2 s")
+        assert check_health(url, 0.2) == (False, "no response within 0.2 s")
         assert time.monotonic() - begun < 15.0  # The server would continue for 30 s.
 
 
 def test_stalled_tls_handshake_times_out() -> None:
     with server(hold) as url:
-        assert ask(url.replace("http:", "https:"), 0.2) == (False, "no response within 0.2 s")
+        assert check_health(url.replace("http:", "https:"), 0.2) == (False, "no response within 0.2 s")
 
 
 def test_refused_connection_fails_the_check() -> None:
     with closed_port() as port:
-        good, message = ask(f"http://127.0.0.1:{port}/", 1.0)
+        good, message = check_health(f"http://127.0.0.1:{port}/", 1.0)
     assert (good, message) == (False, "Connection refused")
 
 
@@ -132,8 +132,8 @@ def test_refused_connection_fails_the_check() -> None:
 )
 def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(UsageError, match=r"health_check_url: .* is not a valid URL"):
-        checked_url(url)
-    assert not ask(url, 1.0)[0]
+        parse_health_url(url)
+    assert not check_health(url, 1.0)[0]
 
 
 class CheckEvents:

@@ -26,7 +26,7 @@ from procguard.errors import UsageError
 from procguard.transport.base import Frame, HandshakeFailed, Inbound, OneWayFrame, Subscribed, Unsubscribed
 from procguard.transport.zmq import endpoints, sockets
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
-from procguard.transport.zmq.handshakes import Handshakes
+from procguard.transport.zmq.handshakes import HandshakeTracker
 from procguard.transport.zmq.notice_sockets import SOCKETS_COUNT
 from procguard.transport.zmq.sockets import SUBSCRIPTION_BYTES_MAX, WAIT_S_MAX, milliseconds
 from procguard.wire.messages import FRAME_BYTES_MAX
@@ -516,10 +516,10 @@ def monitored(event: zmq.Event, value: int) -> bytes:
 
 
 def test_each_handshake_failure_is_reported_once():
-    handshakes = Handshakes(29510, 29511)
+    handshakes = HandshakeTracker(29510, 29511)
 
     def reported(*events: tuple[zmq.Event, int]) -> list[str]:
-        return [text for text in (handshakes.failure(monitored(*event)) for event in events) if text]
+        return [text for text in (handshakes.on_event(monitored(*event)) for event in events) if text]
 
     accepted, succeeded, ended = (
         zmq.EVENT_ACCEPTED,
@@ -661,7 +661,7 @@ def test_a_shortage_of_file_descriptors_is_reported_once_each_time_it_occurs():
         from procguard.transport.base import DescriptorsLow
         from procguard.transport.zmq import endpoints
         resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
-        endpoints.FILES_INTERVAL_S = 0.0
+        endpoints.FD_CHECK_INTERVAL_S = 0.0
         lighthouse = endpoints.ZmqLighthouseTransport("127.0.0.1", 0)
         def told():
             return [tuple(at) for at in lighthouse.drain(9) if isinstance(at, DescriptorsLow)]

@@ -27,7 +27,7 @@ from procguard.transport.zmq.key_files import (
     read_server,
     revoke_key,
 )
-from procguard.transport.zmq.keys import MEMBER, OPERATOR, Listed, MemberKeys, fingerprint
+from procguard.transport.zmq.keys import MEMBER, OPERATOR, KeyIdentity, MemberKeys, fingerprint
 from tests.keys import Keys
 from tests.permissions import deny_access
 
@@ -45,7 +45,7 @@ def test_key_files_and_directories_are_private_to_their_owner(tmp_path: Path) ->
     before = os.umask(0)
     try:
         keys = Keys(tmp_path / "far" / "keys")
-        add_key(keys.directory, Listed(MEMBER, "c"))
+        add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     finally:
         os.umask(before)
     files = [path for path in keys.directory.rglob("*") if path.is_file()]
@@ -58,8 +58,8 @@ def test_keys_round_trip_through_their_files(keys: Keys) -> None:
     server, member, operator = keys.server, keys.member(), keys.operator
     assert (member.role, member.name, member.server) == (MEMBER, "a", server.public)
     assert (operator.role, operator.name, operator.server) == (OPERATOR, "op", server.public)
-    assert server.allowed.find(member.public) == Listed(MEMBER, "a")
-    assert server.allowed.find(operator.public) == Listed(OPERATOR, "op")
+    assert server.allowed.find(member.public) == KeyIdentity(MEMBER, "a")
+    assert server.allowed.find(operator.public) == KeyIdentity(OPERATOR, "op")
     assert server.allowed.find(server.public) is None
     assert len({server.public, member.public, operator.public, keys.member("b").public}) == 4
     again = MemberKeys.from_text(member.to_text(), "pipe")
@@ -67,7 +67,7 @@ def test_keys_round_trip_through_their_files(keys: Keys) -> None:
 
 
 def test_names_and_fingerprints_are_listed(keys: Keys) -> None:
-    add_key(keys.directory, Listed(MEMBER, "c"))
+    add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     rows = list(listed_keys(keys.directory))
     assert [(listed.role, listed.name) for listed, _ in rows] == [
         ("lighthouse", ""),
@@ -86,9 +86,9 @@ def test_existing_keys_are_never_overwritten(keys: Keys, tmp_path: Path) -> None
     with pytest.raises(UsageError, match="already"):
         make_directory(keys.directory, ["x"], [])
     with pytest.raises(UsageError, match="a: already has a key"):
-        add_key(keys.directory, Listed(MEMBER, "a"))
+        add_key(keys.directory, KeyIdentity(MEMBER, "a"))
     with pytest.raises(UsageError, match="op: already has a key"):
-        add_key(keys.directory, Listed(MEMBER, "op"))
+        add_key(keys.directory, KeyIdentity(MEMBER, "op"))
     assert {path: path.read_bytes() for path in keys.directory.rglob("*") if path.is_file()} == before
     (tmp_path / "empty").mkdir()
     make_directory(tmp_path / "empty", ["x"], [])
@@ -103,11 +103,11 @@ def test_a_new_key_file_is_removed_if_the_allow_list_cannot_be_updated(
 
     monkeypatch.setattr(os, "replace", full)
     with pytest.raises(ConfigError, match="No space left on device"):
-        add_key(keys.directory, Listed(MEMBER, "c"))
+        add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     monkeypatch.undo()
     assert not keys.path("c").exists()
     assert [path.name for path in keys.directory.iterdir() if path.name.startswith(".")] == []
-    assert add_key(keys.directory, Listed(MEMBER, "c")) == keys.path("c")
+    assert add_key(keys.directory, KeyIdentity(MEMBER, "c")) == keys.path("c")
 
 
 def test_a_key_that_could_not_be_written_is_not_left_behind(keys: Keys) -> None:
@@ -117,21 +117,25 @@ def test_a_key_that_could_not_be_written_is_not_left_behind(keys: Keys) -> None:
     )  # like a full disk: files can be created but stay empty
     try:
         with pytest.raises(ConfigError, match="File too large"):
-            add_key(keys.directory, Listed(MEMBER, "c"))
+            add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert not keys.path("c").exists()
-    assert add_key(keys.directory, Listed(MEMBER, "c")) == keys.path("c")
+    assert add_key(keys.directory, KeyIdentity(MEMBER, "c")) == keys.path("c")
 
 
 def test_concurrent_add_key_calls_lose_no_key(keys: Keys) -> None:
     names = [f"m{n}" for n in range(8)]
-    adding = [threading.Thread(target=add_key, args=(keys.directory, Listed(MEMBER, name))) for name in names]
+    adding = [
+        threading.Thread(target=add_key, args=(keys.directory, KeyIdentity(MEMBER, name))) for name in names
+    ]
     for thread in adding:
         thread.start()
     for thread in adding:
         thread.join()
-    assert {Listed(MEMBER, name) for name in names} <= set(read_allowed(keys.directory / "allowed").values())
+    assert {KeyIdentity(MEMBER, name) for name in names} <= set(
+        read_allowed(keys.directory / "allowed").values()
+    )
 
 
 def test_a_duplicate_key_name_is_rejected(tmp_path: Path) -> None:
@@ -152,12 +156,12 @@ def test_the_name_of_a_revoked_key_can_be_reused(keys: Keys) -> None:
     assert not keys.path("a").exists()
     with pytest.raises(UsageError, match="no such key"):
         revoke_key(keys.directory, "a")
-    add_key(keys.directory, Listed(MEMBER, "a"))
+    add_key(keys.directory, KeyIdentity(MEMBER, "a"))
     assert keys.member().public != before
     assert set(read_allowed(keys.directory / "allowed").values()) == {
-        Listed(MEMBER, "a"),
-        Listed(MEMBER, "b"),
-        Listed(OPERATOR, "op"),
+        KeyIdentity(MEMBER, "a"),
+        KeyIdentity(MEMBER, "b"),
+        KeyIdentity(OPERATOR, "op"),
     }
 
 
@@ -301,7 +305,7 @@ def test_find_member_accepts_a_key_file_or_the_key_directory(keys: Keys) -> None
 def test_find_interactive_key_resolves_a_directory_to_its_only_operator_key(keys: Keys) -> None:
     assert find_interactive_key(keys.path("a")) == keys.path("a")
     assert find_interactive_key(keys.directory) == keys.path("op", OPERATOR)
-    second = add_key(keys.directory, Listed(OPERATOR, "ann"))
+    second = add_key(keys.directory, KeyIdentity(OPERATOR, "ann"))
     with pytest.raises(ConfigError, match=r"several operators \(ann, op\)"):
         find_interactive_key(keys.directory)
     for path in (second, keys.path("op", OPERATOR)):
@@ -316,10 +320,10 @@ def test_the_allow_list_is_reloaded_when_it_changes(keys: Keys) -> None:
     allowed = AllowList(keys.directory / "allowed")
     a = keys.member()
     assert allowed.refresh() == ""
-    c = read_member(add_key(keys.directory, Listed(MEMBER, "c")))
+    c = read_member(add_key(keys.directory, KeyIdentity(MEMBER, "c")))
     assert allowed.find(c.public) is None
     assert "1 added (c), 4 keys" in allowed.refresh()
-    assert allowed.find(c.public) == Listed(MEMBER, "c")
+    assert allowed.find(c.public) == KeyIdentity(MEMBER, "c")
     revoke_key(keys.directory, "a")
     assert "1 revoked (a), 3 keys" in allowed.refresh()
     assert allowed.find(a.public) is None

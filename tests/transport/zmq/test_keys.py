@@ -28,7 +28,7 @@ from procguard.transport.base import (
 )
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
 from procguard.transport.zmq.key_files import add_key, make_directory, read_member, revoke_key
-from procguard.transport.zmq.keys import MEMBER, Listed, MemberKeys, fingerprint
+from procguard.transport.zmq.keys import MEMBER, KeyIdentity, MemberKeys, fingerprint
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire.messages import FRAME_BYTES_MAX
 from tests.keys import Keys
@@ -141,10 +141,12 @@ def test_no_state_is_kept_for_rejected_peers(lighthouse, keys, tmp_path):
     with served(lighthouse) as found:
         for n in range(5):
             own = read_member(tmp_path / "other" / "members" / f"m{n}.key")
-            unauthorized = MemberKeys("x", Listed(MEMBER, "x"), own.public, own._secret, keys.server.public)
+            unauthorized = MemberKeys(
+                "x", KeyIdentity(MEMBER, "x"), own.public, own._secret, keys.server.public
+            )
             assert "rejected this key" in explanation(lighthouse, unauthorized)
     assert len({at.text for at in found if isinstance(at, KeyRefused)}) == 5
-    assert lighthouse._plain_members == set()
+    assert lighthouse._cached_members == set()
     assert vars(lighthouse._authenticator).keys() == {"_allowed", "socket", "reload_result"}
 
 
@@ -197,7 +199,7 @@ def test_frames_before_the_handshake_completes_are_not_buffered(lighthouse, keys
 
 
 def test_a_newly_added_key_is_accepted_immediately(lighthouse, keys):
-    c = read_member(add_key(keys.directory, Listed(MEMBER, "c")))
+    c = read_member(add_key(keys.directory, KeyIdentity(MEMBER, "c")))
     with member(lighthouse, c) as newcomer:
         newcomer.send(b"hello")
         found = until(lighthouse, frames)
@@ -212,7 +214,7 @@ def test_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
             one.send(b"before")
         until(lighthouse, lambda found: len(frames(found)) == 2)
         revoke_key(keys.directory, "b")
-        lighthouse._list_seen_at = float("-inf")  # a second has passed
+        lighthouse._allow_list_checked_at = float("-inf")  # a second has passed
         assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text
         b.send(b"revoked")
         refused = first(lighthouse, KeyRefused)
@@ -228,7 +230,7 @@ def test_one_way_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
             one.send_one_way(topic + b" before")
         until(lighthouse, lambda found: {OneWayFrame(b"a before"), OneWayFrame(b"b before")} <= set(found))
         revoke_key(keys.directory, "b")
-        lighthouse._list_seen_at = float("-inf")  # a second has passed
+        lighthouse._allow_list_checked_at = float("-inf")  # a second has passed
         assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text
         b.send_one_way(b"revoked")
         assert first(lighthouse, KeyRefused).counter == "frames of revoked keys"
@@ -239,8 +241,8 @@ def test_one_way_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
 def test_the_allow_list_is_checked_once_per_second(lighthouse, keys, monkeypatch):
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    lighthouse._list_seen_at = now
-    add_key(keys.directory, Listed(MEMBER, "c"))
+    lighthouse._allow_list_checked_at = now
+    add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     now += 0.9
     assert lighthouse.drain(10) == []
     now += 0.2
@@ -293,7 +295,7 @@ def test_only_ranks_that_hold_the_groups_key_are_served(keys):
     ranks = []
     try:
         b = keys.member("b")
-        posing = MemberKeys("x", Listed(MEMBER, "a"), b.public, b._secret, keys.member().public)
+        posing = MemberKeys("x", KeyIdentity(MEMBER, "a"), b.public, b._secret, keys.member().public)
         for unauthorized in (None, b.within_group(), posing):
             ranks.append(asking_rank(server, unauthorized))
         ranks.append(asking_rank(server, keys.member().within_group()))

@@ -46,14 +46,14 @@ def url() -> Iterator[str]:
     "content", [b"", b"GET /heal", b"POST /api/command HTTP/1.1\r\nContent-Length: 9\r\n\r\n{"]
 )
 def test_an_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str, content: bytes) -> None:
-    monkeypatch.setattr(connections, "RECEIVE_S", 0.1)
+    monkeypatch.setattr(connections, "RECEIVE_TIMEOUT_S", 0.1)
     with closing(connect(url)) as slow:
         slow.sendall(content)
         assert is_closed(slow)
 
 
 def test_a_request_that_arrives_too_slowly_times_out(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
-    monkeypatch.setattr(connections, "RECEIVE_S", 0.3)
+    monkeypatch.setattr(connections, "RECEIVE_TIMEOUT_S", 0.3)
     until = time.monotonic() + DEADLINE_S
     with closing(connect(url)) as slow, pytest.raises(ConnectionError):
         while time.monotonic() < until:
@@ -62,7 +62,7 @@ def test_a_request_that_arrives_too_slowly_times_out(monkeypatch: pytest.MonkeyP
 
 
 def test_a_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "SEND_S", 0.2)
+    monkeypatch.setattr(connections, "SEND_TIMEOUT_S", 0.2)
     guard = FakePageGuard()
     guard.written["w0", "stdout"] = b"x" * (1 << 20)
     with fake_site(guard) as (url, _), closing(connect(url)) as client:
@@ -100,7 +100,7 @@ def test_an_oversized_body_is_rejected_with_or_without_content_length(url: str) 
 
 def test_connections_beyond_the_limit_are_closed_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_COUNT_MAX", 5)
-    monkeypatch.setattr(connections, "RESERVED_COUNT", 0)
+    monkeypatch.setattr(connections, "LOOPBACK_EXTRA_CONNECTIONS", 0)
     with fake_site() as (url, _), ExitStack() as stack:
         accepted = [stack.enter_context(closing(connect(url))) for _ in range(5)]
         for each in accepted:

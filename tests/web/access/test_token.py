@@ -22,7 +22,7 @@ def test_a_configured_token_overrides_the_environment_variable(tmp_path: Path) -
 def test_a_generated_token_is_reused_after_the_guard_restarts(tmp_path: Path) -> None:
     made = find_token(None, {}, tmp_path / "new")
     assert len(made.text) > 40
-    assert not made.is_chosen
+    assert not made.is_user_provided
     assert find_token(None, {}, tmp_path / "new") == made
     assert (tmp_path / "new" / FILE_NAME).stat().st_mode & 0o777 == 0o600
 

@@ -17,7 +17,7 @@ import torch
 from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import Slot
 
-INDEX_BYTES = 64 << 10
+RESERVED_METADATA_BYTES = 64 << 10
 
 _log = logging.getLogger(__name__)
 
@@ -32,8 +32,8 @@ class Buffer:
         """The views by tensor key. Tied tensors share their memory, and have only one entry."""
         self._unpin: Callable[[], Any] = lambda: None
 
-    def arrange(
-        self, chunks: tuple[Chunk, ...], end: int, spare_bytes: Callable[[], int], pins: bool
+    def allocate(
+        self, chunks: tuple[Chunk, ...], end: int, spare_bytes: Callable[[], int], pin_memory: bool
     ) -> None:
         """Allocate and map the memory for ``chunks``, or raise ``MemoryError``.
 
@@ -42,13 +42,13 @@ class Buffer:
             spare_bytes: returns how much more memory may be allocated.
         """
         self.unmap()
-        self.slot.reserve(end + INDEX_BYTES, spare_bytes)
+        self.slot.reserve(end + RESERVED_METADATA_BYTES, spare_bytes)
         try:
             memory = mmap.mmap(self.slot.descriptor, end, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
         except OSError as error:
             raise MemoryError(str(error)) from None
         whole = torch.frombuffer(memory, dtype=torch.uint8)
-        if pins:
+        if pin_memory:
             self._pin(whole)
         for chunk in {each.start: each for each in chunks}.values():
             view = whole[chunk.start : chunk.start + chunk.length].view(getattr(torch, chunk.dtype))

@@ -20,14 +20,14 @@ from procguard.snapshots.slots import DATA_START
 
 ALIGNMENT = 64
 EXACT_INTEGER_MAX = 2**53
-PLAIN = (torch.Tensor, torch.nn.Parameter)
+PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 
 
-class Form(NamedTuple):
+class ShardSpec(NamedTuple):
     """Describes this rank's shard of a tensor. A plain tensor has a single shard."""
 
     key: str
-    group: int
+    lowest_rank: int
     """The lowest rank that has any shard of the tensor. Tells apart different tensors with the same key."""
     dtype: torch.dtype
     offsets: tuple[int, ...]
@@ -50,25 +50,25 @@ class Source(NamedTuple):
 
 
 class _Sharding(NamedTuple):
-    group: int
+    lowest_rank: int
     offsets: tuple[int, ...]
     holders: tuple[int, ...]
     dimensions: list[int | None]
 
 
-class _Described(NamedTuple):
-    memory: tuple[Any, ...]
+class _CacheEntry(NamedTuple):
+    fingerprint: tuple[Any, ...]
     """The tensor's address, layout, dtype and sharding. A change invalidates this cache entry."""
     node: list[Any]
     """The placeholder for the tensor in ``Capture.structure``."""
-    form: Form
+    shard: ShardSpec
     is_trained: bool
 
 
 class Capture(NamedTuple):
     structure: Any
     """The state dict with placeholders instead of tensors, encoded as in ``procguard.snapshots.format``."""
-    forms: list[Form]
+    shards: list[ShardSpec]
     sources: dict[str, Source]
 
 
@@ -76,18 +76,18 @@ class Capturer:
     """Captures the state dict of one rank. Tensor metadata is cached, because capturing blocks training."""
 
     def __init__(self, model: ModelState, rank: int) -> None:
-        self._model, self._own = model, (rank,)
+        self._model, self._only_this_rank = model, (rank,)
         self._shardings: dict[Any, _Sharding] = {}
-        self._described: dict[KeyPath, _Described] = {}
+        self._cache: dict[KeyPath, _CacheEntry] = {}
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
-        self._forms: list[Form] = []
+        self._shards: list[ShardSpec] = []
         self._sources: dict[str, Source] = {}
-        self._seen: dict[Any, Form] = {}
-        self._known, self._described = self._described, {}
+        self._seen: dict[Any, ShardSpec] = {}
+        self._known, self._cache = self._cache, {}
         try:
-            return Capture(self._node(state, ()), self._forms, self._sources)
+            return Capture(self._node(state, ()), self._shards, self._sources)
         finally:
             self._sources = {}
 
@@ -102,7 +102,7 @@ class Capturer:
             for key, each in value.items():
                 if type(key) not in (str, int):
                     raise _unsupported(path, f"its key {key!r} is neither a str nor an int")
-                visit = self._tensor if type(each) in PLAIN else self._node
+                visit = self._tensor if type(each) in PLAIN_TENSOR_TYPES else self._node
                 node += _scalar(key, path), visit(each, (*path, key))
             return node
         if kind in (list, tuple):
@@ -127,39 +127,47 @@ class Capturer:
 
     def _tensor(self, tensor: torch.Tensor, path: KeyPath) -> Any:
         data, spec = tensor, None
-        if type(tensor) not in PLAIN and is_dtensor(tensor):
+        if type(tensor) not in PLAIN_TENSOR_TYPES and is_dtensor(tensor):
             data, spec = tensor._local_tensor, tensor._spec
-        if type(data) not in PLAIN or data.layout is not torch.strided:
+        if type(data) not in PLAIN_TENSOR_TYPES or data.layout is not torch.strided:
             data = _dense(local(tensor), path)
-        memory = data.data_ptr(), data.shape, data.stride(), data.dtype, data.is_conj(), data.is_neg(), spec
+        fingerprint = (
+            data.data_ptr(),
+            data.shape,
+            data.stride(),
+            data.dtype,
+            data.is_conj(),
+            data.is_neg(),
+            spec,
+        )
         known = self._known.get(path)
-        if known is None or known.memory != memory or known.form.key in self._sources:
-            known = self._describe(tensor, _dense(data, path), path, memory)
-        self._described[path] = known
-        form = known.form
-        self._sources[form.key] = Source(tensor, data, known.is_trained)
-        if 0 not in form.sizes:
-            first = self._seen.setdefault(memory, form)
-            is_tied = first is not form and first.holders == form.holders
-            self._forms.append(form._replace(same_as=first.key) if is_tied else form)
+        if known is None or known.fingerprint != fingerprint or known.shard.key in self._sources:
+            known = self._describe(tensor, _dense(data, path), path, fingerprint)
+        self._cache[path] = known
+        shard = known.shard
+        self._sources[shard.key] = Source(tensor, data, known.is_trained)
+        if 0 not in shard.sizes:
+            first = self._seen.setdefault(fingerprint, shard)
+            is_tied = first is not shard and first.holders == shard.holders
+            self._shards.append(shard._replace(same_as=first.key) if is_tied else shard)
         return known.node
 
     def _describe(
-        self, tensor: Any, data: torch.Tensor, path: KeyPath, memory: tuple[Any, ...]
-    ) -> _Described:
+        self, tensor: Any, data: torch.Tensor, path: KeyPath, fingerprint: tuple[Any, ...]
+    ) -> _CacheEntry:
         key = ".".join(map(str, path))
         while key in self._sources:  # different paths can give one key: {"a.b": x, "a": {"b": y}}
             key += "#"
         parameter, dimensions = self._model.parameter_at(path), None
         if is_dtensor(tensor):
-            group, offsets, holders, dimensions = self._sharding(tensor, path)
+            lowest_rank, offsets, holders, dimensions = self._sharding(tensor, path)
         else:
             is_shared = parameter is not None and not is_dtensor(parameter)
-            holders = self._model.shared_by if is_shared else self._own
-            group, offsets = holders[0], (0,) * tensor.dim()
-        node = ["tensor", key, group, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
-        form = Form(key, group, data.dtype, offsets, tuple(data.shape), holders, None)
-        return _Described(memory, node, form, parameter is not None)
+            holders = self._model.replicated_ranks if is_shared else self._only_this_rank
+            lowest_rank, offsets = holders[0], (0,) * tensor.dim()
+        node = ["tensor", key, lowest_rank, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
+        shard = ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None)
+        return _CacheEntry(fingerprint, node, shard, parameter is not None)
 
     def _sharding(self, tensor: Any, path: KeyPath) -> _Sharding:
         mesh, placements = tensor.device_mesh, tuple(tensor.placements)
@@ -176,7 +184,7 @@ class Capturer:
         return self._shardings[key]
 
 
-def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
+def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
     """Return the chunks (tensor shards) that this rank stores, and their end offset in its snapshot buffer.
 
     Replicated tensors are deduplicated: one rank per node keeps a copy in memory, and one node writes it to
@@ -188,19 +196,19 @@ def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tup
     chunks: dict[str, Chunk] = {}
     held, written = Counter[Any](), Counter[Any]()
     end = DATA_START
-    for form in sorted(forms, key=lambda each: (each.same_as is not None, each.key)):
-        box = form.key, form.group, dtype_name(form.dtype), form.offsets, form.sizes
-        if form.same_as is not None:
-            if first := chunks.get(form.same_as):
-                chunks[form.key] = Chunk(*box, first.start, first.length, first.is_spare)
+    for shard in sorted(shards, key=lambda each: (each.same_as is not None, each.key)):
+        box = shard.key, shard.lowest_rank, dtype_name(shard.dtype), shard.offsets, shard.sizes
+        if shard.same_as is not None:
+            if first := chunks.get(shard.same_as):
+                chunks[shard.key] = Chunk(*box, first.start, first.length, first.is_spare)
             continue
-        length, holders = math.prod(form.sizes) * form.dtype.itemsize, form.holders
+        length, holders = math.prod(shard.sizes) * shard.dtype.itemsize, shard.holders
         _, owner = min((held[holders, each], each) for each in holders if nodes[each] == nodes[rank])
         _, writer = min((written[holders, nodes[each]], nodes[each]) for each in holders)
         held[holders, owner] += length
         written[holders, writer] += length
         if owner == rank:
-            chunks[form.key] = Chunk(*box, end, length, writer != nodes[rank])
+            chunks[shard.key] = Chunk(*box, end, length, writer != nodes[rank])
             end += -(-length // ALIGNMENT) * ALIGNMENT
     return tuple(chunks.values()), end
 

@@ -81,7 +81,7 @@ class Checkpointer:
         stop_signals: Sequence[str | int] = STOP_SIGNALS,
     ) -> None:
         install_exit_hook()
-        options = CheckpointOptions.take(
+        options = CheckpointOptions.pop_from(
             {
                 "checkpoint_dir": checkpoint_dir or "",
                 "checkpoint_every": checkpoint_every,
@@ -97,9 +97,9 @@ class Checkpointer:
         self._step, self._pid = 0, os.getpid()
         self._wants_stop = self._is_closed = self._is_updating = False
         ranks = RankGroup(*((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)))
-        self._model = ModelState(model, optimizer, _sharing_ranks(model, ranks.rank))
+        self._model = ModelState(model, optimizer, _ddp_group_ranks(model, ranks.rank))
         self._snapshots = Snapshotter(
-            options, ranks, self._model, self._state, exits_on_restart=self._signals.wants(signal.SIGTERM)
+            options, ranks, self._model, self._state, exits_on_restart=self._signals.handles(signal.SIGTERM)
         )
         try:
             with pause_progress("resume"), self._snapshots.files:
@@ -128,7 +128,7 @@ class Checkpointer:
             raise UsageError("this Checkpointer is closed")
         self._step, self._is_updating = self._step + 1, False
         report_progress(self._step)
-        self._snapshots.vote(self._step, stops=self._wants_stop)
+        self._snapshots.vote(self._step, wants_stop=self._wants_stop)
         if self._snapshots.step_ended(self._step):
             self._snapshots.announce_stop()
             self.close()
@@ -178,7 +178,7 @@ class Checkpointer:
         try:
             with pause_progress("checkpoint"):
                 step = None if self._is_updating else self._step
-                self._snapshots.finish(step, has_failed=has_failed, waits=waits)
+                self._snapshots.finish(step, has_failed=has_failed, wait_for_ranks=waits)
         finally:
             atexit.unregister(self._at_exit)
             self._hook.remove()
@@ -241,7 +241,7 @@ def _validate(model: Any, optimizer: Any, objects: dict[str, Any], settings: Tra
             )
 
 
-def _sharing_ranks(model: nn.Module, rank: int) -> tuple[int, ...]:
+def _ddp_group_ranks(model: nn.Module, rank: int) -> tuple[int, ...]:
     """Return the ranks that hold a copy of this rank's unsharded parameters, including this rank.
 
     Replication is detected only if a single DDP wrapper manages all parameters.

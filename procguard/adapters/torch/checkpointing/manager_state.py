@@ -19,9 +19,9 @@ from procguard.adapters.torch.loop import loop_of
 from procguard.client.checkpoint.state_tree import by_path, is_under, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
-NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
+CHECKPOINT_NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
 """Registration keys that the checkpoint format stores under a different name."""
-OPTIONAL = "discovered"
+DISCOVERED_PART = "discovered"
 """Holds the LR schedulers and grad scalers that ProcGuard found automatically. Not saved if empty."""
 
 _log = logging.getLogger(__name__)
@@ -43,12 +43,12 @@ class ManagerState:
         self,
         model: ModelState,
         sampler: BatchSchedule | None,
-        replaced: dict[str, tuple[str, StateFns] | None],
+        overrides: dict[str, tuple[str, StateFns] | None],
     ) -> None:
-        self.model, self._sampler, self._replaced = model, sampler, replaced
+        self.model, self._sampler, self._overrides = model, sampler, overrides
         self._resumed: Resumed | None = None
         """The loaded checkpoint. Kept through the first step, because the script may register more parts."""
-        self._unclaimed: set[str] = set()
+        self._unregistered_parts: set[str] = set()
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
         """Bind this object to the Manager's state.
@@ -61,9 +61,9 @@ class ManagerState:
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
         parts = {name: functions.save() for name, functions in self._parts().items()}
-        parts = {name: part for name, part in parts.items() if name != OPTIONAL or part}
-        progress = self._state.save_progress() | {"samples": self._samples()}
-        if self._sampler is not None and loop_of(self._sampler.manager).open_epochs:
+        parts = {name: part for name, part in parts.items() if name != DISCOVERED_PART or part}
+        progress = self._state.save_progress() | {"samples": self._samples_consumed()}
+        if self._sampler is not None and loop_of(self._sampler.manager).num_active_loops:
             progress["in_epoch"] = 1
         return {"progress": progress, "state": parts}
 
@@ -81,8 +81,8 @@ class ManagerState:
     def read_saved(self, reader: Reader) -> dict[str, Any]:
         """Read the registered parts from a checkpoint. For unregistered parts, only verify checksums."""
         saved, parts = reader.skeleton["state"], self._parts()
-        self._unclaimed = saved.keys() - parts.keys()
-        reader.verify({name: saved[name] for name in self._unclaimed})
+        self._unregistered_parts = saved.keys() - parts.keys()
+        reader.verify({name: saved[name] for name in self._unregistered_parts})
         return {
             "state": {name: self._read_part(reader, name, parts[name]) for name in parts if name in saved}
         }
@@ -101,15 +101,15 @@ class ManagerState:
         for name, functions in self._parts().items():
             if name in values:
                 functions.load(values[name])
-            elif name != OPTIONAL:
+            elif name != DISCOVERED_PART:
                 _log.warning("The checkpoint has no state %r, which keeps its initial value", name)
         self._load_progress(resumed.reader.skeleton["progress"])
 
     def load_registered(self, key: str) -> None:
         """Load a part that the script registered after the checkpoint was loaded."""
-        name, parts = self._name(key), self._parts()
-        if self._resumed is not None and name in self._unclaimed:
-            self._unclaimed.remove(name)
+        name, parts = self._checkpoint_name(key), self._parts()
+        if self._resumed is not None and name in self._unregistered_parts:
+            self._unregistered_parts.remove(name)
             parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
 
     def training_begins(self) -> None:
@@ -120,20 +120,20 @@ class ManagerState:
     def first_step_ended(self) -> None:
         resumed, self._resumed = self._resumed, None
         if resumed is not None:
-            for name in sorted(self._unclaimed):
+            for name in sorted(self._unregistered_parts):
                 _log.warning("The state %r of the checkpoint was not registered, and is dropped", name)
 
-    def _name(self, key: str) -> str:
-        if replacement := self._replaced.get(key):
+    def _checkpoint_name(self, key: str) -> str:
+        if replacement := self._overrides.get(key):
             return replacement[0]
-        return NAMES.get(key, f"registered {key}" if key in NAMES.values() else key)
+        return CHECKPOINT_NAMES.get(key, f"registered {key}" if key in CHECKPOINT_NAMES.values() else key)
 
     def _parts(self) -> dict[str, StateFns]:
         parts = {}
         for key, functions in self._state.registered.items():
-            if key not in self._replaced:
-                parts[self._name(key)] = functions
-            elif replacement := self._replaced[key]:
+            if key not in self._overrides:
+                parts[self._checkpoint_name(key)] = functions
+            elif replacement := self._overrides[key]:
                 parts[replacement[0]] = replacement[1]
         return parts
 
@@ -144,12 +144,12 @@ class ManagerState:
             return saved
         values = by_path({name: own})
 
-        def keep_own(path: str, value: Any) -> Any:
+        def keep_local_value(path: str, value: Any) -> Any:
             return values[path] if path in values and is_under(path, self._may_differ) else value
 
-        return transform({name: saved}, keep_own)[name]
+        return transform({name: saved}, keep_local_value)[name]
 
-    def _samples(self) -> int | None:
+    def _samples_consumed(self) -> int | None:
         if (sampler := self._sampler) is None:
             return None
         progress, fixed = self._state.progress, sampler.global_batch
@@ -161,17 +161,17 @@ class ManagerState:
         samples, sampler = saved.get("samples"), self._sampler
         progress = {"batches_committed": saved["step"]} | saved
         if sampler is not None and samples is not None and sampler.global_batch is None:
-            progress["batches_committed"] = _shares_before(samples, sampler)
+            progress["batches_committed"] = _samples_to_batches(samples, sampler)
         self._state.load_progress(progress)
-        if sampler is not None and samples is not None and samples != self._samples():
+        if sampler is not None and samples is not None and samples != self._samples_consumed():
             _log.warning(
                 "The batch size has changed, so the data continues at sample %d instead of %d",
-                self._samples(),
+                self._samples_consumed(),
                 samples,
             )
 
 
-def _shares_before(samples: int, sampler: BatchSchedule) -> int:
+def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:
     """Convert a sample count to a count of per-replica batches.
 
     Rounds down, but rounds up if training would otherwise re-enter a finished epoch.

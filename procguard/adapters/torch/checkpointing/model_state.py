@@ -18,8 +18,8 @@ from procguard.client.checkpoint.shards import is_dtensor
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath, TensorNode
 
-WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
-ADDED = "optimizer_added"
+WRAPPER_ATTRS = ("_orig_mod", "_checkpoint_wrapped_module")
+ADDED_PARAMS_KEY = "optimizer_added"
 """The checkpoint entry for parameters added by ``add_param_group``: a list of ``(fqn, requires_grad)``."""
 
 
@@ -32,9 +32,9 @@ class ModelState:
     """
 
     def __init__(
-        self, model: nn.Module, optimizer: Any, shared_by: tuple[int, ...], weights: Any = None
+        self, model: nn.Module, optimizer: Any, replicated_ranks: tuple[int, ...], weights: Any = None
     ) -> None:
-        self.model, self.optimizer, self.shared_by = model, optimizer, shared_by
+        self.model, self.optimizer, self.replicated_ranks = model, optimizer, replicated_ranks
         self._weights = weights
         wrapped = {id(each) for each in ddp_modules(model)}
         prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
@@ -46,10 +46,10 @@ class ModelState:
 
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
-        weights = {self._name(key): value for key, value in self._weights_now().items()}
+        weights = {self._canonical_fqn(key): value for key, value in self._model_state_dict().items()}
         named = self.model.named_parameters(remove_duplicate=False)
-        self.parameters = {self._name(key): each for key, each in named}
-        state, names = self.optimizer.state_dict(), self._optimized()
+        self.parameters = {self._canonical_fqn(key): each for key, each in named}
+        state, names = self.optimizer.state_dict(), self._param_group_fqns()
         by_index = {
             index: name
             for group, own in zip(state["param_groups"], names, strict=True)
@@ -64,7 +64,7 @@ class ModelState:
             "model": weights,
             "optimizer": state | {"state": by_name, "param_groups": groups},
             "optimizer_class": kind,
-            ADDED: [(name, self.parameters[name].requires_grad) for name in added],
+            ADDED_PARAMS_KEY: [(name, self.parameters[name].requires_grad) for name in added],
         }
 
     def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
@@ -75,24 +75,24 @@ class ModelState:
             return self.parameters.get(str(path[2]))
         return None
 
-    def spans(self, ranks: int) -> bool:
+    def is_distributed_over(self, ranks: int) -> bool:
         """Return whether the model is replicated or sharded over that many ranks.
 
         False for a pipeline stage.
         """
         meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
-        return ranks in (len(self.shared_by), *meshes)
+        return ranks in (len(self.replicated_ranks), *meshes)
 
-    def difference(self, own: dict[str, Any], saved: dict[str, Any]) -> str | None:
+    def describe_mismatch(self, current: dict[str, Any], saved: dict[str, Any]) -> str | None:
         """Describe how ``saved`` differs in keys, shapes or optimizer class. Returns None if it matches.
 
         ``saved`` has ``TensorNode`` placeholders instead of tensors.
         """
-        ours, theirs = own["model"], saved["model"]
+        ours, theirs = current["model"], saved["model"]
         if name := min(ours.keys() ^ theirs.keys(), default=None):
             return f"only {'this model' if name in ours else 'the checkpoint'} has {name!r}"
-        if own["optimizer_class"] != saved["optimizer_class"]:
-            return f"its optimizer is {saved['optimizer_class']}, not {own['optimizer_class']}"
+        if current["optimizer_class"] != saved["optimizer_class"]:
+            return f"its optimizer is {saved['optimizer_class']}, not {current['optimizer_class']}"
         for name, node in theirs.items():
             shape = list(self.parameters[name].shape) if name in self.parameters else None
             if isinstance(node, TensorNode) and shape not in (None, node.shape):
@@ -100,17 +100,17 @@ class ModelState:
         return None
 
     def load_model(self, state: dict[str, Any]) -> None:
-        values = self._weights_now()  # reuse this dict: load_state_dict needs its _metadata
+        values = self._model_state_dict()  # reuse this dict: load_state_dict needs its _metadata
         for key in values:
-            values[key] = state["model"][self._name(key)]
+            values[key] = state["model"][self._canonical_fqn(key)]
         (self._weights or self.model).load_state_dict(values)
 
     def load_optimizer(self, state: dict[str, Any]) -> None:
         """Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's."""
         saved = state["optimizer"]
         theirs = [group["params"] for group in saved["param_groups"]]
-        self._add_groups(theirs[len(self.optimizer.param_groups) :], dict(state[ADDED] or ()))
-        ours = self._optimized()
+        self._add_groups(theirs[len(self.optimizer.param_groups) :], dict(state[ADDED_PARAMS_KEY] or ()))
+        ours = self._param_group_fqns()
         if list(map(set, ours)) != list(map(set, theirs)):
             raise UsageError(
                 f"its optimizer has parameter groups of {list(map(len, theirs))} parameters that differ from "
@@ -127,18 +127,18 @@ class ModelState:
     def _add_groups(self, missing: list[list[str]], added: dict[str, bool]) -> None:
         """Replay the ``add_param_group`` calls that were made before the checkpoint was saved."""
         names = {name for group in missing for name in group}
-        if names and names <= added.keys() - {name for group in self._optimized() for name in group}:
+        if names and names <= added.keys() - {name for group in self._param_group_fqns() for name in group}:
             restore_groups(self.optimizer, [[self.parameters[name] for name in group] for group in missing])
             for name in names:
                 self.parameters[name].requires_grad_(added[name])
 
-    def _weights_now(self) -> OrderedDict[str, Any]:
+    def _model_state_dict(self) -> OrderedDict[str, Any]:
         weights: OrderedDict[str, Any] = (
             self.model.state_dict(keep_vars=True) if self._weights is None else self._weights.state_dict()
         )
         return weights
 
-    def _optimized(self) -> list[list[str]]:
+    def _param_group_fqns(self) -> list[list[str]]:
         names = {id(each): name for name, each in reversed(self.parameters.items())}
         try:
             return [[names[id(each)] for each in group["params"]] for group in self.optimizer.param_groups]
@@ -148,11 +148,11 @@ class ModelState:
                 "module, and create the optimizer after fully_shard"
             ) from None
 
-    def _name(self, key: str) -> str:
+    def _canonical_fqn(self, key: str) -> str:
         if key not in self._names:
             name = key
             for prefix in self._ddp_prefixes:
                 if name.startswith(f"{prefix}module."):
                     name = prefix + name.removeprefix(f"{prefix}module.")
-            self._names[key] = ".".join(each for each in name.split(".") if each not in WRAPPERS)
+            self._names[key] = ".".join(each for each in name.split(".") if each not in WRAPPER_ATTRS)
         return self._names[key]

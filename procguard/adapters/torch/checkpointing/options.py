@@ -42,7 +42,7 @@ class CheckpointOptions:
             )
 
     @classmethod
-    def take(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
+    def pop_from(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
         """Pop the checkpoint options from a dict of keyword arguments. Returns None if none is set."""
         values = {each.name: arguments.pop(each.name, None) for each in fields(cls)}
         given = {name: value for name, value in values.items() if value is not None}
@@ -58,7 +58,7 @@ class CheckpointOptions:
             raise UsageError(f"checkpoint_dir {name!r} is a single checkpoint; pass {str(path.parent)!r}")
         return cls(path, **given)
 
-    def buffers(self, has_keeper: bool) -> int:
+    def num_buffers(self, survives_restart: bool) -> int:
         """Return how many buffers to allocate for snapshots (in-memory copies of the training state).
 
         Snapshots are double-buffered by default. Setting ``snapshot_every`` adds a third buffer, so that
@@ -69,7 +69,7 @@ class CheckpointOptions:
         """
         default = 2 if self.snapshot_every is None else 3
         wanted = default if self.snapshot_buffers is None else self.snapshot_buffers
-        return wanted if has_keeper else min(wanted, 1)
+        return wanted if survives_restart else min(wanted, 1)
 
 
 def _is_count(value: Any, least: int) -> bool:

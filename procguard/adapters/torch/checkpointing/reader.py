@@ -52,15 +52,20 @@ class Reader:
         skeleton: the state dict of ``part``, with ``TensorNode`` placeholders instead of tensors.
     """
 
-    def __init__(self, parts: list[Part], rank: int, descriptor_of: Callable[[int], int], *, verifies: bool):
+    def __init__(self, parts: list[Part], rank: int, get_fd: Callable[[int], int], *, verify_checksums: bool):
         self.part = next((each for each in parts if each.rank == rank), parts[rank % len(parts)])
         self.skeleton = skeleton(self.part)
         self._chunks = chunks_by_tensor(parts)
-        self._descriptor_of, self._verifies = descriptor_of, verifies
+        self._get_fd, self._verify_checksums = get_fd, verify_checksums
 
     @classmethod
     def of_snapshot(cls, snapshot: Snapshot, rank: int) -> Reader:
-        return cls(snapshot.parts, rank, lambda holder: snapshot.held[holder].slot.descriptor, verifies=False)
+        return cls(
+            snapshot.parts,
+            rank,
+            lambda holder: snapshot.by_rank[holder].slot.descriptor,
+            verify_checksums=False,
+        )
 
     @classmethod
     def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
@@ -70,18 +75,18 @@ class Reader:
         """
         descriptors: dict[int, int] = {}
 
-        def descriptor_of(holder: int) -> int:
+        def get_fd(holder: int) -> int:
             if holder not in descriptors:
                 try:
-                    path = directory.place(step) / data_file(holder)
+                    path = directory.dir_of(step) / data_file(holder)
                     descriptors[holder] = files.enter_context(opened(path, os.O_RDONLY))
                 except FileNotFoundError as error:
                     raise Damaged(str(error)) from None
             return descriptors[holder]
 
-        return cls(directory.read(step)[0], rank, descriptor_of, verifies=True)
+        return cls(directory.read(step)[0], rank, get_fd, verify_checksums=True)
 
-    def read(self, path: KeyPath, example: Any, model: ModelState) -> Any:
+    def read(self, path: KeyPath, template: Any, model: ModelState) -> Any:
         """Read the entry at ``path`` in the nested state dict, such as ``("model",)``.
 
         Args:
@@ -91,21 +96,21 @@ class Reader:
         node = self.part.state
         for key in path:
             node = next(value for each, value in _items(node) if each == key)
-        return self._value(node, path, example, model)
+        return self._value(node, path, template, model)
 
     def verify(self, value: Any) -> None:
         """Verify the checksums of the tensors in ``value``, which is a subtree of ``skeleton``."""
-        for _, node in leaves(value) if self._verifies else ():
+        for _, node in leaves(value) if self._verify_checksums else ():
             if isinstance(node, TensorNode):
                 for holder, chunk in self._chunks.get((node.key, node.group), ()):
-                    self._whole(holder, chunk)
+                    self._read_chunk(holder, chunk)
 
-    def _value(self, node: Any, path: KeyPath, example: Any, model: ModelState) -> Any:
+    def _value(self, node: Any, path: KeyPath, template: Any, model: ModelState) -> Any:
         if not isinstance(node, list):
             return node
         tag = node[0]
         if tag in MAPPINGS or tag in SEQUENCES:
-            examples = dict(enumerate(example)) if isinstance(example, (list, tuple)) else example
+            examples = dict(enumerate(template)) if isinstance(template, (list, tuple)) else template
             examples = examples if isinstance(examples, dict) else {}
             items = {
                 key: self._value(each, (*path, key), examples.get(key), model) for key, each in _items(node)
@@ -113,7 +118,7 @@ class Reader:
             return MAPPINGS[tag](items) if tag in MAPPINGS else SEQUENCES[tag](items.values())
         if tag == "tensor":
             saved = TensorNode(*node[1:])
-            return self._fill(saved, _target(saved, example, model.parameter_at(path)))
+            return self._fill(saved, _destination_tensor(saved, template, model.parameter_at(path)))
         if tag == "ndarray":
             raw = bytes_of(self._value(node[1], path, None, model))
             return np.frombuffer(raw, node[2]).reshape(node[3])
@@ -134,32 +139,32 @@ class Reader:
             ]
             if any(first >= end for first, end in spans):
                 continue
-            box = _box(data, spans, offsets)
+            box = _narrow_to(data, spans, offsets)
             is_dense = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
             if is_dense and tuple(box.shape) == chunk.sizes and box.dtype == _dtype(chunk.dtype):
                 self._read_into(holder, chunk, bytes_of(box))
             else:
-                box.copy_(_box(self._whole(holder, chunk), spans, chunk.offsets))
+                box.copy_(_narrow_to(self._read_chunk(holder, chunk), spans, chunk.offsets))
             missing -= prod(box.shape)
         if missing:
             raise Damaged(f"{missing} elements of {node.key!r} are missing")
         return target
 
-    def _whole(self, holder: int, chunk: Chunk) -> torch.Tensor:
+    def _read_chunk(self, holder: int, chunk: Chunk) -> torch.Tensor:
         tensor = torch.empty(chunk.sizes, dtype=_dtype(chunk.dtype), device="cpu")
         self._read_into(holder, chunk, bytes_of(tensor))
         return tensor
 
     def _read_into(self, holder: int, chunk: Chunk, view: memoryview) -> None:
-        descriptor, done, crc32 = self._descriptor_of(holder), 0, 0
+        descriptor, done, crc32 = self._get_fd(holder), 0, 0
         while done < len(view):
             count = os.preadv(descriptor, [view[done : done + PIECE_BYTES]], chunk.start + done)
             if not count:
                 raise Damaged(f"{data_file(holder)} is truncated")
-            if self._verifies:
+            if self._verify_checksums:
                 crc32 = zlib.crc32(view[done : done + count], crc32)
             done += count
-        if self._verifies and crc32 != chunk.crc32:
+        if self._verify_checksums and crc32 != chunk.crc32:
             raise Damaged(f"{chunk.key!r} in {data_file(holder)} does not match its checksum")
 
 
@@ -169,13 +174,13 @@ def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
     return zip((decode(key, None) for key in node[1::2]), node[2::2], strict=True)
 
 
-def _target(node: TensorNode, example: Any, parameter: Any) -> torch.Tensor:
+def _destination_tensor(node: TensorNode, template: Any, parameter: Any) -> torch.Tensor:
     """Optimizer state that does not exist yet is allocated with its parameter's layout."""
     dtype = _dtype(node.dtype)
-    fits = isinstance(example, torch.Tensor) and list(example.shape) == node.shape
+    fits = isinstance(template, torch.Tensor) and list(template.shape) == node.shape
     if fits and parameter is not None:
-        return example.detach()
-    like = example if fits else parameter
+        return template.detach()
+    like = template if fits else parameter
     if like is not None and node.shape and list(like.shape) == node.shape:
         if is_dtensor(like) or parameter is not None:  # fused optimizers need matching strides
             return torch.empty_like(like, dtype=dtype, requires_grad=False)
@@ -190,7 +195,7 @@ def _target(node: TensorNode, example: Any, parameter: Any) -> torch.Tensor:
     return torch.empty(node.shape, dtype=dtype, device="cpu")
 
 
-def _box(tensor: torch.Tensor, spans: list[tuple[int, int]], offsets: tuple[int, ...]) -> torch.Tensor:
+def _narrow_to(tensor: torch.Tensor, spans: list[tuple[int, int]], offsets: tuple[int, ...]) -> torch.Tensor:
     for dimension, ((first, end), offset) in enumerate(zip(spans, offsets, strict=True)):
         if end - first != tensor.shape[dimension]:
             tensor = tensor.narrow(dimension, first - offset, end - first)

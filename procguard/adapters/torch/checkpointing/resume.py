@@ -63,11 +63,13 @@ class Resumption:
             each for each in self._candidates() if each.snapshot or each.step not in damaged
         ]:
             chosen, snapshot = max(candidates), None
-            where = f"the checkpoint {self._directory.place(chosen.step)}"
+            where = f"the checkpoint {self._directory.dir_of(chosen.step)}"
             if chosen.snapshot:
                 snapshot = self._snapshots[chosen.snapshot]
                 where = f"the snapshot of step {chosen.step} in memory"
-            outcome = self._ranks.together(partial(self._attempt, chosen.step, snapshot, read, files))
+            outcome = self._ranks.run_on_all_ranks(
+                partial(self._try_read, chosen.step, snapshot, read, files)
+            )
             problems = self._ranks.gather(outcome if isinstance(outcome, str) else None)
             if not isinstance(outcome, str) and not any(problems):
                 if (newest := max(each.step for each in candidates)) > chosen.step:
@@ -76,7 +78,9 @@ class Resumption:
                         "failed before they completed a step"
                     )
                 self._warn(f"Resuming from {where}")
-                return Resumed(*outcome, snapshot.held[self._ranks.rank].slot if snapshot else None, damaged)
+                return Resumed(
+                    *outcome, snapshot.by_rank[self._ranks.rank].slot if snapshot else None, damaged
+                )
             self._warn(f"Skipping {where}, which is damaged: {next(filter(None, problems))}")
             if snapshot is None:
                 damaged.append(chosen.step)
@@ -89,7 +93,7 @@ class Resumption:
             )
         return None
 
-    def _attempt(
+    def _try_read(
         self, step: int, snapshot: Snapshot | None, read: Callable[[Reader], dict[str, Any]], files: ExitStack
     ) -> tuple[Reader, dict[str, Any]] | str:
         """Return the reader and the state, or an error message if the data is corrupt."""
@@ -103,14 +107,14 @@ class Resumption:
         except Damaged as error:
             return str(error)
         except OSError as error:  # I/O errors may be transient, so do not fall back to an older checkpoint
-            raise CheckpointError(f"cannot read {self._directory.place(step)}: {error}") from error
+            raise CheckpointError(f"cannot read {self._directory.dir_of(step)}: {error}") from error
 
     def _candidates(self) -> list[Candidate]:
         rank, size = self._ranks.rank, self._ranks.size
         own = [
             (not each.is_suspect, each.step, each.name)
             for each in self._snapshots.values()
-            if rank in each.held and each.contents.part.ranks == size
+            if rank in each.by_rank and each.metadata.part.ranks == size
         ]
         offers = self._ranks.gather(own)
         names = set.intersection(*({name for _, _, name in each} for each in offers))
@@ -119,7 +123,9 @@ class Resumption:
         ]
         if not in_memory and any(self._ranks.gather(bool(self._snapshots))):
             self._spill()
-        steps = self._ranks.together(partial(self._on_disk, self._directory.steps if rank == 0 else list))
+        steps = self._ranks.run_on_all_ranks(
+            partial(self._list_checkpoint_steps, self._directory.steps if rank == 0 else list)
+        )
         return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
 
     def _spill(self) -> None:
@@ -128,7 +134,7 @@ class Resumption:
         Needed when some ranks have no snapshot in local memory, because nodes were lost or ranks reassigned.
         """
         snapshots, self._snapshots = list(self._snapshots.values()), {}
-        nodes = self._ranks.gather(snapshots and [snapshots[0].name, min(snapshots[0].held)])
+        nodes = self._ranks.gather(snapshots and [snapshots[0].name, min(snapshots[0].by_rank)])
         if not snapshots or nodes.index(nodes[self._ranks.rank]) != self._ranks.rank:
             snapshots = []  # only the first rank on each node writes that node's snapshots
         for write in (Snapshot.write, Snapshot.write_alone):
@@ -138,7 +144,7 @@ class Resumption:
                 _log.warning("Could not write a snapshot to %s: %s", self._directory.path, error)
             self._ranks.gather(None)
 
-    def _on_disk(self, steps: Callable[[], list[int]]) -> list[int]:
+    def _list_checkpoint_steps(self, steps: Callable[[], list[int]]) -> list[int]:
         try:
             return steps()
         except OSError as error:

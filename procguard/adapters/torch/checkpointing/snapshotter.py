@@ -28,7 +28,7 @@ from uuid import uuid4
 import torch
 
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
-from procguard.adapters.torch.checkpointing.capture import Capturer, Form, Source, lay_out
+from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, Source, lay_out
 from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.options import CheckpointOptions
@@ -51,7 +51,7 @@ from procguard.system.threads import JobThread
 
 STALL_S = 30.0
 FINAL_STALL_S = 600.0
-OTHER_WRITER_S = 2.0
+OTHER_WRITER_TIMEOUT_S = 2.0
 """Write the final checkpoint ourselves if the replica in charge of it stalls for this long."""
 
 _log = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ class CheckpointStatus(NamedTuple):
     """Why the last write failed or is stalled. A successful write resets it to None."""
 
 
-class _Taken(NamedTuple):
+class _SnapshotHandle(NamedTuple):
     """A snapshot whose copy may still be in progress."""
 
     step: int
@@ -121,22 +121,22 @@ class Snapshotter:
         self._connect(job)
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
-        self._is_symmetric = all(ranks.gather(model.spans(ranks.size)))
+        self._is_symmetric = all(ranks.gather(model.is_distributed_over(ranks.size)))
         """False with pipeline parallelism, where resuming requires an unchanged world size."""
         self._capturer = Capturer(model, ranks.rank)
-        self._layout: tuple[list[Form], tuple[Chunk, ...], int] | None = None
+        self._layout: tuple[list[ShardSpec], tuple[Chunk, ...], int] | None = None
         self._volatile: set[str] = set()
         """Keys of tensors that were modified outside ``optimizer.step``. They are copied synchronously."""
         self._versions: list[tuple[str, torch.Tensor, int]] = []
-        self._taken: _Taken | None = None
-        self._newest: _Taken | None = None
+        self._in_flight: _SnapshotHandle | None = None
+        self._newest: _SnapshotHandle | None = None
         self._resumed_slot: Slot | None = None
         self._write: Write | None = None
-        self._is_write_direct = False
+        self._is_writing_live_tensors = False
         self._votes: Callable[[], list[int]] | None = None
         self._own_vote = Vote()
-        self._rounds = 0
-        self._committed_round = 0
+        self._num_votes = 0
+        self._last_commit_vote = 0
         """The value of ``_num_votes`` at the last committed step. Used in snapshot IDs."""
         self._cost_s: float | None = None
         """How long the last snapshot delayed training. None if that included allocating the buffer."""
@@ -144,7 +144,7 @@ class Snapshotter:
 
     def _connect(self, job: Job | None) -> None:
         link, ranks = None, self._ranks
-        if isinstance(path := Variable(keeper.VARIABLE, str).read(os.environ), str):
+        if isinstance(path := Variable(keeper.SOCKET_ENV_VAR, str).read(os.environ), str):
             try:
                 link = keeper.KeeperLink(path)
                 self._resources.callback(link.close)
@@ -193,24 +193,24 @@ class Snapshotter:
             CheckpointError: no checkpoint is intact.
         """
         ranks = self._ranks
-        ranks.together(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
+        ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
         resumption = Resumption(self.directory, ranks, self._slots)
         resumed = resumption.run(partial(self._read_state, read), self.files)
         if resumed is not None:
             if (slot := resumed.slot) is not None:
                 slot.resumes += 1
                 self._resumed_slot = slot
-            ranks.together(partial(self._load, load, resumed))
-        ranks.together(partial(self._on_rank_0, partial(self._claim, resumed)))
+            ranks.run_on_all_ranks(partial(self._load, load, resumed))
+        ranks.run_on_all_ranks(partial(self._on_rank_0, partial(self._acquire_directory, resumed)))
         self._disk.newest = (found := ranks.gather(self._disk.newest)[0]) and tuple(found)
         self._plan_buffers(resumed)
 
     def _read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
         own, part = self._model.read(), reader.part
         if part.ranks != self._ranks.size and not part.is_symmetric:
-            raise self._foreign(f"it was saved by {part.ranks} ranks with different stages of a model")
-        if difference := self._model.difference(own, reader.skeleton):
-            raise self._foreign(difference)
+            raise self._mismatch_error(f"it was saved by {part.ranks} ranks with different stages of a model")
+        if difference := self._model.describe_mismatch(own, reader.skeleton):
+            raise self._mismatch_error(difference)
         state = {
             key: reader.read((key,), own.get(key), self._model) if key in reader.skeleton else None
             for key in (*own, "rng")
@@ -223,9 +223,9 @@ class Snapshotter:
         try:
             load(resumed)
         except UsageError as error:
-            raise self._foreign(str(error)) from None
+            raise self._mismatch_error(str(error)) from None
 
-    def _foreign(self, why: str) -> UsageError:
+    def _mismatch_error(self, why: str) -> UsageError:
         return UsageError(
             f"checkpoint_dir {str(self.directory.path)!r} holds the checkpoints of a different model or "
             f"setup: {why}. Choose another directory, or restore the previous setup"
@@ -238,7 +238,7 @@ class Snapshotter:
         except OSError as error:
             raise UsageError(f"cannot use checkpoint_dir {str(self.directory.path)!r}: {error}") from None
 
-    def _claim(self, resumed: Resumed | None) -> None:
+    def _acquire_directory(self, resumed: Resumed | None) -> None:
         try:
             self._resources.callback(Ownership(self.directory.path, self._job).close)
         except OSError as error:
@@ -246,7 +246,7 @@ class Snapshotter:
                 raise
             self._disk.report(f"cannot claim the directory: {error}")
         for step in resumed.damaged if resumed else ():
-            self.directory.set_aside(step)
+            self.directory.mark_damaged(step)
         for step in self.directory.steps()[:1]:
             with suppress(Damaged):
                 self._disk.newest = step, self.directory.read(step)[1]
@@ -254,13 +254,15 @@ class Snapshotter:
     def _plan_buffers(self, resumed: Resumed | None) -> None:
         """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
         order = sorted(range(len(self._buffers)), key=lambda i: self._buffers[i].slot is self._resumed_slot)
-        unused = len(order) - self._options.buffers(self._link is not None)
+        unused = len(order) - self._options.num_buffers(self._link is not None)
         for index in order[:unused]:
             self._buffers[index].release()
         if resumed is not None and resumed.slot is not None and unused < len(order):
             copied: Future[None] = Future()
             copied.set_result(None)
-            self._newest = _Taken(resumed.reader.part.step, self._buffers[order[-1]], copied, time.time())
+            self._newest = _SnapshotHandle(
+                resumed.reader.part.step, self._buffers[order[-1]], copied, time.time()
+            )
         age_s = max(0.0, time.time() - self._disk.newest[1]) if self._disk.newest else 0.0
         every = self._options.snapshot_every if self._link else 0
         self._schedule = Schedule(
@@ -271,7 +273,7 @@ class Snapshotter:
 
     def wait(self) -> None:
         """Block until background copies have finished, so that the weights can be modified safely."""
-        taken, self._taken = self._taken, None
+        taken, self._in_flight = self._in_flight, None
         if taken is not None:
             began = time.perf_counter()
             if taken.is_sealed():
@@ -279,10 +281,10 @@ class Snapshotter:
             else:
                 self._own_vote = self._own_vote._replace(copy_failed=True)
             if self._cost_s is not None:
-                self._schedule.measured(self._cost_s + time.perf_counter() - began)
-        if self._write is not None and self._is_write_direct:
+                self._schedule.record_snapshot_cost(self._cost_s + time.perf_counter() - began)
+        if self._write is not None and self._is_writing_live_tensors:
             self._write.wait(STALL_S)
-            self._is_write_direct = False
+            self._is_writing_live_tensors = False
         self._volatile.update(_changed(self._versions))
         self._versions = []
 
@@ -290,12 +292,12 @@ class Snapshotter:
         """Start writing the newest snapshot to disk, and also checkpoint after the next step. Thread-safe."""
         self._schedule.request_checkpoint()
         with suppress(OSError):  # another thread may have closed the snapshot buffers
-            complete = filter(None, (buffer.slot.content() for buffer in self._buffers))
-            if held := max(complete, key=lambda each: each.contents.part.step, default=None):
-                write = Write(self.directory, held.contents.part.step, self._options.keep_checkpoints)
-                write.start(lambda write: write.write(held.contents.part, held.read))
+            complete = filter(None, (buffer.slot.read_sealed() for buffer in self._buffers))
+            if held := max(complete, key=lambda each: each.metadata.part.step, default=None):
+                write = Write(self.directory, held.metadata.part.step, self._options.keep_checkpoints)
+                write.start(lambda write: write.write(held.metadata.part, held.read))
 
-    def vote(self, step: int | None, *, leads: bool = True, stops: bool = False) -> None:
+    def vote(self, step: int | None, *, is_writer: bool = True, wants_stop: bool = False) -> None:
         """Start the all-reduce in which the ranks decide whether to snapshot, checkpoint or stop.
 
         Args:
@@ -303,20 +305,20 @@ class Snapshotter:
                 because the all-reduce runs either way.
             is_writer: whether this replica is responsible for writing checkpoints.
         """
-        self._rounds += 1
+        self._num_votes += 1
         if step is None:
             self._votes = self._ranks.begin_max(Vote(is_discarded=True))
             return
         self.wait()
-        self._committed_round = self._rounds
+        self._last_commit_vote = self._num_votes
         if self._resumed_slot is not None:
             self._resumed_slot.resumes, self._resumed_slot = 0, None
-        timing = self._schedule.vote(step, time.monotonic(), leads=leads)
+        timing = self._schedule.vote(step, time.monotonic(), is_writer=is_writer)
         vote = self._own_vote._replace(
-            is_early=timing.is_early,
+            skip_snapshot=timing.skip_snapshot,
             wants_checkpoint=timing.wants_checkpoint,
             is_writing=self._is_writing(),
-            stops=stops,
+            wants_stop=wants_stop,
         )
         self._votes = self._ranks.begin_max(vote)
 
@@ -329,14 +331,14 @@ class Snapshotter:
         if agreed.is_discarded:
             return False
         plan, self._own_vote = self._schedule.decide(agreed), Vote()
-        if plan.release is not None:
+        if plan.buffer_to_release is not None:
             self._release_unused()
         buffer = None if plan.copy_to is None else self._buffers[plan.copy_to]
-        if buffer is not None and not self._take(step, buffer):
+        if buffer is not None and not self._begin_snapshot(step, buffer):
             self._own_vote = Vote(lacks_memory=True)
-        elif plan.writes:
-            self._begin_write(step, self._taken, self._write_periodic)
-        return agreed.stops
+        elif plan.write_checkpoint:
+            self._begin_write(step, self._in_flight, self._write_periodic)
+        return agreed.wants_stop
 
     def _release_unused(self) -> None:
         kept = [self._buffers[index] for index in self._schedule.buffers]
@@ -357,14 +359,14 @@ class Snapshotter:
         rank = self._ranks.rank
         state = self._model.read() | self._read() | {"rng": generator_state()}
         capture = self._capturer.capture(state)
-        if self._layout is None or self._layout[0] != capture.forms:
-            self._layout = capture.forms, *lay_out(capture.forms, rank, self._nodes)
+        if self._layout is None or self._layout[0] != capture.shards:
+            self._layout = capture.shards, *lay_out(capture.shards, rank, self._nodes)
         _, chunks, end = self._layout
-        name, size = f"{self._session}-{self._committed_round}", self._ranks.size
+        name, size = f"{self._session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
         return part, capture.sources, end
 
-    def _take(self, step: int, buffer: Buffer, *, blocks: bool = False) -> bool:
+    def _begin_snapshot(self, step: int, buffer: Buffer, *, blocking: bool = False) -> bool:
         """Begin a snapshot. Returns False if the buffer does not fit in memory."""
         began = time.perf_counter()
         part, sources, end = self._capture(step)
@@ -375,7 +377,7 @@ class Snapshotter:
         if buffer.chunks is not part.chunks:
             pins = any(source.data.is_cuda for source in sources.values())
             try:
-                buffer.arrange(part.chunks, end, partial(spare_bytes, len(self._neighbors)), pins)
+                buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._neighbors)), pins)
             except MemoryError as error:
                 _log.warning(
                     "A snapshot buffer of rank %d does not fit in memory: %s", self._ranks.rank, error
@@ -392,14 +394,14 @@ class Snapshotter:
                 now.append((view, data))
         # Copy synchronously on a buffer's first use, because we may not know yet which tensors the forward
         # pass modifies.
-        if blocks or is_new:
+        if blocking or is_new:
             now, later = now + later, []
         Copy(now).run()
         copy = Copy(later)
         index = Index(part, self._neighbors, self._job, self._options.keep_checkpoints)
         self._cost_s = None if is_new else time.perf_counter() - began
         finish = partial(self._seal, copy, self._versions if later else [], buffer.slot, index, end)
-        self._taken = _Taken(step, buffer, self._copier.submit(finish), time.time())
+        self._in_flight = _SnapshotHandle(step, buffer, self._copier.submit(finish), time.time())
         return True
 
     def _seal(
@@ -421,18 +423,18 @@ class Snapshotter:
     # --- writing to disk ----------------------------------------------------------------------------
 
     def _begin_write(
-        self, step: int, taken: _Taken | None, work: Callable[[Write, Part, ReadChunk], None]
+        self, step: int, taken: _SnapshotHandle | None, work: Callable[[Write, Part, ReadChunk], None]
     ) -> Write:
         """Start writing a snapshot to disk, or the live tensors if ``taken`` is None."""
 
         def from_snapshot(write: Write) -> None:
             assert taken is not None
-            if not taken.is_sealed() or (held := taken.buffer.slot.content()) is None:
+            if not taken.is_sealed() or (held := taken.buffer.slot.read_sealed()) is None:
                 raise CheckpointError("the state changed while it was copied")
-            work(write, held.contents.part, held.read)
+            work(write, held.metadata.part, held.read)
 
         write = self._write = Write(self.directory, step, self._options.keep_checkpoints)
-        self._is_write_direct = taken is None
+        self._is_writing_live_tensors = taken is None
         if taken is None:
             part, read = self._read_live(step)
             write.start(lambda write: work(write, part, read))
@@ -454,7 +456,7 @@ class Snapshotter:
         queued = QueuedWork()
 
         def read(chunk: Chunk) -> Iterator[memoryview]:
-            with queued.done():
+            with queued.wait_and_use_side_stream():
                 view = bytes_of(tensors[chunk.key].cpu().resolve_conj().resolve_neg().contiguous())
             yield from (view[start : start + PIECE_BYTES] for start in range(0, len(view), PIECE_BYTES))
             if chunk.key in versions and _changed([versions[chunk.key]]):
@@ -467,7 +469,7 @@ class Snapshotter:
         self.directory.remove_staged(part.step, self._session)
         write.write(part, read)
         if not write.is_published:  # another rank may complete the checkpoint later
-            self._disk.expect(part.step)
+            self._disk.watch_for_publication(part.step)
 
     def _is_writing(self) -> bool:
         write = self._write
@@ -494,7 +496,9 @@ class Snapshotter:
 
     # --- shutdown -----------------------------------------------------------------------------------
 
-    def finish(self, step: int | None, *, has_failed: bool, waits: bool, leads: bool = True) -> None:
+    def finish(
+        self, step: int | None, *, has_failed: bool, wait_for_ranks: bool, is_writer: bool = True
+    ) -> None:
         """Write the final checkpoint. Starts no collectives, so it is safe in an exit handler.
 
         Args:
@@ -512,12 +516,16 @@ class Snapshotter:
             return  # procguard-run will resume from the last snapshot or write it to disk
         if has_failed:
             step = None
-        elif waits and self._votes is not None:
+        elif wait_for_ranks and self._votes is not None:
             self._votes()  # wait until the other ranks have completed the previous snapshot
-        max_wait_s = FINAL_STALL_S if waits and step is not None else 0.0
-        if step is not None and self._committed_round and (self._newest is None or self._newest.step != step):
-            index = self._schedule.free_buffer()
-            if index is not None and self._take(step, self._buffers[index], blocks=True):
+        max_wait_s = FINAL_STALL_S if wait_for_ranks and step is not None else 0.0
+        if (
+            step is not None
+            and self._last_commit_vote
+            and (self._newest is None or self._newest.step != step)
+        ):
+            index = self._schedule.next_buffer()
+            if index is not None and self._begin_snapshot(step, self._buffers[index], blocking=True):
                 self.wait()
         elif self._newest is None:
             return
@@ -528,8 +536,8 @@ class Snapshotter:
             if earlier is not None and earlier.step == step:
                 while earlier.is_running and earlier.stalled_s < STALL_S:
                     write.await_others(0.0)
-            if not leads:
-                write.await_others(OTHER_WRITER_S)
+            if not is_writer:
+                write.await_others(OTHER_WRITER_TIMEOUT_S)
             write.write(part, read)
             write.await_others(max_wait_s, self._ranks.check)
 
@@ -539,15 +547,15 @@ class Snapshotter:
         write = self._begin_write(step, taken, work)
         write.wait(FINAL_STALL_S)
         if write.is_published:
-            self._disk.saved(step)
+            self._disk.record_checkpoint(step)
             self._newest = None
             for buffer in self._buffers:
                 buffer.release()
         elif write.error is not None:
-            raise CheckpointError(f"could not write {self.directory.place(step)}: {write.error}")
+            raise CheckpointError(f"could not write {self.directory.dir_of(step)}: {write.error}")
         elif max_wait_s:
             raise CheckpointError(
-                f"{self.directory.place(step)} is incomplete, because other ranks did not write their parts "
+                f"{self.directory.dir_of(step)} is incomplete, because other ranks did not write their parts "
                 f"within {max_wait_s:g} s; end the training on all ranks, and share the directory among them"
             )
 
@@ -561,7 +569,7 @@ class Snapshotter:
         self._exits_on_restart = False
         if self._write is not None:
             self._write.cancel("training has ended")
-            self._write.wait(OTHER_WRITER_S)
+            self._write.wait(OTHER_WRITER_TIMEOUT_S)
         self.files.close()
         self._resources.close()
         for buffer in self._buffers:

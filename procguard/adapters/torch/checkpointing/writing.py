@@ -68,16 +68,16 @@ class Write:
 
         self.is_published = self._directory.write(part, pieces, self._keep)
 
-    def await_others(self, quiet_s: float, check: Callable[[], None] = lambda: None) -> None:
-        """Wait until the checkpoint is published, or all its writers have been idle for ``quiet_s``.
+    def await_others(self, idle_timeout_s: float, check: Callable[[], None] = lambda: None) -> None:
+        """Wait until the checkpoint is published, or all its writers have been idle for ``idle_timeout_s``.
 
         ``check`` is called on each poll, and may raise to end the wait.
         """
         seen, changed_at = None, time.monotonic()
-        while not self._directory.has_reached(self.step):
-            if (activity := self._directory.activity(self.step)) != seen:
+        while not self._directory.has_step_or_later(self.step):
+            if (activity := self._directory.staging_mtimes(self.step)) != seen:
                 seen, changed_at = activity, time.monotonic()
-            elif time.monotonic() - changed_at > quiet_s:
+            elif time.monotonic() - changed_at > idle_timeout_s:
                 return
             check()
             self._progress()
@@ -121,15 +121,15 @@ class DiskStatus:
                 self.report(f"the disk has made no progress with step {write.step} for {self._stall_s:g} s")
             return True
         if write.is_published:
-            self.saved(write.step)
+            self.record_checkpoint(write.step)
         elif write.error is not None:
             self.report(f"step {write.step} was not written: {write.error}")
         return False
 
-    def expect(self, step: int) -> None:
+    def watch_for_publication(self, step: int) -> None:
         threading.Thread(target=self._await_publication, args=(step,), daemon=True).start()
 
-    def saved(self, step: int) -> None:
+    def record_checkpoint(self, step: int) -> None:
         self.error = None
         if self.newest is None or step > self.newest[0]:
             self.newest = step, time.time()
@@ -148,6 +148,6 @@ class DiskStatus:
         with suppress(OSError):
             watch.await_others(self._stall_s)
         if watch.is_published:
-            self.saved(step)
+            self.record_checkpoint(step)
         elif self.newest is None or self.newest[0] < step:
             self.report(f"other ranks did not write their parts of step {step}; do they share the directory?")

@@ -14,7 +14,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.system.servers import HeldPort
+from procguard.system.servers import ReservedPort
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.jobs import require_fsdp2
 from tests.forkserver import Child
@@ -57,7 +57,7 @@ class Runs:
         """Start one replica. ``keepers`` has the keeper of each rank's node."""
         if "--fsdp" in words:
             require_fsdp2()
-        with closing(HeldPort()) as held:
+        with closing(ReservedPort()) as held:
             place = {"WORLD_SIZE": ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": held.port}
         started = []
         for rank in range(ranks):
@@ -87,7 +87,7 @@ class Runs:
 
     def assert_trained(self, steps):
         assert self.checkpoints.steps()[0] == steps, self.logs()
-        assert_equals_reference(self.checkpoints.place(steps), steps)
+        assert_equals_reference(self.checkpoints.dir_of(steps), steps)
 
     def kill(self):
         for child in self._children:

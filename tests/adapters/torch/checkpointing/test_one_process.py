@@ -59,7 +59,7 @@ class Box:
 @pytest.fixture
 def node(monkeypatch):
     with closing(keeper.SnapshotKeeper()) as node:
-        monkeypatch.setenv(keeper.VARIABLE, node.environment[keeper.VARIABLE])
+        monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])
         yield node
 
 
@@ -102,7 +102,7 @@ def assert_same(model, other):
 
 def test_stock_dcp_reads_a_checkpoint(tmp_path):
     train(tmp_path, 5)
-    place = CheckpointDirectory(tmp_path).place(5)
+    place = CheckpointDirectory(tmp_path).dir_of(5)
     assert_equals_reference(place, 5)
     dcp_to_torch_save(place, tmp_path / "whole.pt")
     whole = torch.load(tmp_path / "whole.pt", weights_only=True)
@@ -122,7 +122,7 @@ def test_a_checkpoint_of_format_1_still_opens(tmp_path):
     shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
     _, first = train(tmp_path, 12)
     assert first == 5
-    assert_equals_reference(CheckpointDirectory(tmp_path).place(12), 12)
+    assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(12), 12)
 
 
 def test_a_finished_job_trains_nothing_and_changes_nothing(tmp_path):
@@ -167,16 +167,16 @@ def test_a_damaged_checkpoint_falls_back_to_the_one_before(tmp_path, damage, cap
     train(tmp_path, 8)
     checkpoints = CheckpointDirectory(tmp_path)
     chunk = next(each for each in checkpoints.read(8)[0][0].chunks if each.key.endswith("3.weight.exp_avg"))
-    damage(checkpoints.place(8), chunk.start)
+    damage(checkpoints.dir_of(8), chunk.start)
     assert train(tmp_path, 8)[1] == 4
-    assert f"{checkpoints.place(8)}, which is damaged" in caplog.text
-    assert_equals_reference(checkpoints.place(8), 8)
+    assert f"{checkpoints.dir_of(8)}, which is damaged" in caplog.text
+    assert_equals_reference(checkpoints.dir_of(8), 8)
     assert len(list(tmp_path.glob("*.damaged-*"))) == 1
 
 
 def test_a_job_does_not_start_over_if_all_checkpoints_are_damaged(tmp_path):
     train(tmp_path, 4)
-    (CheckpointDirectory(tmp_path).place(4) / "__0_0.distcp").write_bytes(b"")
+    (CheckpointDirectory(tmp_path).dir_of(4) / "__0_0.distcp").write_bytes(b"")
     before = contents(tmp_path)
     with pytest.raises(CheckpointError, match="damaged"):
         train(tmp_path, 8)
@@ -188,7 +188,7 @@ def test_a_newer_format_is_rejected_and_not_treated_as_damage(tmp_path):
     train(tmp_path, 4)
     manifest = b'{"format": 2}'
     sealed = b'{"crc32":%d,"checkpoint":%s}' % (zlib.crc32(manifest), manifest)
-    (CheckpointDirectory(tmp_path).place(4) / "manifest.json").write_bytes(sealed)
+    (CheckpointDirectory(tmp_path).dir_of(4) / "manifest.json").write_bytes(sealed)
     before = contents(tmp_path)
     with pytest.raises(UsageError, match="format 2"):
         train(tmp_path, 8)
@@ -247,7 +247,7 @@ def test_a_stop_saves_and_exits_without_running_the_code_after_the_loop(tmp_path
     with pytest.raises(SystemExit) as stopped:
         train(tmp_path, 100, after_step=lambda manager: manager.request_stop())
     assert stopped.value.code == 143
-    assert_equals_reference(CheckpointDirectory(tmp_path).place(2), 2)
+    assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(2), 2)
 
 
 def test_a_stop_without_a_loader_saves_the_rng_state_before_the_next_step_uses_it(tmp_path):
@@ -278,7 +278,7 @@ def test_a_stop_without_a_loader_saves_the_rng_state_before_the_next_step_uses_i
 def test_the_path_of_a_single_checkpoint_is_rejected_as_checkpoint_dir(tmp_path):
     train(tmp_path, 2)
     with pytest.raises(UsageError, match="is a single checkpoint"):
-        train(CheckpointDirectory(tmp_path).place(2), 4)
+        train(CheckpointDirectory(tmp_path).dir_of(2), 4)
 
 
 def test_leaving_the_loop_before_end_step_is_reported(tmp_path, caplog):
@@ -313,7 +313,7 @@ def test_every_supported_value_type_is_restored_from_a_checkpoint(tmp_path):
     with Checkpointer(tmp_path, model, optimizer, {"box": (box := Box())}):
         assert (random.random(), np.random.rand(), torch.rand(1)) == draws
     assert repr(box.value) == repr(values)
-    dcp_to_torch_save(CheckpointDirectory(tmp_path).place(1), tmp_path / "whole.pt")
+    dcp_to_torch_save(CheckpointDirectory(tmp_path).dir_of(1), tmp_path / "whole.pt")
 
 
 def test_a_value_that_cannot_be_saved_is_named_in_the_first_step(tmp_path):
@@ -488,14 +488,14 @@ def test_a_snapshot_that_crashes_every_restart_is_skipped(tmp_path, node, caplog
             train(tmp_path, 12, after_step=after_step, **options)
     assert train(tmp_path, 12, **options)[1] == 5
     assert "Skipping the snapshot of step 6" in caplog.text
-    assert_equals_reference(CheckpointDirectory(tmp_path).place(12), 12)
+    assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(12), 12)
 
 
 def test_snapshots_survive_the_deletion_of_temporary_files(tmp_path, node, monkeypatch):
     with pytest.raises(Crash):
         train(tmp_path, 8, after_step=crash_at(5), snapshot_every=1)
-    shutil.rmtree(Path(node.environment[keeper.VARIABLE]).parent)
-    monkeypatch.setenv(keeper.VARIABLE, node.environment[keeper.VARIABLE])
+    shutil.rmtree(Path(node.environment[keeper.SOCKET_ENV_VAR]).parent)
+    monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])
     assert train(tmp_path, 8)[1] == 4
 
 
@@ -504,7 +504,7 @@ def test_the_keeper_writes_the_newest_snapshot_when_it_closes(tmp_path, node):
         train(tmp_path, 12, snapshot_every=1, after_step=crash_at(7))
     assert CheckpointDirectory(tmp_path).steps() == []
     node.close()
-    assert_equals_reference(CheckpointDirectory(tmp_path).place(6), 6)
+    assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(6), 6)
 
 
 @pytest.mark.parametrize("fitting", [0, 1])
@@ -524,7 +524,7 @@ def test_snapshot_buffers_that_do_not_fit_in_memory_are_not_used(
     assert statuses[-1].buffers == fitting
     assert "does not fit in memory" in caplog.text
     for step in (6, 9):
-        assert_equals_reference(CheckpointDirectory(tmp_path).place(step), step)
+        assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(step), step)
 
 
 def test_a_full_disk_shows_in_the_status_and_fails_only_the_final_checkpoint(tmp_path, monkeypatch):
@@ -574,7 +574,7 @@ def test_a_hung_disk_does_not_stop_training(tmp_path, node, monkeypatch, buffers
     checkpoints = CheckpointDirectory(tmp_path)
     assert checkpoints.steps()[0] == len(statuses)
     for step in checkpoints.steps():
-        assert_equals_reference(checkpoints.place(step), step)
+        assert_equals_reference(checkpoints.dir_of(step), step)
 
 
 def test_a_lone_replica_can_skip_a_batch_that_keeps_failing():

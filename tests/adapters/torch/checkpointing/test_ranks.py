@@ -194,7 +194,7 @@ def test_a_checkpoint_directory_in_use_is_rejected_on_all_ranks_and_left_unchang
 def test_a_damaged_shard_makes_all_ranks_load_an_older_checkpoint(runs):
     runs.run("--fsdp", "--steps", "4")
     runs.run("--fsdp", "--steps", "8")
-    os.truncate(runs.checkpoints.place(8) / "__1_0.distcp", 100)
+    os.truncate(runs.checkpoints.dir_of(8) / "__1_0.distcp", 100)
     runs.run("--fsdp")
     assert runs.starts() == [0, 4, 4]
     runs.assert_trained(12)
