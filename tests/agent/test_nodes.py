@@ -1,8 +1,9 @@
-"""Multi-node jobs with real agents and a lighthouse, in which nodes fail, leave and join.
+"""Multi-node jobs with real agent processes, in which nodes fail, leave and join.
 
-An agent is the ``procguard-run`` process of one node. A spare is a node that waits because the job already
-has its maximum number of nodes. The retry code is exit code 200, which means that the job may succeed if it
-is launched again.
+An agent is the ``procguard-run`` process of one node; ``procguard-run`` replaces torchrun. The lighthouse is
+the rendezvous server. It runs either as a separate process or inside the agent of node 0. A spare is a node
+that waits because the job already has its maximum number of nodes. The retry code is exit code 200, which
+means that the job may succeed if it is launched again.
 """
 
 from __future__ import annotations
@@ -105,7 +106,8 @@ def test_a_failure_on_one_node_restarts_the_workers_of_all_nodes(job: Job) -> No
     assert "reached: workers failed on" in errors[1]
 
 
-def test_the_job_continues_when_a_node_joins_and_when_it_is_killed(job: Job) -> None:
+def test_workers_restart_with_the_new_world_size_when_a_node_joins_and_when_it_is_killed(job: Job) -> None:
+    """Neither restart counts toward ``--max-restarts``, and the job succeeds."""
     first = job.agent("a", "--nnodes=1:2")
     job.wait_for_starts("a", "0 1 0")
     second = job.agent("b", "--nnodes=1:2")
@@ -134,7 +136,8 @@ def test_a_node_leaves_on_sigterm_and_the_job_continues(job: Job) -> None:
     assert first.returncode == 0
 
 
-def test_spares_take_the_places_of_nodes_that_are_killed_or_unfit(job: Job) -> None:
+def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_node(job: Job) -> None:
+    """A worker exits with code 94 to report that it cannot run on its node."""
     first = job.agent("a", "--nnodes=1")
     job.wait_for_starts("a", "0 1 0")
     spares = {name: job.agent(name, "--nnodes=1") for name in "bcde"}
@@ -161,7 +164,9 @@ def test_spares_take_the_places_of_nodes_that_are_killed_or_unfit(job: Job) -> N
         assert (spare.returncode, errors) == (0, ""), "an unused spare also succeeds"
 
 
-def test_a_static_torchrun_command_line_needs_no_external_lighthouse(run: Run, tmp_path: Path) -> None:
+def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_lighthouse(
+    run: Run, tmp_path: Path
+) -> None:
     port = master_port()
     job = Job(run, tmp_path, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     agents = [job.agent(str(rank), f"--node-rank={rank}") for rank in (1, 0)]
@@ -172,7 +177,9 @@ def test_a_static_torchrun_command_line_needs_no_external_lighthouse(run: Run, t
     assert [agent.returncode for agent in agents] == [0, 0]
 
 
-def test_losing_node_0_and_its_lighthouse_exits_with_the_retry_code(run: Run, tmp_path: Path) -> None:
+def test_node_1_exits_with_the_retry_code_when_node_0_and_its_lighthouse_are_stopped(
+    run: Run, tmp_path: Path
+) -> None:
     port = master_port()
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     job = Job(run, tmp_path, *options, "--rdzv-conf=connect_timeout=5")
@@ -184,7 +191,9 @@ def test_losing_node_0_and_its_lighthouse_exits_with_the_retry_code(run: Run, tm
     assert f"127.0.0.1:{port + 10}" in errors
 
 
-def test_finished_node_fails_if_node_0_is_lost_with_its_lighthouse(run: Run, tmp_path: Path) -> None:
+def test_a_finished_node_exits_with_the_retry_code_if_node_0_and_its_lighthouse_are_killed(
+    run: Run, tmp_path: Path
+) -> None:
     """Node 1's worker succeeds, but node 0, which hosts the lighthouse, is killed before it finishes."""
     options = ("--nnodes=2", f"--master-port={master_port()}", "--rdzv-conf=connect_timeout=3")
     job = Job(run, tmp_path, *options)
@@ -196,7 +205,7 @@ def test_finished_node_fails_if_node_0_is_lost_with_its_lighthouse(run: Run, tmp
     assert second.returncode == 200
 
 
-def test_jobs_on_adjacent_ports_do_not_collide(run: Run, tmp_path: Path) -> None:
+def test_two_concurrent_jobs_with_consecutive_master_ports_both_succeed(run: Run, tmp_path: Path) -> None:
     port, job = master_port(), Job(run, tmp_path, "--nnodes=2")
     places = [(each, rank) for each in (port, port + 1) for rank in (0, 1)]
     agents = [job.agent(f"{p}-{rank}", f"--master-port={p}", f"--node-rank={rank}") for p, rank in places]
@@ -206,14 +215,16 @@ def test_jobs_on_adjacent_ports_do_not_collide(run: Run, tmp_path: Path) -> None
     assert [agent.wait(60) for agent in agents] == [0] * 4
 
 
-def test_a_shared_lighthouse_requires_a_rendezvous_id(run: Run, address: str) -> None:
+def test_using_a_separate_lighthouse_without_a_rendezvous_id_is_a_usage_error(run: Run, address: str) -> None:
     agent = run(PROGRAM, f"--rdzv-endpoint={address}", "--nnodes=2")
     _, errors = agent.communicate()
     assert agent.returncode == 2
     assert "--rdzv-id" in errors
 
 
-def test_a_missing_lighthouse_or_peer_exits_with_the_retry_code(run: Run, address: str) -> None:
+def test_an_agent_exits_with_the_retry_code_if_no_peer_joins_or_the_lighthouse_is_unreachable(
+    run: Run, address: str
+) -> None:
     alone = run(
         PROGRAM, f"--rdzv-endpoint={address}", "--rdzv-id=alone", "--nnodes=2", "--rdzv-conf=join_timeout=1"
     )

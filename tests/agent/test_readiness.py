@@ -1,4 +1,8 @@
-"""Checks that run before workers start: the user's node check and free GPU memory."""
+"""The checks that ``procguard-run`` (a torchrun replacement) performs before it starts workers.
+
+The node check is a health check command that the user passes with ``--node-check``. Before a restart,
+``procguard-run`` also polls ``nvidia-smi`` until the GPU memory of the previous workers has been freed.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +17,11 @@ from tests.agent.conftest import Run
 
 
 def check(program: str, timeout_s: float = 30.0) -> str:
+    """Run ``program`` as the node check. Return why the node is not ready, or an empty string."""
     return Readiness([sys.executable, "-c", program], timeout_s, {}).await_ready()
 
 
-def test_a_failed_check_reports_the_end_of_its_output() -> None:
+def test_a_failed_node_check_reports_its_exit_code_and_the_tail_of_its_output() -> None:
     assert check("pass") == ""
     why = check("import sys; print('x' * 100_000 + 'GPU 3 fell off the bus'); sys.exit(3)")
     assert "(exit code 3): xxx" in why
@@ -24,7 +29,9 @@ def test_a_failed_check_reports_the_end_of_its_output() -> None:
     assert len(why) < 3_000
 
 
-def test_a_check_that_cannot_start_or_times_out_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_node_check_that_cannot_start_or_times_out_logs_a_warning_and_counts_as_passed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     assert Readiness(["/no/such/check"], 30.0, {}).await_ready() == ""
     assert check("import time; time.sleep(1000)", timeout_s=0.1) == ""
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * 2
@@ -66,7 +73,7 @@ def test_a_restart_waits_until_gpu_memory_is_free(environment: dict[str, str]) -
     assert gpus.outputs == ["0, 11\n1, 7"]
 
 
-def test_gpu_memory_that_is_never_freed_delays_only_one_restart(
+def test_waiting_for_gpu_memory_that_is_never_freed_times_out_once_and_is_not_repeated(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     gpus = FakeGpus("0, 10", "0, 70010")

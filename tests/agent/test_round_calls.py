@@ -1,4 +1,7 @@
-"""The order in which an agent receives rendezvous events."""
+"""The order in which an agent (the per-node ``procguard-run`` process) receives rendezvous events.
+
+A round is one rendezvous and the worker run that follows it. It is canceled when a node is lost.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ DEADLINE_S = 30.0
 
 
 class CanceledDuringJoin(StandaloneRendezvous):
-    """A node is lost while ``join`` is about to return."""
+    """A rendezvous whose round is canceled by a node failure just before ``join`` returns."""
 
     def __init__(self) -> None:
         super().__init__("run", 1, 0)
@@ -35,7 +38,7 @@ class CanceledDuringJoin(StandaloneRendezvous):
         self._call = callback
 
 
-def test_a_round_canceled_during_join_is_reported_as_joined_and_then_canceled() -> None:
+def test_a_round_canceled_during_join_emits_the_joined_event_before_the_canceled_event() -> None:
     posted: list[core.Event] = []
     readiness, events = Readiness([], 1.0, {"PATH": ""}), EventLines(None, "null", {})
     rendezvous = CanceledDuringJoin()

@@ -1,4 +1,8 @@
-"""``procguard-run`` with real workers: their arguments, restarts, shutdown and failure reports."""
+"""End-to-end tests of ``procguard-run``, a torchrun replacement, with real workers on one node.
+
+They cover the workers' arguments, restarts, shutdown and failure reports. The agent is the ``procguard-run``
+process itself. The ``run`` fixture starts it with a given script and options.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,9 @@ def test_workers_get_their_ranks_and_the_script_arguments(run: Run, tmp_path: Pa
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "a successful run leaves no files"
 
 
-def test_all_workers_restart_and_the_logs_of_earlier_attempts_are_kept(run: Run, tmp_path: Path) -> None:
+def test_a_worker_failure_restarts_all_workers_and_each_attempt_keeps_its_own_logs(
+    run: Run, tmp_path: Path
+) -> None:
     running = run(
         FAIL_ONCE,
         "--nproc-per-node=2",
@@ -76,7 +82,9 @@ def test_all_workers_restart_and_the_logs_of_earlier_attempts_are_kept(run: Run,
     assert path.read_text().endswith("[default1]:ValueError: boom\n")
 
 
-def test_a_failed_run_reports_the_rank_and_error_and_exits_with_its_code(run: Run, tmp_path: Path) -> None:
+def test_a_failed_run_reports_the_failed_rank_and_its_traceback_and_exits_with_1(
+    run: Run, tmp_path: Path
+) -> None:
     error_file = tmp_path / "mine.json"
     running = run(FAIL_ONCE, "--nproc-per-node=3", arguments=("0",), TORCHELASTIC_ERROR_FILE=str(error_file))
     _, errors = running.communicate()
@@ -139,7 +147,9 @@ def test_sigterm_stops_all_workers_and_their_children_gracefully(run: Run, tmp_p
     assert errors == ""
 
 
-def test_nothing_outlives_an_agent_that_is_killed(run: Run, tmp_path: Path) -> None:
+def test_all_workers_and_their_children_exit_when_the_agent_is_killed_with_sigkill(
+    run: Run, tmp_path: Path
+) -> None:
     running = run(WAIT_WITH_CHILD, "--nproc-per-node=2")
     pids = pids_in(tmp_path / "pids", 4)
     running.kill()
@@ -147,6 +157,7 @@ def test_nothing_outlives_an_agent_that_is_killed(run: Run, tmp_path: Path) -> N
 
 
 def test_a_new_agent_adopts_the_workers_of_a_killed_agent(run: Run, tmp_path: Path) -> None:
+    """With ``--on-agent-death=keep``, the workers keep running and finish under the new agent."""
     options = ("--nproc-per-node=2", "--on-agent-death=keep", "--rdzv-id=job", "--log-dir=logs", "--tee=1")
     first = run(WAIT_WITH_CHILD, *options)
     pids = pids_in(tmp_path / "pids", 4)
@@ -163,7 +174,7 @@ def test_a_new_agent_adopts_the_workers_of_a_killed_agent(run: Run, tmp_path: Pa
     assert not list(tmp_path.glob("logs/*/agent*")), "the run record was removed"
 
 
-def test_a_usage_error_is_one_line_and_exit_code_2(run: Run) -> None:
+def test_an_invalid_option_value_prints_a_one_line_error_and_exits_with_2(run: Run) -> None:
     running = run(PRINT_RANKS, "--nproc-per-node=none")
     _, errors = running.communicate()
     assert running.returncode == 2
@@ -171,10 +182,10 @@ def test_a_usage_error_is_one_line_and_exit_code_2(run: Run) -> None:
     assert len(errors.splitlines()) == 1
 
 
-def test_workers_of_a_killed_agent_are_terminated_if_the_worker_count_changes(
+def test_a_new_agent_with_a_different_worker_count_terminates_the_workers_of_a_killed_agent(
     run: Run, tmp_path: Path
 ) -> None:
-    """The new agent requests a different number of workers, so it cannot adopt the old workers."""
+    """The workers survived with ``--on-agent-death=keep``, but the new agent cannot reuse them."""
     options = ("--on-agent-death=keep", "--rdzv-id=job", "--log-dir=logs")
     first = run(WAIT_WITH_CHILD, "--nproc-per-node=2", *options)
     pids = pids_in(tmp_path / "pids", 4)
@@ -204,7 +215,8 @@ while not received.wait(0.01):
     assert running.returncode == 0
 
 
-def test_the_run_path_option_reports_an_exception_without_the_record_decorator(run: Run) -> None:
+def test_with_run_path_an_uncaught_exception_appears_in_the_failure_report(run: Run) -> None:
+    """With ``--run-path``, the script does not need torch's ``@record`` decorator for this."""
     program = "import sys\nprint(__name__, sys.argv[1:])\nraise ValueError('boom')\n"
     running = run(program, "--run-path", arguments=("-m", "x"))
     output, errors = running.communicate()
@@ -213,7 +225,7 @@ def test_the_run_path_option_reports_an_exception_without_the_record_decorator(r
     assert "\n  ValueError: boom\n" in errors.partition("FAILED")[2]
 
 
-def test_fewer_gpus_than_workers_is_a_usage_error_and_causes_no_restart(run: Run) -> None:
+def test_fewer_gpus_than_workers_with_virtual_local_rank_is_a_usage_error(run: Run) -> None:
     options = ("--nproc-per-node=2", "--max-restarts=3", "--virtual-local-rank")
     running = run(PRINT_RANKS, *options, CUDA_VISIBLE_DEVICES="0")
     _, errors = running.communicate()
@@ -222,7 +234,9 @@ def test_fewer_gpus_than_workers_is_a_usage_error_and_causes_no_restart(run: Run
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_stop_signal_reaches_a_trainer_started_by_a_shell_exactly_once(run: Run, number: int) -> None:
+def test_sigint_or_sigterm_to_the_agent_reaches_a_script_wrapped_in_bash_exactly_once(
+    run: Run, number: int
+) -> None:
     program = (
         f"import signal; wanted = [{number:d}]; signal.pthread_sigmask(signal.SIG_BLOCK, wanted)\n"
         "print('ready', flush=True); signal.sigwait(wanted); print('saved', signal.sigtimedwait(wanted, 0.3))"

@@ -1,8 +1,9 @@
-"""How an agent uses its workers' step reports to detect hangs and to count restarts that make no progress.
+"""Hang and restart loop detection in the agent, the per-node process of a torchrun replacement.
 
-The progress timeout limits the time between steps. A learned timeout (``auto``) is derived from the observed
-step times. A stalled restart is one that makes no progress. A pause is a ``pause_progress()`` block, which
-suspends the timeout. A replica is left behind when its peers form a quorum without it.
+Workers report their training steps to the agent. The progress timeout limits the time between steps. It is
+either fixed or ``auto``, which derives it from the observed step times. A restart is stalled if the restarted
+workers make no progress. A replica is one data-parallel copy of the model, which takes part in fault-tolerant
+training through a torchft-style ``Manager``.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ def step_reports(*steps: int, pid: int = 100) -> list[Report]:
 
 
 def stalled_counts(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
-    """Return the number of consecutive restarts without progress after each round."""
+    """Return the number of consecutive stalled restarts after each attempt.
+
+    Each argument lists the events of one attempt: a step report, or the PID of a worker that sets a timer.
+    """
     steps, found = Steps(), []
     for number, one in enumerate(reports):
         for report in one:
@@ -35,7 +39,7 @@ def stalled_counts(*reports: list[Report | int], has_failed: bool = True) -> lis
     return found
 
 
-def test_a_restart_makes_no_progress_unless_it_passes_the_highest_earlier_step() -> None:
+def test_a_restart_counts_as_stalled_unless_it_exceeds_the_highest_step_of_earlier_attempts() -> None:
     assert stalled_counts(
         [*step_reports(1, 2, 3)], [*step_reports(2, 3)], [*step_reports(2)], [], [*step_reports(3, 4)]
     ) == [0, 1, 2, 3, 0]
@@ -48,7 +52,7 @@ def test_restarts_are_not_counted_as_stalled_without_step_reports() -> None:
     )
 
 
-def test_a_canceled_round_does_not_count_as_a_stalled_restart() -> None:
+def test_a_restart_that_no_worker_failure_caused_does_not_count_as_stalled() -> None:
     assert stalled_counts([*step_reports(5)], [*step_reports(4)], [*step_reports(4)], has_failed=False) == [
         0,
         0,
@@ -56,18 +60,20 @@ def test_a_canceled_round_does_not_count_as_a_stalled_restart() -> None:
     ]
 
 
-def test_a_worker_that_sets_two_timers_in_one_attempt_has_made_progress() -> None:
+def test_a_restart_is_not_stalled_if_one_worker_sets_a_watchdog_timer_twice() -> None:
+    """Without step reports, a worker's second torchelastic timer in an attempt counts as progress."""
     assert stalled_counts([100, 100], [100], [101, 100], [100, 100]) == [0, 1, 2, 0]
 
 
 class WatchedWorker:
-    """A worker in virtual time."""
+    """A ``StepWatch`` that monitors one simulated worker in virtual time."""
 
     def __init__(self, timeout: float | str | None) -> None:
         self.now = 0.0
         self.watch = StepWatch(timeout, 3, lambda: self.now)
 
     def after(self, seconds):
+        """Advance the clock by ``seconds``, and return the alert that is due, if any."""
         self.now += seconds
         return self.watch.check()
 
@@ -77,7 +83,7 @@ class WatchedWorker:
             self.watch.on_report(Report(100, round(self.now / each_s)))
 
 
-def test_an_early_alert_is_raised_once_before_the_progress_timeout_expires() -> None:
+def test_a_hang_triggers_one_alert_shortly_before_the_progress_timeout_and_one_when_it_expires() -> None:
     worker = WatchedWorker(40.0)
     worker.steps(2, 1.0)
     assert worker.watch.check() is None
@@ -89,7 +95,7 @@ def test_an_early_alert_is_raised_once_before_the_progress_timeout_expires() -> 
     assert worker.watch.check() is None
 
 
-def test_a_learned_timeout_causes_a_restart_only_after_enough_steps_were_observed() -> None:
+def test_the_auto_timeout_causes_a_restart_only_after_enough_steps_were_observed() -> None:
     for count, is_confident in (50, False), (1000, True):
         worker = WatchedWorker("auto")
         worker.steps(count, 1.0)
@@ -100,11 +106,8 @@ def test_a_learned_timeout_causes_a_restart_only_after_enough_steps_were_observe
 @pytest.mark.parametrize(
     ("timeout", "has_manager", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
 )
-def test_hang_after_collectives_causes_a_restart(timeout, has_manager, restarts):
-    """A script that runs collectives but reports no steps is restarted when the collectives stop.
-
-    This applies only if the progress timeout is set explicitly and the script has no Manager.
-    """
+def test_a_script_without_step_reports_is_restarted_when_its_collectives_stop(timeout, has_manager, restarts):
+    """This applies only if the progress timeout is set explicitly and the script has no Manager."""
     worker = WatchedWorker(timeout)
     worker.watch.on_report(Report(100, collectives=True))
     if has_manager:
@@ -124,7 +127,7 @@ def test_collectives_do_not_reset_the_progress_timeout_once_steps_are_reported()
     assert not worker.after(2.0).no_restart_reason
 
 
-def test_progress_report_without_a_step_starts_the_timeout_but_records_no_step():
+def test_a_progress_report_without_a_step_number_starts_the_timeout_but_records_no_step():
     report = parse(b'{"version":1,"pid":100,"progress":1,"paused":0}')
     worker = WatchedWorker(10.0)
     worker.watch.on_report(report)
@@ -133,14 +136,15 @@ def test_progress_report_without_a_step_starts_the_timeout_but_records_no_step()
     assert worker.watch.last_step is None
 
 
-def test_a_manager_that_hangs_in_its_first_step_causes_a_warning():
+def test_a_hang_in_the_first_step_triggers_an_alert_if_the_script_has_a_manager():
+    """The alert states that progress was expected, although no step has been reported yet."""
     worker = WatchedWorker(None)
     worker.watch.on_report(Report(100, is_state=True, manager=0.0))
     assert worker.after(50.0).is_early
     assert worker.after(10.0).expects_progress
 
 
-def test_a_timeout_before_the_first_step_only_warns():
+def test_a_timeout_before_the_first_step_causes_a_warning_but_no_restart():
     worker = WatchedWorker(10.0)
     assert worker.after(100.0).is_early
     late = worker.after(1.0)
@@ -149,8 +153,13 @@ def test_a_timeout_before_the_first_step_only_warns():
 
 
 @pytest.mark.parametrize(("next_ranks", "restarts"), [([0], True), ([5], False)])
-def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ranks, restarts):
-    """After a restart with the same ranks, the first step may take twice as long as at the first start."""
+def test_the_timeout_of_the_first_step_after_a_restart_is_extended_by_twice_the_startup_time(
+    next_ranks, restarts
+):
+    """The startup time is how long the previous attempt took to report its first step.
+
+    If the node is assigned other ranks, which have never reported a step, a timeout only causes a warning.
+    """
     worker = WatchedWorker(10.0)
     worker.steps(1, 100.0)
     worker.watch.begin_round(1, RANKS, next_ranks)
@@ -160,7 +169,11 @@ def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ran
     assert bool(worker.after(2.0).no_restart_reason) is not restarts
 
 
-def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
+def test_the_auto_timeout_scales_with_slow_steps_and_is_suspended_during_a_pause() -> None:
+    """With 90 s steps, 800 s without a step is tolerated, but 1000 s is not.
+
+    The timeout no longer applies once the worker enters a ``pause_progress()`` block.
+    """
     worker = WatchedWorker(None)
     worker.steps(20, 90.0)
     worker.now += 800.0
@@ -172,8 +185,7 @@ def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
     assert worker.watch.check() is None
 
 
-def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_that_hung():
-    """After a hang, the restarted workers get twice the timeout until they pass the step that hung."""
+def test_after_a_hang_the_auto_timeout_is_doubled_until_training_passes_the_step_that_hung():
     worker = WatchedWorker("auto")
     worker.steps(1000, 1.0)
     for step, timeout_s in (990, 60.0), (1100, 120.0), (1200, 60.0), (1300, 60.0):
@@ -184,7 +196,9 @@ def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_th
 
 
 @pytest.mark.parametrize(("letter", "is_hung"), [("S", False), ("T", True), ("X", True)])
-def test_a_pause_ends_when_its_process_is_suspended_or_exits(letter, is_hung):
+def test_a_paused_progress_timeout_resumes_if_the_process_that_paused_it_is_suspended_or_exits(
+    letter, is_hung
+):
     worker = WatchedWorker(10.0)
     worker.steps(1, 0.1)
     worker.watch.on_report(Report(200, paused=1))
@@ -204,9 +218,15 @@ def test_a_pause_ends_when_its_process_is_suspended_or_exits(letter, is_hung):
         (None, 0.0, True, None),
     ],
 )
-def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
+def test_a_replica_that_hangs_after_its_peers_continued_without_it_is_restarted_after_a_timeout(
     timeout, manager, is_left_behind, restarts_after
 ):
+    """A replica whose peers continue training without it is said to be left behind.
+
+    It is restarted after the progress timeout or, if that is not set, after the timeout that its Manager
+    reports. Without a progress timeout, it is not restarted if it was not left behind or the Manager's
+    timeout is 0.
+    """
     worker = WatchedWorker(timeout)
     worker.watch.on_report(Report(100, step=5, manager=manager))
     if is_left_behind:
@@ -218,7 +238,8 @@ def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
 
 
 @pytest.mark.parametrize("has_returned", [False, True])
-def test_a_replica_that_is_left_behind_while_healing_is_restarted_unless_it_rejoins(has_returned):
+def test_a_replica_dropped_while_loading_state_from_a_peer_is_restarted_unless_it_rejoins(has_returned):
+    """Loading state normally pauses the timeout, but not after the peers have dropped the replica."""
     worker = WatchedWorker(None)
     healing = Report(100, paused=1, is_healing=True, is_state=True, manager=600.0)
     worker.watch.on_report(healing)
@@ -230,13 +251,18 @@ def test_a_replica_that_is_left_behind_while_healing_is_restarted_unless_it_rejo
 
 
 @pytest.mark.parametrize("line", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
-def test_a_line_that_is_not_a_step_report_is_not_parsed(line: bytes) -> None:
+def test_parsing_a_malformed_step_report_returns_none(line: bytes) -> None:
     assert parse(line) is None
 
 
 @pytest.mark.parametrize("is_worker_older", [True, False])
-def test_step_reports_and_pauses_work_across_releases(run, tmp_path, is_worker_older):
-    """The worker and the agent may come from different ProcGuard releases."""
+def test_step_reports_and_timeout_pauses_work_between_different_worker_and_agent_releases(
+    run, tmp_path, is_worker_older
+):
+    """No hang is reported inside a ``pause_progress()`` block, but the hang after it is detected.
+
+    An older agent is simulated by removing an environment variable that only the current agent sets.
+    """
     program = "from procguard.client import *; import time\nreport_step(7)\n"
     program += "with pause_progress(): time.sleep(1.5)\nprint('survived', flush=True); time.sleep(1000)"
     if is_worker_older:
@@ -250,6 +276,7 @@ def test_step_reports_and_pauses_work_across_releases(run, tmp_path, is_worker_o
 
 
 def test_a_hang_with_no_restarts_left_exits_with_1_rather_than_143(run: Run) -> None:
+    """Exit code 143 would wrongly suggest that the agent itself received SIGTERM."""
     program = "import time; from procguard.client import report_step; report_step(7); time.sleep(1000)"
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
@@ -292,7 +319,7 @@ sys.exit(4)
     assert len(starts) == 3
 
 
-def test_hang_before_the_first_step_of_a_restart_is_detected(run: Run) -> None:
+def test_a_restarted_worker_that_hangs_before_its_first_step_is_detected_and_fails_the_job(run: Run) -> None:
     program = """\
 import os, time
 from procguard.client import report_step
@@ -307,8 +334,10 @@ time.sleep(1000)
 
 
 @pytest.mark.parametrize(("last_steps", "stalled"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
-def test_progress_after_a_rollback_is_relative_to_the_last_attempt(last_steps, stalled):
-    """After a rollback, an attempt makes progress if it reaches a higher step than the previous attempt."""
+def test_with_rollbacks_allowed_a_restart_is_stalled_unless_it_passes_the_previous_attempt(
+    last_steps, stalled
+):
+    """The job may have loaded an older checkpoint, so it need not exceed its highest step so far."""
     steps = Steps(allow_rollback=True)
     for attempt, step in enumerate(last_steps):
         steps.report(1, step)
@@ -317,7 +346,7 @@ def test_progress_after_a_rollback_is_relative_to_the_last_attempt(last_steps, s
 
 
 @pytest.mark.parametrize(("waiting", "is_hung"), [([1, 2], False), ([1], True)])
-def test_a_replica_whose_ranks_all_wait_for_a_peer_is_not_hung(waiting, is_hung):
+def test_a_replica_without_progress_is_reported_as_hung_unless_all_its_ranks_wait_for_peers(waiting, is_hung):
     now, alerts = 100.0, []
     watch = StepWatch(8.0, 3, lambda: now)
     for pid in (1, 2):

@@ -1,4 +1,8 @@
-"""The Python API with torch's own configuration objects, handlers and exceptions."""
+"""Compatibility of ProcGuard's Python launcher API with ``torch.distributed.elastic``.
+
+ProcGuard's ``elastic_launch`` and ``LocalElasticAgent`` work with torch's own configuration objects,
+rendezvous handlers and exceptions.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +31,13 @@ def config(tmp_path, **options):
     return LaunchConfig(1, 1, 1, logs, rdzv_backend="c10d", rdzv_endpoint="localhost:0", **options)
 
 
-def test_queue_and_shared_value_survive_a_restart(tmp_path):
+def test_a_multiprocessing_queue_and_value_passed_to_a_worker_still_work_after_a_restart(tmp_path):
     """The test uses a subprocess, because multiprocessing's resource tracker would outlive the test."""
     command = [sys.executable, "-m", "tests.agent.scripts.functions", str(tmp_path)]
     assert subprocess.check_output(command, cwd=REPOSITORY, text=True, timeout=120) == "{0: 'done'} 1 2 2\n"
 
 
-def test_failure_is_torchs_child_failed_error(tmp_path):
+def test_a_worker_failure_raises_the_child_failed_error_of_torch(tmp_path):
     with pytest.raises(ChildFailedError) as raised:
         record(agent.elastic_launch(config(tmp_path, max_restarts=0), "sh"))("-c", "echo hi; kill -9 $$")
     assert isinstance(raised.value, agent.ChildFailedError)
@@ -41,13 +45,13 @@ def test_failure_is_torchs_child_failed_error(tmp_path):
     assert [path.read_text() for path in tmp_path.glob("*/attempt_0/0/stdout.log")] == ["hi\n"]
 
 
-def test_logs_specs_entry_point_is_instantiated(tmp_path):
+def test_the_default_logs_specs_plugin_builds_torch_default_logs_specs_with_the_given_options(tmp_path):
     options = agent.DefaultLogsSpecs(str(tmp_path), agent.Std.OUT, {1: agent.Std.ERR})
     assert plugins.logs_specs("default", options) == DefaultLogsSpecs(str(tmp_path), Std.OUT, {1: Std.ERR})
 
 
-def test_timer_file_may_be_an_empty_placeholder(tmp_path, monkeypatch):
-    """An empty regular file at ``TORCHELASTIC_TIMER_FILE`` is replaced with the timer's named pipe."""
+def test_an_empty_file_at_the_watchdog_timer_path_is_replaced_with_a_named_pipe(tmp_path, monkeypatch):
+    """The path is the value of ``TORCHELASTIC_TIMER_FILE``."""
     path = tmp_path / "timers"
     path.touch()
     monkeypatch.setenv(agent.TORCHELASTIC_ENABLE_FILE_TIMER, "1")
@@ -56,7 +60,7 @@ def test_timer_file_may_be_an_empty_placeholder(tmp_path, monkeypatch):
 
 
 def test_numa_binding_uses_the_cpus_that_torch_selects(tmp_path, monkeypatch):
-    """The GPU topology and numactl are stand-ins."""
+    """torch's CPU selection is mocked, and a fake ``numactl`` prints the arguments that it receives."""
     binding = pytest.importorskip("torch.numa.binding")
     monkeypatch.setattr(binding, "_get_validated_logical_cpus_to_bind_to", lambda **_: {4, 5})
     (tmp_path / "numactl").write_text('#!/bin/sh\necho "$@"')
@@ -67,6 +71,7 @@ def test_numa_binding_uses_the_cpus_that_torch_selects(tmp_path, monkeypatch):
 
 
 def handlers(backend):
+    """Return torch rendezvous handlers for the two nodes of one job."""
     job = RendezvousOptions(
         "job", (2, 2), 1, 0, f"127.0.0.1:{free_ports()}", local_addr="127.0.0.1", backend=backend
     )
@@ -76,7 +81,9 @@ def handlers(backend):
 
 @pytest.mark.parametrize("max_restarts", [0, 1])
 @pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.chaos)])
-def test_with_torch_rendezvous_a_worker_failure_fails_or_restarts_all_nodes(tmp_path, backend, max_restarts):
+def test_with_torch_rendezvous_a_worker_failure_restarts_all_nodes_if_allowed_or_else_fails_them(
+    tmp_path, backend, max_restarts
+):
     script = f"id=$TORCHELASTIC_RESTART_COUNT-$RANK-$WORLD_SIZE; touch {tmp_path}/$id; [ $id != 0-2-3 ]"
 
     def run(handler, size):
@@ -93,7 +100,8 @@ def test_with_torch_rendezvous_a_worker_failure_fails_or_restarts_all_nodes(tmp_
     assert sorted(path.name for path in tmp_path.glob("1-*")) == ["1-0-3", "1-1-3", "1-2-3"] * max_restarts
 
 
-def test_losing_a_node_under_torch_rendezvous_cancels_the_round(monkeypatch):
+def test_with_torch_rendezvous_a_finished_node_detects_a_lost_peer_by_its_missing_heartbeat(monkeypatch):
+    """The finished node stops waiting for its peer, and reports the attempt as canceled."""
     monkeypatch.setattr(rendezvous, "KEEP_ALIVE_S", 0.3)
     nodes = [rendezvous.TorchRendezvous(handler, 1, 0) for handler in handlers("static")]
     with ThreadPoolExecutor() as pool:

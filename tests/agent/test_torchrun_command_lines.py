@@ -1,4 +1,4 @@
-"""Runs each command line under real torchrun and procguard-run, and compares what the user can observe."""
+"""Runs each command line with torchrun and with its replacement ``procguard-run``, and compares them."""
 
 from __future__ import annotations
 
@@ -95,6 +95,7 @@ LINES = [
 
 @pytest.fixture(scope="module")
 def server():
+    """Yield a process that imports both launchers once and forks one for each request."""
     command = [sys.executable, Path(__file__).parent / "scripts" / "fork_launchers.py"]
     environment = {**os.environ, "PYTHONPATH": str(REPOSITORY)}
     with subprocess.Popen(
@@ -104,6 +105,7 @@ def server():
 
 
 def observe(server, launcher, line, directory):
+    """Run a command line. Return its stdout, its log files and the number of distinct master endpoints."""
     directory.mkdir()
     (directory / "train.py").write_text(WORKER)
     (directory / "stdin").write_text("typed\n")
@@ -128,6 +130,7 @@ def observe(server, launcher, line, directory):
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_command_line_behaves_like_torchrun(server, line, tmp_path):
+def test_a_command_line_gives_the_same_worker_environment_and_logs_as_under_torchrun(server, line, tmp_path):
+    """Both launchers must succeed or both must fail, with the same worker arguments and output."""
     expected = observe(server, "torchrun", line, tmp_path / "torchrun")
     assert observe(server, "procguard-run", line, tmp_path / "procguard") == expected

@@ -1,6 +1,7 @@
-"""Detecting hangs from expired timers or uninterruptible sleep (state D), and the HTTP health check.
+"""Worker monitoring in ``procguard-run``, a torchrun replacement: hangs, health checks and the event log.
 
-A timer is a deadline that a worker sets with PyTorch's ``FileTimerClient`` and releases when it is done.
+A timer is a deadline that a worker sets with PyTorch's ``FileTimerClient`` and releases when it is done. The
+health port is an HTTP endpoint that reports whether the node is making progress.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 
 
 def line(pid: int = 1, scope: str = "step", at: float = 10.0, signal: int = 9) -> bytes:
+    """Return a timer request in the format of ``FileTimerClient``. A negative ``at`` releases the timer."""
     fields = {"version": 1, "pid": pid, "scope_id": scope, "expiration_time": at, "signal": signal}
     return json.dumps(fields).encode()
 
@@ -69,12 +71,12 @@ def test_only_the_earliest_expired_timer_of_a_process_is_reported() -> None:
         line().replace(b"9", b"null"),
     ],
 )
-def test_a_malformed_timer_is_rejected(request_line: bytes) -> None:
+def test_a_malformed_timer_request_raises_a_protocol_error(request_line: bytes) -> None:
     with pytest.raises(ProtocolError):
         Timers().handle_request(request_line)
 
 
-def test_the_number_of_timers_is_limited() -> None:
+def test_setting_a_timer_beyond_the_maximum_count_raises_but_releasing_one_is_allowed() -> None:
     timers = Timers()
     for number in range(TIMERS_COUNT_MAX):
         timers.handle_request(line(number))
@@ -83,7 +85,7 @@ def test_the_number_of_timers_is_limited() -> None:
     timers.handle_request(line(0, at=-1.0))
 
 
-def test_a_worker_is_stuck_only_after_continuous_uninterruptible_sleep() -> None:
+def test_a_worker_counts_as_stuck_only_after_staying_in_uninterruptible_sleep_for_the_timeout() -> None:
     stuck = StuckWorkers(10.0)
     assert stuck.check({0: "D", 1: "S"}, 100.0) is None
     assert stuck.check({0: "S", 1: "D"}, 109.0) is None
@@ -101,7 +103,8 @@ def get_health(port: int) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-def test_the_health_port_reports_the_time_without_progress() -> None:
+def test_the_health_port_returns_200_while_healthy_and_503_after_a_long_time_without_progress() -> None:
+    """Also checks that opening a second health port on the same port number is a usage error."""
     silent_s = [1.0]
     health = HealthPort(0, lambda: silent_s[0])
     try:
@@ -122,7 +125,9 @@ def test_an_idle_connection_does_not_block_the_health_port(monkeypatch: pytest.M
         health.close()
 
 
-def test_the_number_of_health_port_connections_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_health_port_closes_connections_beyond_its_connection_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(health_port, "CONNECTIONS_COUNT_MAX", 1)
     health = HealthPort(0, lambda: 0.0)
     address = "127.0.0.1", health.port
@@ -148,7 +153,7 @@ def test_an_expired_timer_kills_the_worker_and_restarts_all_workers(run: Run, tm
     assert list(tmp_path.glob("logs/*/attempt_0/1/stacks.txt"))
 
 
-def test_a_hang_with_no_restarts_left_is_reported_as_the_first_failure(run: Run) -> None:
+def test_with_no_restarts_left_the_failure_report_names_the_rank_whose_timer_expired(run: Run) -> None:
     running = run(HANG, "--nproc-per-node=2", TORCHELASTIC_ENABLE_FILE_TIMER="1")
     _, errors = running.communicate()
     assert running.returncode == 128 + signal.SIGKILL

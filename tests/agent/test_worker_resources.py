@@ -1,4 +1,7 @@
-"""Resources that must outlive a worker, as under torchrun: the default store and shared memory cleanup."""
+"""How ``procguard-run``, a torchrun replacement, handles its workers' shared memory and ``TCPStore``.
+
+The default store is the one that ``init_process_group`` uses, at ``MASTER_ADDR`` and ``MASTER_PORT``.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,7 @@ if rank == 1:
 
 @pytest.fixture
 def segment():
+    """Yield the path of a shared memory segment that does not exist yet, and remove it afterward."""
     path = Path("/dev/shm", f"procguard_test_{secrets.token_hex(8)}")
     yield path
     path.unlink(missing_ok=True)
@@ -68,7 +72,7 @@ def test_shared_memory_is_removed_when_the_launcher_kills_its_workers_or_is_kill
     until(lambda: not segment.exists(), "the segment is removed")
 
 
-def test_torch_removes_the_shared_tensors_of_a_killed_worker(run):
+def test_shared_memory_files_of_torch_tensors_are_removed_after_their_worker_is_killed(run):
     pytest.importorskip("torch")
     script = """\
 import glob, os, signal, torch
@@ -81,7 +85,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     until(lambda: not Path(name).exists(), "the segment is removed")
 
 
-def test_the_default_store_outlives_rank_0_and_is_empty_for_each_new_worker_group(run):
+def test_the_default_store_outlives_rank_0_and_starts_empty_after_each_reinit_or_restart(run):
     pytest.importorskip("torch")
     options = "--nproc-per-node=2", "--max-restarts=1", f"--master-port={free_ports()}"
     job = run(STORE, *options, GLOO_SOCKET_IFNAME="lo")
@@ -90,7 +94,7 @@ def test_the_default_store_outlives_rank_0_and_is_empty_for_each_new_worker_grou
 
 
 @pytest.mark.parametrize("order", ["own,default", "default,own"])
-def test_a_script_can_open_its_own_store_on_the_master_port(run, order):
+def test_a_script_can_create_a_tcp_store_on_the_master_port_before_or_after_init_process_group(run, order):
     pytest.importorskip("torch")
     script = """\
 import os, sys
@@ -113,7 +117,7 @@ dist.destroy_process_group()
     assert job.returncode == 0, errors
 
 
-def test_a_program_without_a_store_can_listen_on_the_master_port(run):
+def test_rank_0_can_bind_the_master_port_if_the_script_does_not_use_torch_distributed(run):
     script = """\
 import os, socket
 if os.environ["RANK"] == "0":

@@ -1,4 +1,4 @@
-"""Counting the visible GPUs, with a fake NVML library."""
+"""How the launcher finds and counts the visible GPUs, tested with a fake NVML library that reports four."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def test_cuda_visible_devices_selects_gpus_up_to_the_first_invalid_entry(nvml, l
     assert devices.visible_gpus({"CUDA_VISIBLE_DEVICES": listed}) == expected
 
 
-def test_count_comes_from_nvml(nvml):
+def test_nproc_per_node_uses_the_nvml_gpu_count_and_raises_if_gpu_is_requested_without_a_driver(nvml):
     assert devices.count("auto", {}) == 4
-    nvml.nvmlInit_v2 = lambda: 9  # driver not loaded
+    nvml.nvmlInit_v2 = lambda: 9  # NVML_ERROR_DRIVER_NOT_LOADED
     with pytest.raises(UsageError, match="--nproc-per-node"):
         devices.count("gpu", {})

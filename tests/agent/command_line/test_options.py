@@ -1,4 +1,4 @@
-"""``procguard-run`` accepts torchrun's command line and reports usage errors in one line."""
+"""Command-line parsing in ``procguard-run``, which accepts the same options as torchrun."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def test_arguments_after_the_script_are_passed_to_the_script() -> None:
 @pytest.mark.parametrize(
     "words", [["--max-restarts", "3"], ["--max_restarts=3"], ["--max-r", "3"], ["--max_rest", "3"]]
 )
-def test_dashes_underscores_and_abbreviations_mean_the_same(words: list[str]) -> None:
+def test_an_option_can_be_spelled_with_dashes_or_underscores_and_can_be_abbreviated(words: list[str]) -> None:
     assert options(*words)["max_restarts"] == 3
 
 
-def test_short_options_and_a_double_dash_before_the_script() -> None:
+def test_short_options_are_parsed_and_a_double_dash_separates_them_from_the_script() -> None:
     line = parse(["-r3", "-t", "0:1,1:2", "-m", "--", "package.train", "x"], {})
     assert (line.script, line.arguments) == ("package.train", ("x",))
     assert line.options["redirects"] is Std.ALL
@@ -38,7 +38,8 @@ def test_short_options_and_a_double_dash_before_the_script() -> None:
     assert line.options["module"] is True
 
 
-def test_an_environment_variable_supplies_a_missing_option() -> None:
+def test_pet_environment_variables_set_the_options_that_the_command_line_omits() -> None:
+    """As in torchrun, ``PET_<OPTION>`` sets an option unless the command line overrides it."""
     found = options("--max-restarts", "1", PET_MAX_RESTARTS="5", PET_NNODES="1:4", PET_STANDALONE="1")
     assert (found["max_restarts"], found["nnodes"], found["standalone"]) == (1, (1, 4), True)
 
@@ -76,7 +77,7 @@ def test_a_missing_script_is_a_usage_error() -> None:
         parse(["--standalone"], {})
 
 
-def test_help_fits_a_terminal_and_names_each_option_once() -> None:
+def test_help_lines_have_at_most_112_characters_and_max_restarts_is_listed_once() -> None:
     text = parser().format_help()
     assert max(map(len, text.splitlines())) <= 112
     assert text.count("\n  --max-restarts ") == 1

@@ -1,4 +1,8 @@
-"""``--from-slurm``: Slurm's environment supplies the options that the user has not set."""
+"""Slurm support in ``procguard-run``, a torchrun replacement, tested without a real Slurm installation.
+
+With ``--from-slurm``, the options that the user has not set are derived from Slurm's environment variables
+and from the output of ``scontrol`` and ``squeue``.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +35,18 @@ def options(monkeypatch: pytest.MonkeyPatch, *words: str, **variables: str) -> d
     return dict(parse(["--from-slurm", *words, "train.py"], {**STEP, **variables}).options)
 
 
-def test_a_task_of_srun_is_a_node_of_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_count_node_rank_master_address_and_rendezvous_id_come_from_the_srun_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     found = options(monkeypatch)
     assert found["nnodes"] == (3, 3)
     assert (found["node_rank"], found["master_addr"]) == (2, "node-7")
     assert (found["rdzv_id"], found["forward_signals"]) == ("slurm-1234.0", "USR1")
 
 
-def test_each_slurm_job_id_gets_its_own_port_range(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consecutive_slurm_job_ids_get_master_ports_in_separate_port_ranges(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     ports = {options(monkeypatch, SLURM_JOB_ID=str(job))["master_port"] for job in range(700, 1400)}
     assert len(ports) == 700
     assert min(ports) == 15_000 and max(ports) < 32_768 - 20
@@ -84,11 +92,13 @@ def test_a_failing_scontrol_is_a_usage_error(error: Exception) -> None:
 
 
 def variables(left: str, *, stop_before_end: float = 120.0, most: int = 3, **known: str) -> dict[str, str]:
+    """Return the environment variables that ``--from-slurm`` sets, given the output of ``squeue``."""
     found = {"nnodes": (1, most), "standalone": False, "stop_before_end": stop_before_end}
     return slurm.variables(found, {**STEP, **known}, NOW, lambda command: left)
 
 
-def test_the_stop_time_is_derived_from_the_slurm_time_limit() -> None:
+def test_the_time_to_stop_training_is_the_slurm_job_end_time_minus_a_margin() -> None:
+    """``PROCGUARD_STOP_AT`` is left alone if it is already set, or there is no time limit or margin."""
     assert variables("1:00:00\n") == {"PROCGUARD_STOP_AT": "1800003480"}
     assert variables("UNLIMITED\n") == {}
     assert variables("1:00:00\n", stop_before_end=0) == {}
@@ -96,8 +106,8 @@ def test_the_stop_time_is_derived_from_the_slurm_time_limit() -> None:
     assert variables("1:00", PROCGUARD_STOP_AT="5") == {}
 
 
-def test_single_node_tasks_get_a_replica_group_id_and_a_job_id() -> None:
-    """If each Slurm task is a separate single-node run, the task becomes one replica group of the job."""
+def test_single_node_runs_get_their_replica_group_id_and_job_id_from_slurm_unless_already_set() -> None:
+    """If each Slurm task is a separate single-node run, it becomes one data-parallel replica group."""
     named = {"REPLICA_GROUP_ID": "2", "PROCGUARD_JOB_ID": "slurm-1234"}
     assert variables("UNLIMITED", most=1) == named
     assert variables("UNLIMITED", most=1, PROCGUARD_JOB_ID="mine") == {"REPLICA_GROUP_ID": "2"}
@@ -106,7 +116,9 @@ def test_single_node_tasks_get_a_replica_group_id_and_a_job_id() -> None:
     )
 
 
-def test_an_unknown_end_time_only_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_if_squeue_is_missing_a_warning_is_logged_and_no_training_stop_time_is_set(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     def run_command(command: Sequence[str]) -> str:
         raise FileNotFoundError("squeue")
 
@@ -123,7 +135,10 @@ def test_an_unknown_end_time_only_logs_a_warning(caplog: pytest.LogCaptureFixtur
         ("0   login-1 some\n", "node-8", False),
     ],
 )
-def test_the_loss_of_the_first_node_of_a_job_is_detected(job: str, nodes: str, is_lost: bool) -> None:
+def test_a_batch_job_has_lost_its_first_node_if_the_batch_host_is_not_in_its_node_list(
+    job: str, nodes: str, is_lost: bool
+) -> None:
+    """This does not apply to an interactive job, which may have been started from a login node."""
     answers = {"squeue": job, "scontrol": f"{nodes}\nnode-9\n"}
     assert slurm.has_lost_first_node("1234", lambda command: answers[command[0]]) is is_lost
 

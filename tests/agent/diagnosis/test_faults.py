@@ -1,6 +1,7 @@
-"""``procguard-run`` names the rank and line of a fault that is injected into a plain PyTorch script.
+"""Root cause diagnosis of crashes and hangs that are injected into a plain PyTorch script.
 
-Several faults share one real job: each restart of the workers injects the next fault.
+``procguard-run``, a torchrun replacement, must report the rank and the source line of each fault. Each test
+runs one real job, and injects a different fault after each restart of the workers.
 """
 
 from __future__ import annotations
@@ -33,6 +34,6 @@ def test_the_diagnosis_names_the_faulty_rank_and_line_for_each_fault_kind(tmp_pa
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
-def test_the_diagnosis_names_the_faulty_rank_and_line_in_each_layout(tmp_path, layout):
+def test_the_diagnosis_names_the_faulty_rank_and_line_in_single_node_and_multi_node_jobs(tmp_path, layout):
     names = [name for name in FAULTS if name != "hydra" or find_spec("hydra")]
     check([trial for trial in plan(names, 1) if trial.layout == layout], tmp_path)

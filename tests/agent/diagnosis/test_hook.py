@@ -1,6 +1,7 @@
-"""The diagnosis hook, which ``procguard-run`` loads into Python workers to collect stacks and exceptions.
+"""The diagnosis hook, which collects stacks and exceptions from Python workers for the failure report.
 
-The workers in these tests do not import torch.
+``procguard-run``, a torchrun replacement, loads the hook into each worker, and prints the failure report when
+the job fails. These tests do not import torch; they mock it where needed.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ print(json.dumps([sitecustomize.MINE, os.environ["PYTHONPATH"], hidden, threadin
 
 
 @pytest.mark.parametrize(("setting", "modes"), [("on", [0o700] * 2), ("off", [])])
-def test_hook_directories_are_private_and_imports_are_unaffected(run, tmp_path, setting, modes):
+def test_the_hook_uses_owner_only_temporary_directories_and_leaves_the_import_setup_unchanged(
+    run, tmp_path, setting, modes
+):
+    """The script still sees its own ``sitecustomize`` and ``PYTHONPATH``, and no additional thread."""
     (tmp_path / "own").mkdir()
     (tmp_path / "own/sitecustomize.py").write_text("MINE = 7")
     path = f"{tmp_path}/own:{REPOSITORY}"
@@ -39,14 +43,14 @@ def test_hook_directories_are_private_and_imports_are_unaffected(run, tmp_path, 
 
 
 @pytest.mark.parametrize("setup", ["pass", "import sys; sys.excepthook = lambda *error: None"])
-def test_traceback_is_reported_without_the_record_decorator(run, setup):
+def test_the_failure_report_has_the_traceback_even_without_the_torchelastic_record_decorator(run, setup):
     _, errors = run(f"{setup}\ndef step():\n    raise KeyError('caf\\udce9')\nstep()").communicate()
     report = errors.partition("FAILED")[2]
     assert "raised KeyError in step (train.py:3)" in report
     assert "line 4, in <module>" in report
 
 
-def test_suspended_worker_is_reported(run):
+def test_the_failure_report_describes_a_worker_stopped_by_sigstop_as_suspended(run):
     program = (
         "import os, signal, procguard.client as c; c.report_step(1); os.kill(os.getpid(), signal.SIGSTOP)"
     )
@@ -54,7 +58,7 @@ def test_suspended_worker_is_reported(run):
     assert "it is suspended" in errors.partition("FAILED")[2]
 
 
-def test_missing_flight_recorder_warns_once(monkeypatch, capsys):
+def test_one_warning_is_printed_if_torch_has_no_flight_recorder(monkeypatch, capsys):
     c10d = SimpleNamespace(get_rank=None, is_initialized=lambda: True)
     monkeypatch.setitem(sys.modules, "torch.distributed.distributed_c10d", c10d)
     monkeypatch.setitem(sys.modules, "torch._C._distributed_c10d", SimpleNamespace())
@@ -100,7 +104,9 @@ SLEEP, HOLD_GIL = "time.sleep(1000)", "ctypes.PyDLL(None).sleep(1000)"
     ],
     ids=["gil", "thread at exit", "atexit"],
 )
-def test_hang_in_another_thread_or_at_exit_is_located(run, work, start, text):
+def test_the_failure_report_gives_the_source_line_of_a_hang_in_a_thread_or_an_atexit_handler(
+    run, work, start, text
+):
     program = HANGS.format(work=work, start=start)
     cause = root_cause(run, program, "--progress-timeout=0.5")
     assert text in cause
@@ -108,7 +114,7 @@ def test_hang_in_another_thread_or_at_exit_is_located(run, work, start, text):
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_hung_child_process_is_located(run, method):
+def test_the_failure_report_gives_the_source_line_at_which_a_child_process_of_a_worker_hangs(run, method):
     program = f"""\
 import multiprocessing, time
 def work(started):
@@ -137,7 +143,9 @@ if __name__ == "__main__":
         ("logging.exception('retrying')", "os.abort()", "failed in <module> (train.py:8)"),
     ],
 )
-def test_caught_exception_is_blamed_only_if_the_script_exits_on_it(run, handler, after, text):
+def test_a_caught_exception_is_reported_as_the_root_cause_only_if_the_script_exits_because_of_it(
+    run, handler, after, text
+):
     program = (
         "import logging, os, sys\ndef step():\n    raise KeyError(7)\n"
         f"try:\n    step()\nexcept KeyError as error:\n    {handler}\n{after}"
@@ -154,8 +162,8 @@ def test_failure_report_headline_names_no_rank_if_all_ranks_hang(run):
         assert not re.search(r"ranks? \d", headline)
 
 
-def test_wrapped_functions_behave_like_the_originals(run):
-    """The hook wraps ``sys.exit``, ``os._exit`` and exception logging without changing their behavior."""
+def test_exit_functions_and_exception_logging_behave_normally_when_the_hook_wraps_them(run):
+    """The exit functions keep their exit codes and can be pickled, and logging leaks no references."""
     program = """\
 import gc, logging, os, pickle, sys, weakref
 class Holder:
@@ -180,8 +188,11 @@ Holder().leave(7)
     assert running.returncode == 7, errors
 
 
-def test_native_waits_are_recognized_from_the_frame():
-    """Native calls such as ``store.get()`` have no Python frame, so the hook reads the caller's source."""
+def test_blocking_store_and_work_calls_are_recognized_as_waiting_for_other_ranks():
+    """Calls such as ``store.get()`` have no Python frame, so the hook reads the caller's source line.
+
+    Similar calls on other objects, such as ``dict.get()`` and ``os.wait()``, must not match.
+    """
     store = type("TCPStore", (type("Store", (), {"__module__": "torch._C._distributed_c10d"}),), {})()
     owner, items = SimpleNamespace(store=store), {}
 
@@ -201,14 +212,19 @@ def test_native_waits_are_recognized_from_the_frame():
 @pytest.mark.parametrize(
     ("now", "age_s", "is_exiting", "when"),
     [
-        ((8, 7), 600, False, "recently"),  # blocked in the next collective
+        ((8, 7), 600, False, "recently"),  # the rank is blocked in its next collective
         ((8, 8), 1, False, "earlier"),
         ((7, 7), 1, True, "recently"),
         ((7, 7), 600, True, "earlier"),
     ],
 )
-def test_logged_exception_expires_when_the_rank_continues(monkeypatch, now, age_s, is_exiting, when):
-    """A logged exception stops counting as recent once the rank completes more collectives or time passes."""
+def test_a_logged_exception_is_marked_as_old_once_the_rank_completes_a_later_collective(
+    monkeypatch, now, age_s, is_exiting, when
+):
+    """For a rank that is exiting, the exception is also marked as old once 60 s have passed.
+
+    An old exception is no longer considered a likely cause of the failure.
+    """
     positions = iter([{"0": (7, 6)}, {"0": now}])
     log = exceptions.ExceptionLog(lambda: next(positions), lambda: None)
     monkeypatch.setattr(exceptions, "RECENT_S", 60 - age_s)
@@ -227,8 +243,11 @@ def test_exception_from_a_process_pool_is_reported_with_its_line_in_the_child_pr
     assert "raised KeyError in work (train.py:3)" in root_cause(run, program)
 
 
-def test_unnamed_process_groups_do_not_imply_that_the_default_group_was_destroyed(monkeypatch):
-    """A Manager creates unnamed process groups, and its script may never initialize the default group."""
+def test_a_rank_with_only_unnamed_process_groups_is_not_reported_as_having_destroyed_its_group(monkeypatch):
+    """A script that uses only unnamed process groups may never initialize the default group.
+
+    The default group counts as destroyed only if it is uninitialized but has flight recorder entries.
+    """
 
     def entries(*names):
         common = {"is_p2p": False, "pg_id": 0, "collective_seq_id": 1, "profiling_name": "gloo:barrier"}
