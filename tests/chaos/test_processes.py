@@ -1,6 +1,7 @@
-"""Real processes on an overloaded machine, and slow exits such as core dumps.
+"""A job of real trainer processes recovers from faults, also during CPU overload and core dumps.
 
-``tests/test_process_faults.py`` covers kills, exits, exceptions, signals and suspension on an idle machine.
+The lighthouse is the server that forms quorums and notifies the surviving trainers of a failure.
+``tests/test_process_faults.py`` tests single faults on an idle machine.
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ def committed(trainer: Trainer) -> int:
     return len(trainer.events_of("step", committed=True))
 
 
-@pytest.mark.chaos  # it also slows down concurrent tests
-def test_an_overloaded_machine_reports_only_real_failures(tmp_path: Path) -> None:
+@pytest.mark.chaos  # the CPU load would slow down tests that run in parallel
+def test_cpu_overload_causes_no_false_failures_and_a_killed_trainer_is_still_detected(tmp_path: Path) -> None:
+    """No trainer is evicted under load, even when the lighthouse restarts."""
     with Job(tmp_path) as job:
         *survivors, victim = trio = job.ensure_training(*REPLICAS)
         before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
@@ -70,7 +72,7 @@ def test_an_overloaded_machine_reports_only_real_failures(tmp_path: Path) -> Non
     0 <= resource.getrlimit(resource.RLIMIT_CORE)[1] < CORE_BYTES,
     reason="the core file size limit is too low (ulimit -H -c)",
 )
-def test_a_core_dump_is_reported_before_it_finishes(tmp_path: Path) -> None:
+def test_a_surviving_trainer_is_notified_and_keeps_training_when_its_peer_dumps_core(tmp_path: Path) -> None:
     dump = tmp_path / "dump"
     dump.mkdir()
     with Job(tmp_path) as job:
@@ -169,6 +171,7 @@ class RandomFaults:
 @pytest.mark.chaos
 @pytest.mark.parametrize("overloaded", [False, True], ids=["idle", "overloaded"])
 def test_the_job_recovers_from_a_random_sequence_of_faults(tmp_path: Path, overloaded: bool) -> None:
+    """Trainers and the lighthouse are killed or suspended at random, and all replicas end up alive."""
     seed = int(os.environ.get("CHAOS_SEED", DEFAULT_SEED))
     injected: list[str] = []
     with ExitStack() as stack:

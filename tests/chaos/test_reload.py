@@ -1,6 +1,8 @@
-"""Kill the guard during configuration reloads, using the scenario in ``reload_moments``.
+"""A guard is killed while it reloads its configuration file, and is then restarted.
 
-The default suite kills the guard at a few points in a reload. ``-m chaos`` tries fifty points.
+The guard is ProcGuard's process supervisor. After the restart, it must run exactly the workers in the new
+configuration, without duplicates. The seed determines when the guard is killed. ``reload_moments.py``
+implements the scenario.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ FEW = (1, 13)
 
 @pytest.fixture(scope="module")
 def reload_s(tmp_path_factory: pytest.TempPathFactory) -> float:
-    """Measure the duration of a reload on this machine."""
+    """Return the duration of a configuration reload on this machine, in seconds."""
     return reload_length(tmp_path_factory.mktemp("reload"))
 
 
@@ -30,7 +32,8 @@ def test_exactly_the_configured_workers_run_after_the_guard_is_killed_during_a_r
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS))
-def test_exactly_the_configured_workers_run_at_any_guard_kill_time(
+def test_exactly_the_configured_workers_run_wherever_in_a_reload_the_guard_is_killed(
     tmp_path: Path, seed: int, reload_s: float
 ) -> None:
+    """This longer test tries 50 kill times and runs only with ``pytest -m chaos``."""
     run_seed(tmp_path, seed, reload_s)

@@ -1,4 +1,4 @@
-"""Fixtures that keep the CLI tests away from this machine's own guards and lighthouse."""
+"""Fixtures that isolate the CLI tests from any guard or lighthouse that runs on this machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from tests.lighthouse.running import closed_port
 
 @pytest.fixture
 def short_dir(monkeypatch):
-    """Yield a directory whose path is short enough for a socket. Guards register in its ``run`` directory."""
+    """Yield a temporary directory whose path is short enough for a Unix socket.
+
+    Guards that the test starts register in its ``run`` subdirectory.
+    """
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         monkeypatch.setenv("PROCGUARD_RUNTIME_DIR", str(Path(name) / "run"))
         yield Path(os.path.realpath(name))

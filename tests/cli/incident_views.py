@@ -1,4 +1,4 @@
-"""Job views with incidents for the CLI output tests."""
+"""Builders of ``JobView`` (a job's status as the lighthouse reports it) for the CLI output tests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LEFT = Cause(CauseKind.LEFT)
 
 
 def incident(number: int, replica_id: str, **changes: Any) -> IncidentView:
-    """Return an incident of a killed replica that has healed. Incidents are spaced a minute apart."""
+    """Return an incident in which a replica was killed and recovered. Incidents are one minute apart."""
     view = IncidentView(
         number=number,
         replica_id=replica_id,
@@ -71,7 +71,10 @@ def job(*incidents: IncidentView, **changes: Any) -> JobView:
 
 
 def stalled_job(text="CUDA error"):
-    """Replica b is quarantined with ``text`` as the reason, c is a straggler, and all wait for d."""
+    """Return a stalled job in which the other replicas wait for replica d.
+
+    Replica b is quarantined with ``text`` as the reason, and replica c is a straggler.
+    """
     alive = job().members[0]._replace(compute_s=0.05)
     members = (
         alive,

@@ -26,7 +26,7 @@ def check(path: Path, *flags: str) -> Result:
     return CliRunner().invoke(main, ["check-config", str(path), *flags])
 
 
-def test_a_valid_file_prints_one_line(path: Path) -> None:
+def test_a_valid_file_prints_a_one_line_summary_and_exits_with_0(path: Path) -> None:
     path.write_text(GOOD)
     found = check(path)
     assert (found.exit_code, found.stdout) == (0, f"{path}: valid; 2 workers (a, b), adapter mock\n")
@@ -48,12 +48,14 @@ def test_an_invalid_file_prints_one_line_per_problem_and_exits_with_2(path: Path
 
 
 def test_the_elsewhere_option_skips_checks_of_local_paths(path: Path) -> None:
+    """``--elsewhere`` is for a configuration file that will be used on another machine."""
     path.write_text("workers: [{worker_id: a, command: /no/such/program, working_dir: /no/such}]\n")
     assert check(path).exit_code == 2
     assert check(path, "--elsewhere").exit_code == 0
 
 
-def test_a_custom_adapter_must_be_importable(path: Path) -> None:
+def test_a_communication_adapter_class_that_cannot_be_imported_is_an_error(path: Path) -> None:
+    """The check is skipped with ``--elsewhere``, which means that the file is for another machine."""
     path.write_text("communication: {adapter_type: 'no_such_module:Adapter'}\n")
     found = check(path)
     assert found.exit_code == 2
@@ -61,7 +63,10 @@ def test_a_custom_adapter_must_be_importable(path: Path) -> None:
     assert check(path, "--elsewhere").exit_code == 0
 
 
-def test_the_dashboard_dependencies_are_checked(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_enabling_the_web_dashboard_without_its_dependencies_is_an_error(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The check is skipped with ``--elsewhere``, which means that the file is for another machine."""
     path.write_text("web: {enabled: true}\n")
     assert check(path).exit_code == 0
     monkeypatch.setattr(config_file, "WEB_MODULES", ("no_such_module",))
@@ -71,7 +76,7 @@ def test_the_dashboard_dependencies_are_checked(path: Path, monkeypatch: pytest.
     assert check(path, "--elsewhere").exit_code == 0
 
 
-def test_json_output_contains_the_config_or_the_problems(path: Path) -> None:
+def test_json_output_contains_the_parsed_config_if_valid_and_the_problems_otherwise(path: Path) -> None:
     path.write_text(GOOD)
     found = check(path, "--json")
     result = json.loads(found.stdout)
@@ -88,7 +93,7 @@ def test_json_output_contains_the_config_or_the_problems(path: Path) -> None:
     assert result["problems"][1]["place"] == f"{path}, line 3"
 
 
-def test_values_of_environment_variables_are_not_shown(path: Path) -> None:
+def test_json_output_shows_the_names_but_not_the_values_of_worker_environment_variables(path: Path) -> None:
     path.write_text("workers: [{worker_id: a, command: sleep 1, env: {TOKEN: hunter2, A: b}}]\n")
     found = check(path, "--json")
     assert "hunter2" not in found.output

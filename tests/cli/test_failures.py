@@ -1,4 +1,8 @@
-"""``procguard failures`` and ``procguard report``: which server they query and what they print."""
+"""``procguard failures`` and ``procguard report`` print the failures that a guard or lighthouse recorded.
+
+The guard is the process supervisor on one machine, and writes a report for each worker failure. The
+lighthouse is the server that forms quorums, and records replica failures.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ def procguard(*arguments: str, **environ: str) -> Result:
     return CliRunner().invoke(main, arguments, env=environ)
 
 
-def test_guard_failures_are_listed_with_the_newest_last(guard: FakeCommands) -> None:
+def test_the_most_recent_worker_failures_are_listed_with_the_newest_last(guard: FakeCommands) -> None:
     shown = procguard("failures", "-n", "2")
     assert (shown.exit_code, shown.stderr) == (0, "")
     head, titles, *rows = shown.stdout.splitlines()
@@ -51,7 +55,7 @@ def test_guard_failures_are_listed_with_the_newest_last(guard: FakeCommands) -> 
     assert [row.split()[2] for row in rows if row] == ["w1", "w0"]
 
 
-def test_a_full_report_is_selected_by_worker_or_report_id(guard: FakeCommands) -> None:
+def test_failures_prints_one_full_report_when_given_a_worker_name_or_report_id(guard: FakeCommands) -> None:
     last = procguard("failures", "w0").stdout
     assert last.startswith("w0 failed at ")
     assert "killed by SIGSEGV" in last
@@ -62,7 +66,9 @@ def test_a_full_report_is_selected_by_worker_or_report_id(guard: FakeCommands) -
     assert (unknown.exit_code, "'w7'" in unknown.stderr) == (2, True)
 
 
-def test_both_the_guard_and_the_lighthouse_are_queried(guard: FakeCommands, address: str) -> None:
+def test_failures_from_both_guard_and_lighthouse_are_shown_unless_a_flag_selects_one(
+    guard: FakeCommands, address: str
+) -> None:
     both = procguard("failures", PROCGUARD_LIGHTHOUSE=address).stdout
     assert "Job train: 1 replica failed. No training steps recorded yet." in both
     assert "killed by SIGSEGV" in both
@@ -80,7 +86,9 @@ def test_both_the_guard_and_the_lighthouse_are_queried(guard: FakeCommands, addr
     assert "### w0: killed by SIGSEGV" in page
 
 
-def test_an_unreachable_lighthouse_does_not_hide_guard_failures(guard: FakeCommands) -> None:
+def test_worker_failures_from_the_guard_are_still_printed_if_the_lighthouse_is_unreachable(
+    guard: FakeCommands,
+) -> None:
     with closed_port() as port:
         shown = procguard("failures", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1

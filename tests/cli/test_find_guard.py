@@ -1,7 +1,7 @@
-"""Guard discovery by flag, environment variable or registry, and the errors for ambiguous cases.
+"""How the CLI finds a running guard's control socket: by flag, environment variable or registry.
 
-A guard is ProcGuard's process supervisor. Each running guard registers in a runtime directory (the registry),
-and its control socket is next to its state file.
+A guard is ProcGuard's process supervisor. Each running guard registers in a runtime directory (the registry).
+Its control socket is normally next to its state file, whose path is set in the guard's config file.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def test_the_only_running_guard_is_found_without_flags(short_dir: Path) -> None:
         find_guard()
 
 
-def test_several_running_guards_require_a_flag(short_dir: Path) -> None:
+def test_a_flag_must_select_the_guard_if_several_are_running(short_dir: Path) -> None:
     one, other = config_directory(short_dir, "one"), config_directory(short_dir, "other")
     with (
         fake_guard(one, config=one / "g.yaml", folders=guard_folders()) as (server, _),
@@ -46,7 +46,7 @@ def test_several_running_guards_require_a_flag(short_dir: Path) -> None:
         assert find_guard(socket=str(server.path)).origin == "--socket"
 
 
-def test_flags_override_the_socket_environment_variable(
+def test_the_socket_flag_overrides_the_environment_variable_and_conflicts_with_the_config_flag(
     short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROCGUARD_GUARD_SOCKET", "/from/variable")
@@ -65,10 +65,10 @@ def test_a_guard_is_found_after_its_config_file_has_become_invalid(short_dir: Pa
         assert find_guard(config=str(short_dir / "link.yaml")).socket == server.path
 
 
-def test_an_environment_variable_in_the_state_path_selects_among_guards_of_one_config(
+def test_guards_that_share_a_config_are_distinguished_by_their_expanded_state_file_paths(
     short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two guards share a config whose state file is ``${JOB}/s.json``. ``JOB`` selects one of the guards."""
+    """The config's state file is ``${JOB}/s.json``, so the environment variable ``JOB`` selects a guard."""
     config = short_dir / "job.yaml"
     config.write_text("state: {state_file: '${JOB}/s.json'}\n")
     (short_dir / "a").mkdir()
@@ -96,7 +96,9 @@ def test_a_guard_is_found_even_if_its_config_now_names_another_state_file(short_
         assert find_guard(config=str(config)).socket == server.path
 
 
-def test_a_guard_that_is_not_registered_is_found_by_its_state_file(short_dir: Path) -> None:
+def test_a_guard_is_found_through_its_state_file_if_the_registry_does_not_list_its_config(
+    short_dir: Path,
+) -> None:
     one = config_directory(short_dir, "one")
     with fake_guard(one) as (server, _):
         assert find_guard(config=str(one / "g.yaml")).socket == server.path
@@ -106,7 +108,7 @@ def test_a_guard_that_is_not_registered_is_found_by_its_state_file(short_dir: Pa
         assert find_guard(config=str(deep / "g.yaml")).socket == server.path
 
 
-def test_a_config_without_a_running_guard_gives_an_error_with_a_hint(short_dir: Path) -> None:
+def test_the_error_for_a_config_without_a_running_guard_shows_how_to_start_one(short_dir: Path) -> None:
     config = config_directory(short_dir, "one") / "g.yaml"
     with pytest.raises(
         GuardUnreachable, match=rf".*/s.json.sock\). Start it with `procguard --config {config}`"
@@ -119,7 +121,9 @@ def test_a_config_without_a_running_guard_gives_an_error_with_a_hint(short_dir: 
 
 
 @pytest.mark.parametrize("content", ["", "state: 3", "state: {state_file: 7}", "state: {state_file: ''}"])
-def test_a_config_without_a_valid_state_file_uses_the_default_path(short_dir: Path, content: str) -> None:
+def test_the_default_state_file_path_is_used_if_the_config_sets_no_valid_one(
+    short_dir: Path, content: str
+) -> None:
     config = short_dir / "g.yaml"
     config.write_text(content)
     with pytest.raises(GuardUnreachable, match=rf"{short_dir}/procguard_state.json.sock"):
@@ -134,7 +138,8 @@ def test_an_invalid_config_file_is_a_usage_error(short_dir: Path, content: str) 
         find_guard(config=str(config))
 
 
-def test_guard_directories_follow_the_runtime_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variables_determine_the_registry_directories(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``PROCGUARD_RUNTIME_DIR`` is used if set. Otherwise, ``XDG_RUNTIME_DIR`` and ``/tmp`` are used."""
     assert guard_folders({"PROCGUARD_RUNTIME_DIR": "/here"}) == (Path("/here"),)
     folders = guard_folders({"XDG_RUNTIME_DIR": "/run/mine"}, uid=987654)
     assert folders == (Path("/run/mine/procguard"), Path("/tmp/procguard-987654"))

@@ -1,4 +1,8 @@
-"""Following a log file across appends, truncation and rotation without losing or repeating output."""
+"""``RotatingFile`` follows a log file like ``tail -F``, without losing or repeating output.
+
+``tail()`` returns the last lines, and ``read()`` returns the data appended since the previous call. A log
+rotation moves old contents to a backup file.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +45,14 @@ def copy_to_backup(path: Path, content: bytes) -> None:
 
 
 def cut_all(path: Path) -> None:
-    """Simulate a rotation that copies the file to a backup and truncates it."""
+    """Simulate a rotation that copies the whole log to a backup and truncates the log."""
     whole = path.read_bytes()
     os.truncate(path, 0)
     copy_to_backup(path, whole)
 
 
 def cut_front(path: Path, size: int) -> None:
-    """Simulate a rotation that moves the first ``size`` bytes to a backup, which is renamed last."""
+    """Simulate a rotation that removes the first ``size`` bytes of the log and then creates their backup."""
     whole = path.read_bytes()
     with path.open("r+b") as file:
         file.write(whole[size:])
@@ -116,7 +120,7 @@ def test_read_returns_appended_data(log: Path, log_file: RotatingFile) -> None:
     assert log_file.read() == b"half"
 
 
-def test_read_starts_where_the_tail_ended(log: Path) -> None:
+def test_read_after_tail_returns_only_newly_appended_data(log: Path) -> None:
     log.write_bytes(b"old\n" * 100)
     log_file = RotatingFile(log)
     assert log_file.tail(3) == b"old\n" * 3
@@ -153,7 +157,7 @@ def test_truncation_is_detected_after_the_file_grows_past_the_old_offset(
 
 
 @pytest.mark.parametrize("size", [1, 4, 5, 8])
-def test_removing_the_front_of_the_file_loses_and_repeats_nothing(
+def test_no_output_is_lost_or_repeated_when_rotation_moves_the_start_of_the_log_to_a_backup(
     log: Path, log_file: RotatingFile, size: int
 ) -> None:
     append(log, b"one\ntwo\n")
@@ -166,7 +170,9 @@ def test_removing_the_front_of_the_file_loses_and_repeats_nothing(
     assert log_file.read() == b"five\n"
 
 
-def test_read_waits_for_the_backup_to_be_renamed_after_a_rotation(log: Path, log_file: RotatingFile) -> None:
+def test_read_returns_nothing_after_a_rotation_until_the_backup_file_appears(
+    log: Path, log_file: RotatingFile
+) -> None:
     append(log, b"one\ntwo\n")
     log_file.read()
     append(log, b"three\n")

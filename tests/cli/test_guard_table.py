@@ -1,4 +1,8 @@
-"""The guard status table at different terminal sizes, and its escaping of control characters."""
+"""Text formatting of a guard's status table, task list and events.
+
+The guard is ProcGuard's process supervisor. A snapshot is the status that it reports for itself and its
+workers. A recovery is the sequence of steps that the guard runs after a worker fails.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ def shown(
     return as_text(guard_lines(snapshot(*workers, **more), NOW, width, height)).splitlines()
 
 
-def test_the_table_shows_the_guard_the_recovery_and_each_worker() -> None:
+def test_the_table_shows_the_guard_state_the_recovery_progress_and_a_row_per_worker() -> None:
     assert shown(UP, WAITING, EXHAUSTED, UNHEALTHY, STOPPED, recovery=RECOVERY, state="recovering") == [
         "Guard 42: recovering, up for 2 h 3 min",
         "  /etc/g.yaml",
@@ -103,7 +107,7 @@ def test_a_narrow_terminal_drops_the_least_important_columns() -> None:
     assert head(40).split() == ["WORKER", "STATE", "FOR", "PID"]
 
 
-def test_a_short_terminal_shows_failing_workers_first() -> None:
+def test_failing_workers_are_listed_first_if_the_terminal_is_too_short_for_all_workers() -> None:
     fleet = [worker(f"w{i}") for i in range(50)]
     fleet[40] = {**EXHAUSTED, "worker_id": "w40"}
     fleet[45] = {**WAITING, "worker_id": "w45"}
@@ -114,21 +118,21 @@ def test_a_short_terminal_shows_failing_workers_first() -> None:
     assert lines[-1].endswith(" running")
 
 
-def test_workers_keep_their_order_if_all_fit() -> None:
+def test_workers_keep_their_order_if_all_rows_fit_in_the_terminal() -> None:
     lines = shown(UP, EXHAUSTED, WAITING, width=120, height=30)
     assert [line.split()[0] for line in lines if line.startswith("w")] == ["w0", "w2", "w1"]
 
 
-def test_a_guard_that_stopped_recovering_shows_the_reason() -> None:
+def test_the_header_shows_the_reason_if_the_guard_has_stopped_trying_to_recover() -> None:
     lines = shown(EXHAUSTED, state="gave_up", reason="3 recoveries in a row failed", exit_code=3)
     assert lines[0] == "Guard 42: gave up: 3 recoveries in a row failed (exit code 3), up for 2 h 3 min"
 
 
-def test_a_guard_without_workers_shows_a_message() -> None:
+def test_the_status_shows_a_message_if_the_guard_has_no_workers() -> None:
     assert shown()[-1].startswith("No workers")
 
 
-def test_missing_fields_are_omitted() -> None:
+def test_a_snapshot_with_missing_fields_or_an_unknown_worker_state_is_still_rendered() -> None:
     assert as_text(guard_lines({}, NOW)).splitlines()[0] == "Guard ?: running"
     lines = as_text(guard_lines({"workers": [{"worker_id": "w", "state": "levitating"}]}, NOW)).splitlines()
     assert lines[-1] == "w       levitating"
@@ -178,7 +182,7 @@ def test_snapshots_that_differ_only_in_cpu_and_memory_usage_count_as_unchanged()
     )
 
 
-def test_task_rows_and_event_lines_are_formatted_and_escaped() -> None:
+def test_task_assignments_and_events_are_formatted_with_control_characters_escaped() -> None:
     rows = task_rows({"workers": {"w0": ["a", "b"], "w1": []}, "queue": ["c\x1b"]})
     assert rows == [("a", "w0"), ("b", "w0"), (r"c\x1b", "(unassigned)")]
     line = event_line({"seq": 1, "at": STARTED_AT, "worker_id": "w0", "kind": "ended", "text": "exit\x1b 3"})
@@ -186,7 +190,7 @@ def test_task_rows_and_event_lines_are_formatted_and_escaped() -> None:
     assert event_line({"seq": 1, "kind": "recovery"}) == "?  -  recovery"
 
 
-def test_a_remote_worker_shows_its_host() -> None:
+def test_an_unreachable_remote_worker_is_shown_with_its_host_and_the_reason() -> None:
     silence = "no word from its launcher on node7 for 10 s"
     away = worker("far", "unreachable", host="node7", reasons=[silence])
     lines = as_text(guard_lines(snapshot(UP, away), NOW)).splitlines()
@@ -196,6 +200,6 @@ def test_a_remote_worker_shows_its_host() -> None:
 
 
 @pytest.mark.parametrize("width", [40, 120])
-def test_worker_names_with_wide_characters_align(width: int) -> None:
+def test_rows_stay_aligned_if_a_worker_name_has_double_width_characters(width: int) -> None:
     rows = shown(worker("w0"), worker("\u8bad\u7ec3" * 9), width=width)[-2:]
     assert cell_len(rows[0]) == cell_len(rows[1]) <= width

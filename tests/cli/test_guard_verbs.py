@@ -1,4 +1,8 @@
-"""The subcommands that control a running guard, with text and JSON output."""
+"""The ``procguard`` subcommands ``start``, ``stop``, ``restart``, ``tasks``, ``events`` and ``logs``.
+
+These subcommands talk to a guard, which is ProcGuard's process supervisor. Tests that need a guard use a fake
+one. A task is a named unit of work that the guard assigns to a worker.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +80,9 @@ def test_start_stop_and_restart_reach_the_guard_and_print_the_result(
     assert as_json == dict.fromkeys(calls[1], True)
 
 
-def test_stop_reports_workers_that_it_had_to_kill(guard: FakeCommands) -> None:
+def test_stop_reports_a_worker_that_was_killed_because_it_exceeded_the_stop_timeout(
+    guard: FakeCommands,
+) -> None:
     text = "stopped by operator: it did not end within 2 s (stop_timeout) and was killed"
     killed = {"kind": "operator", "text": text, "at": time.time() + 60}
     earlier = {**killed, "at": time.time() - 60}
@@ -87,7 +93,7 @@ def test_stop_reports_workers_that_it_had_to_kill(guard: FakeCommands) -> None:
     ]
 
 
-def test_a_failed_command_exits_with_1(guard: FakeCommands) -> None:
+def test_start_and_stop_exit_with_1_if_the_guard_reports_a_failure(guard: FakeCommands) -> None:
     guard.outcome = False
     shown = procguard("stop", "w0")
     assert (shown.exit_code, shown.stdout) == (1, "")
@@ -99,8 +105,9 @@ def test_a_failed_command_exits_with_1(guard: FakeCommands) -> None:
 
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart"])
-def test_a_command_requires_known_workers_or_all_but_not_both(guard: FakeCommands, verb: str) -> None:
-    """``start``, ``stop`` and ``restart`` take either the names of existing workers or ``--all``."""
+def test_start_stop_and_restart_require_either_existing_worker_names_or_the_all_flag(
+    guard: FakeCommands, verb: str
+) -> None:
     shown = procguard(verb)
     assert shown.exit_code == 2
     assert f"procguard {verb} WORKER..." in shown.stderr
@@ -124,7 +131,7 @@ def test_without_a_guard_each_subcommand_explains_how_to_start_one(short_dir: Pa
         assert "Start one with `procguard --config FILE`" in shown.stderr
 
 
-def test_stop_all_reports_a_guard_without_workers(guard: FakeCommands) -> None:
+def test_stop_all_prints_a_message_if_the_guard_has_no_workers(guard: FakeCommands) -> None:
     guard.workers = []
     assert procguard("stop", "--all").stdout == "This guard has no workers\n"
 
@@ -158,7 +165,7 @@ def test_events_shows_the_most_recent_events(guard: FakeCommands) -> None:
     assert [json.loads(line)["seq"] for line in lines] == list(range(10, 30))
 
 
-def test_events_are_followed_across_a_guard_restart(
+def test_following_events_reconnects_and_continues_after_a_guard_restart(
     short_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first, second = FakeCommands(), FakeCommands()
@@ -168,7 +175,7 @@ def test_events_are_followed_across_a_guard_restart(
     server, _ = running.__enter__()
     with ControlClient(server.path) as client:
         client.ask("status")
-        client.guard_pid = -1  # Both guards run in this process, so fake a different PID for the first.
+        client.guard_pid = -1  # Both fake guards run in this process, so give the first one a different PID.
         later = fake_guard(short_dir, second)
         pause = scripted_pause(
             lambda: first.happened.append(happened(3)),
@@ -216,7 +223,7 @@ def test_a_log_file_shared_by_stdout_and_stderr_is_shown_once(guard: FakeCommand
     assert procguard("logs", "w0").stdout_bytes == b"one\n\x1b[32mgreen\x1b[0m\n"
 
 
-def test_logs_handles_empty_files_unknown_workers_and_missing_paths(
+def test_logs_prints_nothing_for_empty_files_and_fails_for_an_unknown_worker_or_log_path(
     guard: FakeCommands, short_dir: Path
 ) -> None:
     write_logs(guard, short_dir, "", "")
@@ -227,7 +234,7 @@ def test_logs_handles_empty_files_unknown_workers_and_missing_paths(
     assert shown.exit_code == 1 and "output of w0" in shown.stderr
 
 
-def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
+def test_following_a_log_continues_after_a_rotation_a_log_path_change_and_a_guard_outage(
     guard: FakeCommands,
     short_dir: Path,
     capfdbinary: pytest.CaptureFixture[bytes],
@@ -278,7 +285,7 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
     assert printed.err.count(b"still following w0's files") == 1
 
 
-def test_lines_of_two_followed_log_files_never_mix(
+def test_following_stdout_and_stderr_never_interleaves_partial_lines(
     tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     paths = {stream: tmp_path / stream for stream in ("stdout", "stderr")}
@@ -307,7 +314,9 @@ def test_guard_subcommands_import_no_heavy_dependencies(arguments: list[str]) ->
     assert shown.stdout.splitlines()[-1] == "[]"
 
 
-def test_a_terminal_without_a_size_is_80_columns_wide(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_terminal_width_defaults_to_80_columns_if_the_terminal_reports_zero(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr(shutil, "get_terminal_size", lambda **_: os.terminal_size((0, 0)))
     assert width_of_terminal() == 80

@@ -1,4 +1,8 @@
-"""``procguard status --watch`` for a guard: the live view, the printed output, and exiting."""
+"""``procguard status --watch`` repeatedly shows the status of a guard (ProcGuard's process supervisor).
+
+On a terminal, it draws a full-screen live view. Otherwise, it prints the status as text or JSON whenever the
+status changes.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,9 @@ def snapshot(*workers: dict[str, Any]) -> dict[str, Any]:
     return {"guard": {"pid": 42, "started_at": STARTED_AT, "state": "running"}, "workers": [*workers]}
 
 
-def test_watch_prints_a_snapshot_for_each_change(short_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watch_prints_a_json_line_when_a_workers_pid_changes_but_not_when_its_cpu_usage_does(
+    short_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     commands = FakeCommands(worker("w0"))
     with fake_guard(short_dir, commands) as (server, _), ControlClient(server.path) as client:
         pause = scripted_pause(
@@ -82,7 +88,7 @@ def test_watch_fails_if_the_guard_never_responded(short_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("width", [60, 120])
-def test_the_live_view_uses_the_alternate_screen_and_shows_an_outage(width: int) -> None:
+def test_the_live_view_uses_the_alternate_screen_and_shows_when_the_guard_is_unreachable(width: int) -> None:
     out = io.StringIO()
     console = Console(file=out, force_terminal=True, width=width, height=20, color_system="standard")
     with live_screen(console) as screen:
@@ -97,7 +103,7 @@ def test_the_live_view_uses_the_alternate_screen_and_shows_an_outage(width: int)
 
 
 def run_on_terminal(short_dir: Path, end: signal.Signals) -> tuple[int, bytes]:
-    """Run the command on a pseudo-terminal, signal it once it shows a worker, and return the result."""
+    """Run ``status --watch`` on a pseudo-terminal and signal it. Return its exit code and output."""
     primary, secondary = pty.openpty()
     command = [
         sys.executable,
@@ -133,7 +139,9 @@ def run_on_terminal(short_dir: Path, end: signal.Signals) -> tuple[int, bytes]:
 
 
 @pytest.mark.parametrize(("end", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, 143)])
-def test_the_terminal_is_restored_on_exit(short_dir: Path, end: signal.Signals, code: int) -> None:
+def test_watch_restores_the_terminal_and_exits_without_a_traceback_on_sigint_and_sigterm(
+    short_dir: Path, end: signal.Signals, code: int
+) -> None:
     with fake_guard(short_dir):
         exit_code, seen = run_on_terminal(short_dir, end)
     assert exit_code == code

@@ -1,4 +1,8 @@
-"""``status``, ``failures`` and ``report`` show the same job health and escape text from trainers."""
+"""How ``procguard status``, ``procguard failures`` and ``procguard report`` show a stalled training job.
+
+A job is stalled when it stops completing steps. The ``render`` fixture formats a job with each of the three
+commands.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ def render(request, capsys):
     return render
 
 
-def test_a_stall_is_shown_with_its_reason_and_goodput(render):
+def test_a_stalled_job_is_shown_with_the_stall_duration_the_reason_and_the_goodput(render):
     job = stalled_job()
     text = render(job)
     assert f"stalled for 1 min 55 s: {job.health.reason}" in text
@@ -36,11 +40,12 @@ def test_a_stall_is_shown_with_its_reason_and_goodput(render):
     assert "spent training." not in text
 
 
-def test_terminal_escapes_from_a_trainer_are_not_printed(render):
+def test_ansi_escape_sequences_in_a_trainers_error_text_are_not_printed(render):
     assert "\033" not in render(stalled_job("\033[2J"))
 
 
-def test_status_names_each_unhealthy_replica_and_prints_the_stack_of_the_stalled_replica():
+def test_status_marks_quarantined_and_straggler_replicas_and_prints_the_hung_replicas_stack():
+    """A quarantined replica is one that is temporarily excluded from training."""
     text = as_text(Snapshot(7, 600.0, SETTINGS, (stalled_job(),), ()), Address("localhost", 1))
     states = [line.split()[:2] for line in text.splitlines() if "7.1" in line]
     assert states == [["a", "alive"], ["b", "quarantined"], ["c", "straggler"], ["d", "alive"]]

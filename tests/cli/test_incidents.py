@@ -1,4 +1,8 @@
-"""Formatting of a job's incidents. An incident is a replica's failure or graceful departure."""
+"""How the CLI formats a job's incidents as table rows and as a summary.
+
+An incident is a replica's failure or graceful departure. Its cost is the training steps and time that the job
+lost.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from tests.cli.incident_views import LEFT, incident, job
 NOW = 1_766_000_000.0
 
 
-def test_a_row_shows_the_cause_cost_and_recovery_of_an_incident() -> None:
+def test_an_incident_row_shows_the_cause_the_lost_steps_and_time_and_the_time_to_rejoin() -> None:
     assert row(incident(9, "b"), NOW) == (
         format_local_time(NOW - 60),
         "b",
@@ -42,7 +46,7 @@ def test_a_narrow_terminal_wraps_a_row_between_fields() -> None:
     ]
 
 
-def test_control_characters_from_a_replica_are_escaped() -> None:
+def test_control_characters_in_a_replica_name_or_failure_message_are_escaped() -> None:
     cause = Cause(CauseKind.PROCESS_EXIT, exit_code=1, text="\x1b[2Jgone\n")
     cells = row(incident(1, "b\x07", cause=cause), NOW)
     assert cells[1:3] == ("b\\x07", "exited with code 1 (\\x1b[2Jgone\\n)")
@@ -59,7 +63,7 @@ def test_a_graceful_departure_is_listed_only_if_it_cost_steps_or_time() -> None:
     assert [one.replica_id for one in notable_incidents(view.incidents)] == ["b", "c", "d"]
 
 
-def test_the_summary_describes_the_cost_of_failures() -> None:
+def test_the_summary_states_the_number_of_failures_and_the_lost_steps_and_time() -> None:
     assert summary(job(incident(1, "b"), incident(2, "c"))) == (
         "2 replicas failed. In 12 min 4 s the job lost 2 steps and 1.3 s: "
         "99.82 % of the time was spent training."
@@ -74,5 +78,5 @@ def test_the_summary_describes_the_cost_of_failures() -> None:
 @pytest.mark.parametrize(
     ("ratio", "expected"), [(1.0, "100 %"), (0.999_999, "99.99 %"), (0.5, "50 %"), (0.98765, "98.77 %")]
 )
-def test_only_a_ratio_of_one_is_shown_as_100_percent(ratio: float, expected: str) -> None:
+def test_format_percent_never_rounds_a_ratio_below_one_up_to_100_percent(ratio: float, expected: str) -> None:
     assert format_percent(ratio) == expected

@@ -1,4 +1,8 @@
-"""The ``procguard keys`` subcommands."""
+"""``procguard keys`` creates, lists and revokes the keys that authenticate clients to the lighthouse.
+
+The lighthouse is the server that forms quorums. Member keys are for trainers, and operator keys are for
+administrators. The keys are stored in a directory, given as the ``DIR`` argument.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +53,8 @@ def test_keys_new_accepts_several_members_in_any_argument_order(words: str) -> N
     assert "export PROCGUARD_KEYS=DIR/members/a.key" in made.stdout
 
 
-def test_a_member_name_is_not_mistaken_for_a_missing_directory() -> None:
-    """``keys new --members a b DIR`` is a usage error. The last name is not taken as the directory."""
+def test_keys_new_reports_a_missing_directory_argument_if_it_follows_the_member_names() -> None:
+    """In ``keys new --members a b DIR``, all three words count as member names, so nothing is created."""
     made = keys("new", "--members", "a", "b", "DIR")
     assert made.exit_code == 2
     assert "Missing argument 'DIR'" in made.stderr
@@ -62,7 +66,7 @@ def test_keys_new_requires_member_names() -> None:
     assert keys("new", "DIR", "--members").exit_code == 2
 
 
-def test_added_and_revoked_keys_are_reflected_in_the_list() -> None:
+def test_keys_add_and_keys_revoke_update_the_list_of_allowed_keys() -> None:
     assert keys("new", "DIR", "--members", "a").exit_code == 0
     assert keys("add", "DIR", "b").stdout == "DIR/members/b.key\n"
     assert keys("add", "DIR", "me", "--operator").stdout == "DIR/operators/me.key\n"
@@ -73,7 +77,7 @@ def test_added_and_revoked_keys_are_reflected_in_the_list() -> None:
     assert [line.split()[0] for line in shown.stdout.splitlines()] == ["lighthouse", "member", "operator"]
 
 
-def test_the_output_contains_no_secret_key(here: Path) -> None:
+def test_the_keys_subcommands_never_print_a_secret_key(here: Path) -> None:
     made = Keys(here / "DIR")
     results = [keys("list", "DIR"), keys("add", "DIR", "c"), keys("add", "DIR", "a"), keys("new", "DIR")]
     shown = "".join(result.output for result in results)
@@ -81,7 +85,7 @@ def test_the_output_contains_no_secret_key(here: Path) -> None:
     assert not [secret for secret in made.secrets() if secret[:16] in shown]
 
 
-def test_existing_keys_are_not_overwritten(here: Path) -> None:
+def test_keys_new_and_keys_add_fail_instead_of_overwriting_existing_keys(here: Path) -> None:
     Keys(here / "DIR")
     for attempt in (["new", "DIR", "--members", "x"], ["add", "DIR", "a"]):
         refused = keys(*attempt)
@@ -89,7 +93,7 @@ def test_existing_keys_are_not_overwritten(here: Path) -> None:
         assert "already" in refused.stderr
 
 
-def test_a_directory_without_keys_is_an_error_with_a_hint(here: Path) -> None:
+def test_the_error_for_a_directory_without_keys_suggests_keys_new(here: Path) -> None:
     for attempt in (["list", "nowhere"], ["add", "nowhere", "x"], ["list", "."]):
         refused = keys(*attempt)
         assert refused.exit_code == 2

@@ -1,6 +1,8 @@
-"""``procguard drain``, which makes a replica leave gracefully, survives a lighthouse restart.
+"""``procguard drain`` handles a lighthouse restart while it waits for a replica to leave.
 
-``test_job_with_keys`` tests the command on a real job.
+The command asks the lighthouse (the server that forms quorums) to make a replica leave the job gracefully.
+These tests use a simulated lighthouse and virtual time. ``test_job_with_keys.py`` tests the command on a real
+job.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ def test_the_drain_request_is_resent_when_the_replica_reconnects_to_the_restarte
     assert capsys.readouterr().out == "Replica b has left at step 12\n"
 
 
-def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
+def test_drain_reports_that_the_replica_has_left_if_it_does_not_reconnect_in_time(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     drain = DrainDuringRestart({})
@@ -65,14 +67,14 @@ def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
     assert capsys.readouterr().out == "Replica b has left\n"
 
 
-def test_drain_waits_until_a_member_of_the_previous_quorum_reconnects() -> None:
-    """Replica "a" reconnects first and reports that "b" was in its quorum, so the command waits for "b"."""
+def test_drain_keeps_waiting_for_a_replica_that_a_reconnected_peer_lists_in_its_last_quorum() -> None:
+    """Replica "a" reconnects first. The drain request for "b" is resent when "b" reconnects later."""
     drain = DrainDuringRestart({"a": 0.5, "b": 1.5}, in_quorum=True)
     wait_for_drain(drain.draining, drain.fetch_snapshot, drain.request_drain, drain.pause)
     assert drain.requested_at == [1.5]
 
 
-def test_the_wait_for_the_drained_replica_is_extended_while_other_replicas_reconnect() -> None:
+def test_the_timeout_for_the_drained_replica_to_reconnect_restarts_when_a_peer_reconnects() -> None:
     drain = DrainDuringRestart({"a": 1.5, "b": 3.0})
     wait_for_drain(drain.draining, drain.fetch_snapshot, drain.request_drain, drain.pause)
     assert drain.requested_at == [3.0]

@@ -1,4 +1,8 @@
-"""How ``procguard kill`` selects the replica to evict. ``test_job_with_keys`` evicts one from a real job."""
+"""How ``procguard kill`` finds a replica by name and asks the lighthouse to evict it from its job.
+
+The lighthouse is the server that forms quorums, and it can serve several jobs. ``test_job_with_keys.py``
+tests an eviction in a real job.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +31,14 @@ def snapshot(*names: str, dead: str = "") -> Snapshot:
     return scenario.core.snapshot("", scenario.now)
 
 
-def test_a_replica_name_is_enough_if_only_one_job_has_it() -> None:
+def test_a_replica_is_found_without_the_job_option_if_its_name_is_unique_across_jobs() -> None:
     job_id, member = find_live_replica(snapshot("a", "b", "other:c"), "c", "")
     assert (job_id, member.replica_id, member.state) == ("other", "c", MemberState.ALIVE)
 
 
-def test_the_lookup_waits_for_a_replica_after_a_lighthouse_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lookup_of_an_unknown_replica_is_retried_only_if_the_lighthouse_has_just_started(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     whole = snapshot("a")
     empty = whole._replace(jobs=(), uptime_s=0.1)
     answers = [empty, empty, whole, empty, empty._replace(uptime_s=60.0)]
@@ -44,14 +50,14 @@ def test_the_lookup_waits_for_a_replica_after_a_lighthouse_restart(monkeypatch: 
     assert answers == []
 
 
-def test_a_name_in_several_jobs_requires_the_job_option() -> None:
+def test_a_replica_name_that_occurs_in_several_jobs_requires_the_job_option() -> None:
     both = snapshot("a", "other:a")
     with pytest.raises(UsageError, match=r"replica a .*other, train.*--job"):
         find_live_replica(both, "a", "")
     assert find_live_replica(both, "a", "other")[0] == "other"
 
 
-def test_a_live_replica_is_preferred_over_a_failed_one() -> None:
+def test_a_live_replica_is_selected_over_a_failed_one_with_the_same_name_in_another_job() -> None:
     assert find_live_replica(snapshot("a", "other:a", dead="a"), "a", "")[0] == "other"
 
 
@@ -68,7 +74,7 @@ def test_an_unknown_or_failed_replica_is_a_usage_error(name: str, job_id: str, e
         find_live_replica(snapshot("a", "other:b", dead="a"), name, job_id)
 
 
-def test_an_unanswered_eviction_reports_that_its_outcome_is_unknown(
+def test_the_error_states_that_the_evictions_outcome_is_unknown_if_the_lighthouse_is_unreachable(
     tmp_path: Path, default_port: int
 ) -> None:
     kill = Kill("train", "a", Incarnation(1, 1))
@@ -80,7 +86,10 @@ def test_an_unanswered_eviction_reports_that_its_outcome_is_unknown(
         )
 
 
-def test_kill_requires_an_operator_key_before_it_connects(short_dir: Path, default_port: int) -> None:
+def test_kill_without_an_operator_key_is_a_usage_error_that_shows_how_to_create_one(
+    short_dir: Path, default_port: int
+) -> None:
+    """An operator key is the credential that authorizes administrative commands."""
     shown = CliRunner().invoke(main, ["kill", "a"])
     assert shown.exit_code == 2
     assert "procguard keys add DIR NAME --operator" in shown.stderr
