@@ -1,4 +1,8 @@
-"""``procguard status`` for a lighthouse: its output, and its errors when no lighthouse responds."""
+"""``procguard status`` for a lighthouse, and the help and dispatch of the ``procguard`` command.
+
+The lighthouse is the server that tracks each job's replicas and forms quorums. A wait reason explains why a
+quorum has not formed yet. A suspect replica may have failed, but has not been marked as failed yet.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +92,7 @@ def test_a_job_without_members_is_shown_as_having_no_replicas() -> None:
     assert "Job train: no replicas remain" in as_text(over, ADDRESS)
 
 
-def test_text_output_shows_members_quorum_and_notices() -> None:
+def test_text_output_shows_the_replicas_the_quorum_and_recent_failure_notifications() -> None:
     assert as_text(SNAPSHOT, ADDRESS).splitlines() == [
         "Lighthouse localhost:29510: up for 2 d 7 h, epoch 7, heartbeat every 100 ms, timeout 1.0 s",
         "",
@@ -110,7 +114,7 @@ def test_text_output_shows_members_quorum_and_notices() -> None:
     ]
 
 
-def test_a_group_shows_each_of_its_ranks() -> None:
+def test_a_replica_with_several_ranks_is_shown_with_one_row_per_rank() -> None:
     process = Process("node1", "boot", 10, 99)
     ranks = (
         RankView(0, False, 0.02, 8, Phase.COLLECTIVE, process),
@@ -125,15 +129,14 @@ def test_a_group_shows_each_of_its_ranks() -> None:
     ]
 
 
-def test_a_standing_quorum_is_shown_as_cached() -> None:
-    """A standing quorum is one that replicas reuse for later steps without a request to the lighthouse."""
+def test_a_quorum_that_replicas_reuse_across_steps_is_labeled_as_cached() -> None:
     assert JOB.quorum is not None
     job = JOB._replace(quorum=JOB.quorum._replace(stands=True))
     assert "  Quorum 7.3, 1 h 1 min old, cached: a, b" in as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_each_wait_reason_has_a_description(reason: Reason) -> None:
+def test_each_wait_reason_is_shown_with_a_description(reason: Reason) -> None:
     job = JOB._replace(waiting=QuorumWaiting(reason, 0, 2, ()))
     (line,) = [
         each for each in as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS).splitlines() if "Waiting" in each
@@ -141,19 +144,19 @@ def test_each_wait_reason_has_a_description(reason: Reason) -> None:
     assert len(line) > len("  Waiting: , 0 of 2") + 10
 
 
-def test_an_empty_lighthouse_shows_how_to_connect_trainers() -> None:
+def test_status_shows_how_to_connect_trainers_if_the_lighthouse_has_no_jobs() -> None:
     text = as_text(SNAPSHOT._replace(jobs=(), counters=()), ADDRESS)
     assert text.splitlines()[2:] == [
         "No replicas. In each trainer: export PROCGUARD_LIGHTHOUSE=localhost:29510"
     ]
 
 
-def test_an_unknown_job_is_named_in_the_output() -> None:
+def test_status_reports_that_the_requested_job_does_not_exist() -> None:
     text = as_text(SNAPSHOT._replace(jobs=(), counters=()), ADDRESS, "other")
     assert text.splitlines()[2:] == ["No job 'other' here; run `procguard status` without --job to list jobs"]
 
 
-def test_a_large_job_fits_the_terminal_and_lists_failed_replicas_first() -> None:
+def test_the_status_of_a_large_job_is_truncated_to_the_terminal_with_failed_replicas_first() -> None:
     names = [f"r{n:03}" for n in range(200)]
     members = tuple(MEMBERS[n == 150]._replace(replica_id=name) for n, name in enumerate(names))
     assert JOB.quorum is not None
@@ -171,7 +174,7 @@ def test_a_large_job_fits_the_terminal_and_lists_failed_replicas_first() -> None
     assert as_text(SNAPSHOT, ADDRESS, size=large) == as_text(SNAPSHOT, ADDRESS)
 
 
-def test_a_small_terminal_lists_suspects_first_and_names_missing_replicas() -> None:
+def test_truncated_output_lists_suspect_replicas_first_and_names_all_that_the_quorum_waits_for() -> None:
     states = [MemberState.LEFT, MemberState.ALIVE, MemberState.FAILED, MemberState.SUSPECT] * 20
     members = tuple([MEMBERS[0]._replace(replica_id=state.name, state=state) for state in states])
     missing = tuple([f"trainer-{n:03}" for n in range(8)])
@@ -198,7 +201,7 @@ def test_wait_reasons_are_never_shown_as_raw_enum_names(reason: Reason) -> None:
     assert reason.name not in text
 
 
-def test_json_output_uses_field_names_enum_names_and_plain_values() -> None:
+def test_json_output_encodes_records_as_objects_and_enums_as_lowercase_names() -> None:
     snapshot = json.loads(json.dumps(as_json(SNAPSHOT)))
     assert snapshot["epoch"] == 7
     assert snapshot["settings"]["heartbeat_interval_s"] == 0.1
@@ -244,7 +247,7 @@ def test_json_output_uses_field_names_enum_names_and_plain_values() -> None:
 # --- choosing the lighthouse
 
 
-def test_status_queries_the_lighthouse_in_the_environment_variable() -> None:
+def test_status_reads_the_lighthouse_address_from_the_environment_variable() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         join_replica(lighthouse, "a")
         shown = procguard("status", PROCGUARD_LIGHTHOUSE=f"http://127.0.0.1:{lighthouse.port}")
@@ -263,7 +266,7 @@ def test_the_lighthouse_flag_overrides_the_environment_variable() -> None:
         assert json.loads(procguard(*flags, "--job=another").stdout)["jobs"] == []
 
 
-def test_the_ipv6_address_of_a_host_name_is_also_tried() -> None:
+def test_status_reaches_an_ipv6_only_lighthouse_by_host_name() -> None:
     if not socket.has_ipv6:
         pytest.skip("no IPv6 here")
     try:
@@ -276,7 +279,7 @@ def test_the_ipv6_address_of_a_host_name_is_also_tried() -> None:
         assert shown.exit_code == 0
 
 
-def test_a_closed_port_gives_an_error_with_a_hint() -> None:
+def test_the_error_for_an_unreachable_lighthouse_names_the_address_and_the_flag_to_change_it() -> None:
     with closed_port() as port:
         shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1
@@ -287,7 +290,7 @@ def test_a_closed_port_gives_an_error_with_a_hint() -> None:
     assert "--lighthouse" in shown.stderr
 
 
-def test_a_server_that_is_not_a_lighthouse_is_an_error() -> None:
+def test_status_exits_with_1_if_the_server_at_the_address_is_not_a_lighthouse() -> None:
     with socket.create_server(("127.0.0.1", 0)) as unrelated:
         port = unrelated.getsockname()[1]
         shown = procguard("status", "--timeout=0.05", f"--lighthouse=127.0.0.1:{port}")
@@ -356,7 +359,7 @@ def test_an_unknown_subcommand_is_a_usage_error() -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["status", "--help"]])
-def test_status_does_not_import_the_demo_dependencies(arguments: list[str]) -> None:
+def test_showing_help_does_not_import_numpy_sklearn_or_rich(arguments: list[str]) -> None:
     program = (
         "import sys; from procguard.main import main; main(sys.argv[1:], standalone_mode=False);"
         "print(sorted({'numpy', 'sklearn', 'rich'} & set(sys.modules)))"
@@ -366,7 +369,7 @@ def test_status_does_not_import_the_demo_dependencies(arguments: list[str]) -> N
     assert shown.stdout.splitlines()[-1] == "[]"
 
 
-def test_an_elastic_job_shows_its_rendezvous_round() -> None:
+def test_an_elastic_job_is_shown_with_its_rendezvous_round_and_restarts_instead_of_a_quorum() -> None:
     waiting = RoundWaiting(RoundReason.GOES_ON, 1, 0, ())
     status = RunStatus(7, 0, RoundId(7, 3), "b is gone: left", 2, RunEnd.OPEN, "", waiting)
     job = JOB._replace(job_id="rdzv/job", quorum=None, run=RunView(status, ("b", "a")))

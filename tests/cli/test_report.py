@@ -1,4 +1,8 @@
-"""The Markdown output of ``procguard report``."""
+"""``procguard report`` summarizes the failures of a training job in Markdown.
+
+Replica failures come from the lighthouse, the server that forms quorums. Worker failures come from the guard,
+the process supervisor.
+"""
 
 from __future__ import annotations
 
@@ -49,20 +53,20 @@ def test_the_report_counts_failures_by_cause_replica_and_machine() -> None:
     assert "1 of 2 replicas alive now, last quorum: a, at step 1234." in text
 
 
-def test_a_job_without_failures_has_no_tables() -> None:
+def test_the_report_has_no_tables_if_the_job_had_no_failures() -> None:
     text = page(incidents=())
     assert "|" not in text
     assert "## Definitions" not in text
 
 
-def test_the_report_counts_earlier_failures_that_the_incident_history_no_longer_lists() -> None:
+def test_the_report_states_how_many_older_failures_are_not_listed_individually() -> None:
     view = job(incident(1, "b"))
     assert view.cost is not None
     text = page(incident(1, "b"), cost=view.cost._replace(failures=12))
     assert "11 earlier failures" in text
 
 
-def test_markdown_and_html_from_replicas_are_escaped() -> None:
+def test_markdown_and_html_in_replica_names_and_failure_messages_are_escaped() -> None:
     cause = Cause(CauseKind.PROCESS_EXIT, exit_code=1, text="<script>|*x*`y`")
     text = page(incident(1, "[b](http://x)", cause=cause))
     assert r"\[b\](http://x)" in text

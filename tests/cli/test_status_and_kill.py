@@ -1,6 +1,7 @@
-"""Whether ``procguard status`` and ``procguard kill`` address a guard or a lighthouse.
+"""``procguard status`` and ``procguard kill`` talk to either a guard or a lighthouse.
 
-A guard is the ProcGuard process that supervises the workers on one machine.
+A guard is the ProcGuard process that supervises the workers on one machine. A lighthouse is the server that
+forms quorums. Flags and the ``PROCGUARD_LIGHTHOUSE`` environment variable select between them.
 """
 
 from __future__ import annotations
@@ -60,7 +61,9 @@ def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(
     assert "requires an operator key" in killed.stderr
 
 
-def test_an_unreachable_explicit_lighthouse_does_not_fall_back_to_the_guard(short_dir: Path) -> None:
+def test_status_does_not_fall_back_to_the_guard_if_the_specified_lighthouse_is_unreachable(
+    short_dir: Path,
+) -> None:
     with fake_guard(short_dir, folders=guard_folders()), closed_port() as port:
         shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
         assert shown.exit_code == 1
@@ -123,7 +126,7 @@ def test_an_empty_flag_value_is_a_usage_error(short_dir: Path, arguments: list[s
         assert f"Error: {arguments[-1][:-1]} is empty" in shown.stderr
 
 
-def test_kill_signals_workers(short_dir: Path) -> None:
+def test_kill_asks_the_guard_to_send_the_given_signal_to_the_named_workers(short_dir: Path) -> None:
     with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         killed = procguard("kill", "w0", "w1", "--signal", "term")
         assert (killed.exit_code, killed.stdout) == (0, "w0: received SIGTERM\nw1: received SIGTERM\n")
@@ -144,7 +147,9 @@ def test_killing_an_unknown_worker_suggests_the_lighthouse_option(short_dir: Pat
         assert commands.calls == []
 
 
-def test_kill_does_not_signal_a_local_worker_if_a_lighthouse_is_set(short_dir: Path) -> None:
+def test_kill_does_not_signal_a_local_worker_if_the_lighthouse_environment_variable_is_set(
+    short_dir: Path,
+) -> None:
     with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         shown = procguard("kill", "w0", PROCGUARD_LIGHTHOUSE="localhost:1")
         assert shown.exit_code == 2

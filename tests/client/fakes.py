@@ -94,7 +94,7 @@ def notice(replica_id: str, number: int = 1, cause: Cause = KILLED, step: int = 
 
 
 class Clock:
-    """Virtual monotonic seconds."""
+    """A virtual monotonic clock, in seconds, that only ``advance`` moves forward."""
 
     def __init__(self, now: float = 100.0) -> None:
         self.now = now
@@ -266,9 +266,10 @@ class FakeCheckpoints:
 
 
 class FakeMembership:
-    """A membership that returns one prepared answer per quorum request, and blocks if there is none.
+    """A fake connection to the lighthouse that returns one queued answer per quorum request.
 
-    An answer is a quorum, an error to raise, or a callable that receives the request.
+    An answer is a quorum, an error to raise, or a callable that receives the request. A request blocks until
+    an answer is queued.
     """
 
     def __init__(self, replica_id: str = "a", group_rank: int = 0, group_world_size: int = 1) -> None:

@@ -1,7 +1,8 @@
-"""The leave reason that ``shutdown()`` reports.
+"""How ``Manager.shutdown()`` determines why a trainer left the job (its leave reason).
 
-The leave reason records why a trainer left the job, for example because it finished or failed. Before the
-agent (``procguard-run``) signals a trainer, the agent records its own reason for the signal.
+The reasons include ``FINISHED``, ``FAILED``, ``STOPPED`` (this replica was asked to stop) and ``JOB_STOPPED``
+(the whole job was). The agent is ``procguard-run``, the torchrun replacement. Before it sends a signal to
+stop a trainer, it records a leave reason of its own.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ from procguard.wire.messages import LeaveReason, Provenance, StopScope
         (False, StopScope.NONE, None, LeaveReason.STOPPED),
     ],
 )
-def test_the_leave_reason_in_a_finally_block_reflects_the_exception_and_the_stop_request(
+def test_the_leave_reason_is_derived_from_the_active_exception_and_any_stop_request(
     finished, stop, error, expected
 ):
+    """The reason is computed in a ``finally`` block. An explicit ``finished`` argument takes precedence."""
     with suppress(type(error) if error else OSError):
         try:
             if error is not None:
@@ -50,14 +52,14 @@ def test_the_leave_reason_in_a_finally_block_reflects_the_exception_and_the_stop
         (LeaveReason.FAILED, LeaveReason.JOB_STOPPED, LeaveReason.FAILED),
     ],
 )
-def test_the_agents_reason_takes_precedence_over_the_trainers(tmp_path, signaled, stated, expected):
-    """As an exception, a trainer's ``JOB_STOPPED`` is kept if the agent's reason is ``STOPPED``."""
+def test_the_agents_leave_reason_overrides_the_trainers(tmp_path, signaled, stated, expected):
+    """Special case: if the agent recorded ``STOPPED`` and the trainer ``JOB_STOPPED``, the latter is kept."""
     departure_file = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
     SupervisorLink(tmp_path / "0.json").set_stop_reason(signaled)
     assert departure_file.record(stated, 5) is read_departure(path).reason is expected
 
 
-def test_a_stop_recorded_before_the_agents_signal_keeps_its_reason(tmp_path):
+def test_a_stop_that_the_trainer_already_recorded_is_not_overridden_by_the_agents_later_reason(tmp_path):
     departure_file = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
     departure_file.record(LeaveReason.STOPPED, 5)
     SupervisorLink(tmp_path / "0.json").set_stop_reason(LeaveReason.FAILED)

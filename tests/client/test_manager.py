@@ -1,6 +1,6 @@
-"""The Manager's arguments and startup errors, and one run against a real lighthouse.
+"""The constructor and process lifecycle of ``Manager``, the equivalent of torchft's ``Manager``.
 
-The behavior of a single training step is tested in step/test_replica.py.
+The lighthouse is the server that forms quorums. ``step/test_replica.py`` tests individual training steps.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def test_an_unsupported_process_group_is_rejected() -> None:
         manager(pg={})
 
 
-def test_positional_arguments_match_torchft_and_additions_are_keyword_only() -> None:
+def test_positional_parameters_match_torchft_and_procguards_own_parameters_are_keyword_only() -> None:
     parameters = list(inspect.signature(Manager).parameters.values())
     positional = {p.name: p.default for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD}
     assert positional.pop("quorum_timeout") > TORCHFT["quorum_timeout"], "peers may be running an evaluation"
@@ -114,7 +114,7 @@ def test_positional_arguments_match_torchft_and_additions_are_keyword_only() -> 
     }
 
 
-def test_an_unknown_attribute_of_the_client_package_raises() -> None:
+def test_an_unknown_attribute_of_the_client_package_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="has no attribute 'Manger'"):
         _ = procguard.client.Manger
 
@@ -127,14 +127,16 @@ def test_an_unknown_attribute_of_the_client_package_raises() -> None:
         ({"lighthouse_addr": None}, "no lighthouse address"),
     ],
 )
-def test_invalid_arguments_are_rejected_before_any_setup(arguments: dict[str, Any], text: str) -> None:
+def test_invalid_arguments_are_rejected_before_the_process_group_is_set_up(
+    arguments: dict[str, Any], text: str
+) -> None:
     group = FakeGroup()
     with pytest.raises(UsageError, match=text):
         manager(pg=group, **arguments)
     assert group.host == ""
 
 
-def test_an_unreachable_lighthouse_raises_and_shuts_down_the_transport() -> None:
+def test_the_constructor_raises_and_closes_the_checkpoint_transport_if_no_lighthouse_responds() -> None:
     transport = FakeCheckpoints()
     with closed_port() as port, pytest.raises(LighthouseUnreachable) as caught:
         manager(
@@ -150,7 +152,11 @@ def test_an_unreachable_lighthouse_raises_and_shuts_down_the_transport() -> None
     assert transport.is_shut_down
 
 
-def test_a_real_manager_commits_survives_a_fork_and_reports_its_crash() -> None:
+def test_a_trainer_commits_steps_around_a_fork_and_its_crash_is_reported_to_the_lighthouse() -> None:
+    """The forked child cannot use the Manager, and its attempts do not affect the parent.
+
+    The parent then raises an exception, whose message appears in the log of a real lighthouse.
+    """
     with Lighthouse("--port=0") as lighthouse:
         lighthouse.listening()
         trainer = subprocess.Popen(

@@ -1,4 +1,8 @@
-"""The precedence and validation of Manager arguments and environment variables."""
+"""``ManagerOptions`` resolves and validates the Manager's arguments and environment variables.
+
+The lighthouse is the server that forms quorums. A replica group is the set of ranks that hold one model
+replica. Its run ID identifies one launch of those ranks.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ def resolve(environ: dict[str, str] | None = None, **arguments: Any) -> ManagerO
     return ManagerOptions.resolve(**(plain | arguments), environ=environ or {})
 
 
-def test_options_have_defaults_without_arguments_or_environment_variables() -> None:
+def test_optional_settings_use_their_defaults_if_no_argument_or_environment_variable_is_set() -> None:
     options = resolve()
     assert options.lighthouse == Address("lighthouse", 1)
     assert options.lighthouse_description == "lighthouse:1 (given as lighthouse_addr)"
@@ -66,19 +70,24 @@ def test_timeout_environment_variables_override_arguments(
     assert getattr(resolve(**{argument: MINUTE}), field) == MINUTE
 
 
-def test_the_retries_environment_variable_overrides_the_argument_even_with_0() -> None:
+def test_the_quorum_retries_environment_variable_overrides_the_argument_even_if_it_is_0() -> None:
     assert resolve({"PROCGUARD_QUORUM_RETRIES": "0"}, quorum_retries=3).quorum_retries == 0
     assert resolve(quorum_retries=3).quorum_retries == 3
 
 
-def test_the_state_check_environment_variable_overrides_the_argument() -> None:
+def test_the_check_state_every_environment_variable_overrides_the_argument() -> None:
+    """``check_state_every`` is the number of steps between comparisons of the replicas' states."""
     assert resolve({"PROCGUARD_CHECK_STATE_EVERY": "0"}, check_state_every=100).check_state_every == 0
     assert resolve(check_state_every=100).check_state_every == 100
     with pytest.raises(UsageError, match="check_state_every is -1"):
         resolve(check_state_every=-1)
 
 
-def test_on_divergence_and_may_differ_are_validated() -> None:
+def test_invalid_values_of_the_on_divergence_and_may_differ_arguments_are_rejected() -> None:
+    """``on_divergence`` selects the action to take when the states of the replicas differ.
+
+    ``may_differ`` lists the state dict keys that are excluded from the comparison.
+    """
     assert (should_heal_divergence("heal"), should_heal_divergence("report")) == (True, False)
     with pytest.raises(UsageError, match=r"manager\.on_divergence"):
         should_heal_divergence(print)
@@ -96,13 +105,13 @@ def test_on_divergence_and_may_differ_are_validated() -> None:
         ("PROCGUARD_PROACTIVE_RECOVERY", "1", "proactive_recovery", False, "proactive", False),
     ],
 )
-def test_name_address_and_recovery_arguments_override_environment_variables(
+def test_lighthouse_job_replica_and_recovery_arguments_override_their_environment_variables(
     variable: str, text: str, argument: str, given: Any, field: str, expected: Any
 ) -> None:
     assert getattr(resolve({variable: text}, **{argument: given}), field) == expected
 
 
-def test_environment_variables_apply_without_arguments() -> None:
+def test_environment_variables_are_used_for_arguments_that_are_not_given() -> None:
     options = resolve(
         {
             "PROCGUARD_LIGHTHOUSE": "tcp://other:2",
@@ -119,7 +128,7 @@ def test_environment_variables_apply_without_arguments() -> None:
     assert not options.proactive
 
 
-def test_the_address_description_names_its_environment_variable() -> None:
+def test_the_lighthouse_address_is_described_with_the_environment_variable_that_set_it() -> None:
     options = resolve({"TORCHFT_LIGHTHOUSE": "other:2"}, lighthouse_addr=None)
     assert options.lighthouse_description == "other:2 (from TORCHFT_LIGHTHOUSE)"
 
@@ -129,7 +138,7 @@ def test_hostname_accepts_host_names_and_ip_addresses(hostname: str) -> None:
     assert resolve(hostname=hostname).hostname == hostname
 
 
-def test_replica_id_takes_precedence_over_replica_group_id() -> None:
+def test_the_replica_id_environment_variable_takes_precedence_over_replica_group_id() -> None:
     assert resolve({"REPLICA_ID": "r", "REPLICA_GROUP_ID": "3"}).replica_id == "r"
 
 
@@ -196,7 +205,7 @@ def test_without_torchrun_the_run_id_is_derived_from_the_master_address() -> Non
     assert resolve(without_torchrun, replica_id="a").group_run == "node1:29600"
 
 
-def test_a_group_of_several_ranks_needs_a_name() -> None:
+def test_a_replica_group_with_several_ranks_requires_an_explicit_replica_id() -> None:
     with pytest.raises(
         UsageError, match="one of 4 ranks of a replica group without a name; set REPLICA_GROUP"
     ):
@@ -208,7 +217,9 @@ def test_an_invalid_environment_variable_is_named_in_the_error() -> None:
         resolve({"PROCGUARD_PROACTIVE_RECOVERY": "maybe"})
 
 
-def test_the_replicas_key_is_loaded_from_a_file_or_a_key_directory(tmp_path: Path) -> None:
+def test_the_replicas_authentication_key_is_loaded_from_a_file_or_by_name_from_a_directory(
+    tmp_path: Path,
+) -> None:
     keys = Keys(tmp_path / "keys")
     assert resolve().keys is None
     for path, name in ((keys.path("b"), "a"), (keys.directory, "b")):

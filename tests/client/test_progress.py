@@ -1,8 +1,11 @@
-"""Progress reports and pauses reach the lighthouse, procguard-run (the agent) and the guard.
+"""A trainer's progress reports and pauses reach the components that detect hangs.
 
-The guard is the supervisor process that restarts workers. The agent and the guard each have a timer that
-detects a hung trainer. A trainer reports progress through ``beat()``, ``report_progress()`` or its
-``Manager``. A pause is a block of code during which hang detection is suspended.
+These components are the lighthouse (the server that forms quorums), the agent (``procguard-run``, the
+torchrun replacement) and the guard (the process supervisor). The agent and the guard each have a hang
+timeout, which has no effect until it is armed. The guard receives progress as heartbeats.
+
+A trainer reports progress with ``report_progress()``, ``report_step()``, ``beat()`` or
+``Manager.report_progress()``. A pause is a ``with`` block that suspends hang detection.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ def forget_supervisors():
 
 @pytest.fixture(autouse=True)
 def new_process(monkeypatch):
-    """Start without supervisors. Tests call ``tick`` in place of the background thread."""
+    """Reset the progress state of this process. Tests call ``tick`` in place of the background thread."""
     monkeypatch.setattr(progress.Reporter, "start_thread", lambda self: None)
     forget_supervisors()
     yield
@@ -59,6 +62,7 @@ def new_process(monkeypatch):
 
 
 def tick():
+    """Run one iteration of the background thread that sends progress reports and heartbeats."""
     progress._reporter(os.getpid()).tick()
 
 
@@ -101,11 +105,8 @@ def test_a_progress_report_reaches_the_lighthouse_and_the_agent(agent, report):
 
 
 @pytest.mark.parametrize("name", REPORTS)
-def test_all_progress_calls_reset_the_agents_timer_but_only_beat_and_the_manager_start_it(agent, name):
-    """The agent's timer starts at the first ``beat()`` or ``Manager`` report.
-
-    After that, any progress report resets it.
-    """
+def test_only_report_progress_and_report_step_arm_the_agents_timeout_but_any_report_resets_it(agent, name):
+    """``beat()`` and ``Manager.report_progress()`` only reset a timeout that is already armed."""
     now = [0.0]
     watch = StepWatch(60.0, 0, lambda: now[0])
 
@@ -125,9 +126,8 @@ def test_all_progress_calls_reset_the_agents_timer_but_only_beat_and_the_manager
 
 
 @pytest.mark.parametrize("name", REPORTS)
-def test_all_progress_calls_reset_the_guards_timer_but_only_beat_and_report_progress_start_it(
-    guard, beats, name
-):
+def test_only_report_progress_and_beat_arm_the_guards_timeout_but_any_report_resets_it(guard, beats, name):
+    """``report_step()`` and ``Manager.report_progress()`` send heartbeats only once the timeout is armed."""
     manager = Harness().replica
     REPORTS[name](manager)
     assert bool(beats) is (name in ("report_progress", "beat"))
@@ -153,7 +153,7 @@ def test_the_lighthouse_and_the_agent_see_a_pause_until_the_outermost_pause_ends
 
 
 @each_pause
-def test_the_guard_gets_heartbeats_during_a_pause_and_none_during_a_hang(beats, pause):
+def test_background_heartbeats_are_sent_to_the_guard_during_a_pause_and_stop_after_it(beats, pause):
     manager = Harness().replica
     report_progress()
     tick()
@@ -162,13 +162,14 @@ def test_the_guard_gets_heartbeats_during_a_pause_and_none_during_a_hang(beats, 
         for _ in range(3):
             tick()
         assert len(beats) == 3
-    tick()  # the end of a pause is progress
+    tick()  # leaving the pause counts as progress, which may send one more heartbeat
     beats.clear()
     tick()
     assert beats == []
 
 
-def test_a_manager_sends_heartbeats_to_the_guard_only_after_the_first_progress_report(beats):
+def test_a_managers_steps_send_heartbeats_to_the_guard_only_after_report_progress_is_called(beats):
+    """An earlier heartbeat would arm the guard's timeout although the script has not opted in."""
     stage = Harness()
     with stage.replica.pause_progress("saving"):
         tick()
@@ -188,7 +189,7 @@ def test_a_manager_sends_heartbeats_to_the_guard_only_after_the_first_progress_r
     assert len(beats) == 3
 
 
-def test_a_real_process_sends_heartbeats_during_a_pause(guard):
+def test_a_trainer_subprocess_keeps_sending_heartbeats_to_the_guard_during_a_pause(guard):
     program = "from procguard.client import *\nreport_progress()\nwith pause_progress(): input()"
     with subprocess.Popen([sys.executable, "-c", program], cwd=REPOSITORY, stdin=subprocess.PIPE) as process:
         try:
@@ -197,18 +198,15 @@ def test_a_real_process_sends_heartbeats_during_a_pause(guard):
             process.kill()
 
 
-def test_under_procguard_run_the_guards_timer_is_started_by_beat_but_not_by_report_progress(agent, beats):
+def test_under_the_agent_beat_arms_the_guards_timeout_but_report_progress_does_not(agent, beats):
     report_progress(1)
     assert beats == []
     assert beat() is True
     assert beats
 
 
-def test_report_progress_reuses_an_existing_heart_without_running_its_commands(guard):
-    """A ``Heart`` is a worker's connection to its guard.
-
-    Commands from the guard wait until the next ``beat()``.
-    """
+def test_report_progress_reuses_the_connection_to_the_guard_but_does_not_run_guard_commands(guard):
+    """A command that the guard sends to the worker, such as "save", runs at the next ``beat()``."""
     ran, answers = [], []
     heart = Heart(lambda name, arguments: ran.append(name))
     assert eventually(lambda: report_progress() or heart.connected)
@@ -221,14 +219,14 @@ def test_report_progress_reuses_an_existing_heart_without_running_its_commands(g
     assert (ran, answers[0].ok, heartbeat._hearts) == (["save"], True, [heart])
 
 
-def test_a_managers_progress_calls_do_not_affect_other_managers():
+def test_one_managers_progress_report_does_not_count_for_another_manager_in_the_process():
     one, other = Harness(), Harness()
     one.replica.report_progress()
     with one.replica.pause_progress("saving"):
         assert "progress" not in other.membership.status
 
 
-def test_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(agent):
+def test_manager_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(agent):
     now = 0.0
     watch = StepWatch(60.0, 0, lambda: now)
 
@@ -247,7 +245,7 @@ def test_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(age
     assert restarts_after(lambda: report_progress(3))
 
 
-def test_the_agent_is_notified_immediately_when_a_quorum_wait_ends(agent):
+def test_the_agent_is_notified_immediately_when_the_trainer_stops_waiting_for_a_quorum(agent):
     manager = Harness().replica
     with manager._phases.during(Phase.QUORUM):
         tick()
@@ -255,7 +253,7 @@ def test_the_agent_is_notified_immediately_when_a_quorum_wait_ends(agent):
     assert [report.state for report in agent()] == [Signal.RESUME]
 
 
-def test_a_lost_report_is_sent_again(agent, tmp_path):
+def test_the_end_of_a_pause_is_reported_again_if_the_agents_socket_was_unavailable(agent, tmp_path):
     path = socket_path(tmp_path)
     with pause_progress():
         path.rename(path.with_suffix(".away"))
@@ -264,7 +262,7 @@ def test_a_lost_report_is_sent_again(agent, tmp_path):
     assert [report.paused for report in agent()] == [1, 0]
 
 
-def test_torch_compile_pauses_hang_detection(agent):
+def test_hang_detection_is_paused_while_torch_compile_is_compiling(agent):
     torch = pytest.importorskip("torch")
     seen = []
     compiled = torch.compile(lambda x: x + 1, backend=lambda graph, inputs: seen.extend(agent()) or graph)
@@ -274,7 +272,8 @@ def test_torch_compile_pauses_hang_detection(agent):
     assert (seen[-1].paused, agent()[-1].paused) == (1, 0)
 
 
-def test_after_shutdown_a_beat_resumes_the_guards_hang_detection(beats):
+def test_after_manager_shutdown_background_heartbeats_continue_until_the_script_calls_beat(beats):
+    """The background heartbeats suspend the guard's hang detection, and ``beat()`` resumes it."""
     beat()
     Harness().replica.shutdown()
     tick()
@@ -287,7 +286,7 @@ def test_after_shutdown_a_beat_resumes_the_guards_hang_detection(beats):
     assert beats == []
 
 
-def test_report_progress_starts_the_progress_timeout_of_procguard_run(tmp_path):
+def test_the_agent_fails_a_script_that_hangs_after_calling_report_progress(tmp_path):
     (tmp_path / "train.py").write_text(
         "import time\nfrom procguard.client import report_progress\nreport_progress()\ntime.sleep(100)"
     )

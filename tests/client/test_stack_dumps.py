@@ -1,4 +1,8 @@
-"""``write_stacks_when_asked`` lets a guard request the stacks of a hung worker."""
+"""``write_stacks_when_asked()`` lets the guard (the process supervisor) get a hung worker's stack traces.
+
+The function installs a signal handler that dumps the stacks, and sends the signal number to the guard. It
+returns whether that message was sent.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,9 @@ ONE_LINE = (
 REPOSITORY = str(Path(__file__).parent.parent.parent)
 
 
-def test_the_stack_signal_is_handled_and_announced_to_the_guard(tmp_path: Path) -> None:
+def test_the_worker_installs_the_signal_handler_and_sends_the_signal_number_to_the_guard(
+    tmp_path: Path,
+) -> None:
     notify = NotifySocket(tmp_path / "notify.sock")
     environment = {"NOTIFY_SOCKET": str(notify.path), "PYTHONPATH": REPOSITORY}
     with process(ONE_LINE, env=environment, output=tmp_path / "log") as worker:
@@ -28,7 +34,7 @@ def test_the_stack_signal_is_handled_and_announced_to_the_guard(tmp_path: Path) 
     notify.close()
 
 
-def test_an_unreachable_guard_returns_false_without_an_error(tmp_path: Path) -> None:
+def test_write_stacks_when_asked_returns_false_if_the_guard_is_unreachable(tmp_path: Path) -> None:
     environment = {"NOTIFY_SOCKET": str(tmp_path / "gone.sock"), "PYTHONPATH": REPOSITORY}
     with process(ONE_LINE, env=environment, output=tmp_path / "log"):
         until(lambda: (tmp_path / "log").read_text() == "False\n")

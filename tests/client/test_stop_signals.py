@@ -1,4 +1,7 @@
-"""Stop signals: their callbacks, and their behavior in forked children."""
+"""``StopSignals`` runs a callback when a signal requests a graceful stop, for example on preemption.
+
+The ``stops`` fixture handles SIGTERM and SIGUSR1 as stop signals and records each callback.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +35,20 @@ def test_a_stop_signal_calls_the_callback_with_its_name(stops: list[str], number
     assert stops == [signal.Signals(number).name]
 
 
-def test_a_forked_child_survives_sigusr1_but_not_sigterm(stops: list[str]) -> None:
+def test_a_forked_child_ignores_the_stop_signal_sigusr1_but_is_terminated_by_sigterm(
+    stops: list[str],
+) -> None:
     child = os.fork()
     if child == 0:
         signal.raise_signal(signal.SIGUSR1)
-        signal.raise_signal(signal.SIGTERM)  # as when its parent terminates it
+        signal.raise_signal(signal.SIGTERM)  # the signal that multiprocessing.Process.terminate() sends
         os._exit(1)
     _, status = os.waitpid(child, 0)
     assert os.WTERMSIG(status) == signal.SIGTERM
     assert stops == []
 
 
-def test_each_of_two_handlers_is_called_until_it_is_closed() -> None:
+def test_two_callbacks_for_the_same_signal_are_each_called_until_their_handler_is_closed() -> None:
     calls: list[str] = []
     first, second = StopSignals(["SIGTERM", "USR2"]), StopSignals(["SIGTERM"])
     first.install(lambda name: calls.append(f"first {name}"))
@@ -57,7 +62,7 @@ def test_each_of_two_handlers_is_called_until_it_is_closed() -> None:
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 
 
-def test_closing_from_another_thread_restores_the_previous_behavior() -> None:
+def test_close_from_a_non_main_thread_restores_the_previous_signal_handler() -> None:
     calls: list[object] = []
     signal.signal(signal.SIGUSR2, lambda number, frame: calls.append("as before"))
     try:
@@ -76,12 +81,14 @@ def test_closing_from_another_thread_restores_the_previous_behavior() -> None:
     ("names", "words"),
     [(["SIGNAL"], "stop_signals: 'SIGNAL'"), ([9], "SIGKILL cannot be caught")],
 )
-def test_an_invalid_stop_signal_is_named_in_the_error(names: list[str | int], words: str) -> None:
+def test_an_unknown_or_uncatchable_signal_is_rejected_with_an_error_that_names_it(
+    names: list[str | int], words: str
+) -> None:
     with pytest.raises(UsageError, match=words):
         StopSignals(names)
 
 
-def test_stop_signals_require_the_main_thread() -> None:
+def test_creating_stop_signal_handlers_outside_the_main_thread_raises_usage_error() -> None:
     errors: list[UsageError] = []
 
     def make() -> None:
@@ -97,7 +104,7 @@ def test_stop_signals_require_the_main_thread() -> None:
     assert "main thread" in str(errors[0])
 
 
-def test_a_signal_is_reported_while_the_main_thread_is_in_native_code():
+def test_the_callback_runs_even_while_the_main_thread_is_blocked_in_native_code():
     libc, semaphore = ctypes.CDLL(None), ctypes.create_string_buffer(64)
     libc.sem_init(semaphore, 0, 0)
     earlier, writer = os.pipe2(os.O_NONBLOCK)
@@ -105,7 +112,7 @@ def test_a_signal_is_reported_while_the_main_thread_is_in_native_code():
     threads, signals = [], StopSignals(["SIGUSR1"])
     signals.install(lambda name: (threads.append(threading.current_thread()), libc.sem_post(semaphore)))
 
-    def send():  # to this thread, so that the main thread's call is not interrupted
+    def send():  # Signal the timer thread, so that the main thread stays blocked.
         signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
 
     threading.Timer(0.1, send).start()

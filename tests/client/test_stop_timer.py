@@ -1,4 +1,4 @@
-"""The timer that requests a stop at a given wall-clock time."""
+"""``stop_timer`` runs a callback at a given wall-clock time, in order to request a graceful stop."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from procguard.client.stop_timer import stop_timer
 
 
-def test_stop_timer_fires_immediately_only_if_its_time_has_passed() -> None:
+def test_stop_timer_fires_immediately_for_a_past_time_but_not_for_a_future_time_or_none() -> None:
     called = threading.Event()
     assert not stop_timer(None, called.set).is_alive()
     later = stop_timer(time.time() + 3600, called.set)
@@ -19,7 +19,7 @@ def test_stop_timer_fires_immediately_only_if_its_time_has_passed() -> None:
     assert called.is_set()
 
 
-def test_stop_timer_accepts_a_time_beyond_the_maximum_thread_timeout() -> None:
+def test_stop_timer_caps_the_delay_for_a_far_future_time_at_the_maximum_thread_timeout() -> None:
     far = stop_timer(1e300, lambda: None)
     assert far.interval == threading.TIMEOUT_MAX
     far.cancel()

@@ -1,4 +1,4 @@
-"""The exit status of a trainer after an uncaught error."""
+"""The exit code of a trainer subprocess after an uncaught exception."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def join():
         ),
     ],
 )
-def test_the_exit_status_reflects_the_kind_of_error(program: str, status: int, text: str) -> None:
+def test_lost_peers_usage_errors_and_other_exceptions_exit_with_distinct_codes_and_a_traceback(
+    program: str, status: int, text: str
+) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", f"import os{PROGRAM}{program}"],
         cwd=REPOSITORY,

@@ -1,4 +1,7 @@
-"""Reading a checkpoint's tensors uses no CUDA stream on a CPU. ``tests/cuda`` has the GPU tests."""
+"""The CUDA stream helpers that copy checkpoint tensors do nothing if CUDA is not in use.
+
+``tests/cuda`` tests them with a GPU.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from procguard.client.checkpoint import device
 @pytest.mark.parametrize(
     "torch", [None, SimpleNamespace(), SimpleNamespace(cuda=SimpleNamespace(is_initialized=lambda: False))]
 )
-def test_no_cuda_stream_is_used_until_cuda_is_initialized(monkeypatch, torch):
+def test_no_cuda_stream_is_used_if_torch_is_missing_or_cuda_is_not_initialized(monkeypatch, torch):
     monkeypatch.setitem(sys.modules, "torch", torch)
     with device.QueuedWork().wait_and_use_side_stream():
         assert device.current_stream() is None

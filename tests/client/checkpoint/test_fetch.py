@@ -1,4 +1,4 @@
-"""Prefaulting maps a buffer's memory pages into RAM ahead of use, without changing their contents."""
+"""``PagePrefault`` maps a buffer's memory pages into RAM before they are written (prefaulting)."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ def test_prefault_preserves_existing_contents() -> None:
     memory = fresh(len(contents))
     memory[:] = contents
     with closing(PagePrefault()) as prepare:
-        for start in range(0, len(contents), 100_003):  # unaligned
+        for start in range(0, len(contents), 100_003):  # the slices are not aligned to page boundaries
             prepare(memoryview(memory)[start : start + 100_003])
         prepare(memoryview(memory)[5:17])
     assert memory[:] == contents
 
 
-def test_close_releases_the_buffer() -> None:
+def test_closing_the_prefaulter_releases_its_memoryview_of_the_buffer() -> None:
     memory = bytearray(MEBIBYTE)
     with closing(PagePrefault()) as prepare:
         prepare(memoryview(memory))
-    memory.clear()  # raises BufferError if a view is still held
+    memory.clear()  # resizing raises BufferError if a memoryview of the buffer still exists
 
 
 def test_prefault_does_nothing_without_kernel_support(monkeypatch: pytest.MonkeyPatch) -> None:

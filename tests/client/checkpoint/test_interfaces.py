@@ -1,4 +1,7 @@
-"""The choice of the network interface over which a replica sends its training state to peers."""
+"""The choice of the network interface over which a replica sends its training state to peers.
+
+The advertised address is the address at which peers fetch that state.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ INTERFACES = {
 
 @pytest.fixture
 def advertised(monkeypatch):
+    """Return a function that creates a transport with the given settings and returns its advertised host."""
     monkeypatch.setattr(transport, "local_interfaces", lambda: INTERFACES)
 
     def advertised(default="10.0.1.5", given=None, **values):
@@ -59,7 +63,13 @@ def advertised(monkeypatch):
         ({"heal": "ib", "given": "node-3"}, "node-3"),
     ],
 )
-def test_the_advertised_address_follows_the_selected_interface(advertised, settings, expected):
+def test_the_advertised_address_belongs_to_the_interface_that_environment_variables_select(
+    advertised, settings, expected
+):
+    """``PROCGUARD_HEAL_IFNAME`` has priority, then ``NCCL_SOCKET_IFNAME``, then ``GLOO_SOCKET_IFNAME``.
+
+    An explicit host argument overrides all three.
+    """
     assert advertised(**settings) == expected
 
 
@@ -68,7 +78,7 @@ def test_the_error_for_an_unknown_interface_lists_the_available_interfaces(adver
         advertised(heal="bond0")
 
 
-def test_a_transfer_logs_its_interface_and_rate(caplog):
+def test_a_state_transfer_logs_its_size_throughput_and_network_interface(caplog):
     both = transport.HTTPTransport(LONG, "127.0.0.1")
     with ExitStack() as stack, caplog.at_level(logging.INFO):
         stack.callback(both.shutdown)

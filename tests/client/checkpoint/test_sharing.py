@@ -1,7 +1,7 @@
-"""The ranks on one node share the work of fetching a checkpoint from a source replica.
+"""The ranks of a recovering replica that run on one node share the download of a peer's checkpoint.
 
-An array that several ranks need is fetched only once. Each rank still ends up with exactly the state of the
-source's rank with the same number. A manifest lists the arrays in a rank's state.
+An array that several ranks need is fetched only once. Each rank must still receive exactly the state of the
+corresponding rank of the peer (the source).
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ SIZE = 1 << 15
 
 
 class Counting(HTTPTransport):
+    """A transport that counts the bytes it fetches and calls ``before_fetch`` before each fetch."""
+
     fetched = 0
     before_fetch = staticmethod(lambda: None)
 
@@ -38,7 +40,7 @@ class Counting(HTTPTransport):
 
 @pytest.fixture
 def nodes():
-    """Three ranks of a source, and three of a healing replica."""
+    """Yield two lists of transports: three ranks of the source, and three ranks of a recovering replica."""
     nodes = [[Counting(LONG, "127.0.0.1") for _ in range(3)] for _ in range(2)]
     yield nodes
     for transport in (*nodes[0], *nodes[1]):
@@ -46,6 +48,7 @@ def nodes():
 
 
 def heal(nodes, states, timeout=LONG):
+    """Transfer ``states`` to the recovering ranks, and return each rank's result or exception."""
     sources, healers = nodes
     urls, neighbors = ([each.metadata() for each in node] for node in nodes)
     for source, state in zip(sources, states, strict=True):
@@ -66,7 +69,7 @@ def state_of(rank):
     tied = random(0)
     return {
         "rank": (rank, np.float32(rank), bytes([rank]) * SIZE),
-        "only here": [random(20)] * (rank == 1),  # shifts the later buffers
+        "only here": [random(20)] * (rank == 1),  # gives rank 1 different buffer indices for the arrays below
         "tied": [tied, np.zeros(0), tied],
         "zeros": [np.zeros(SIZE, np.uint8) for _ in range(2)],
         "weights": [random(seed) for seed in range(1, 7)],
@@ -85,26 +88,26 @@ def test_each_distinct_array_is_fetched_once_and_the_ranks_split_the_work_evenly
         assert not np.shares_memory(*state["zeros"])
 
 
-def test_ranks_with_nothing_in_common_fetch_their_own_states(nodes):
+def test_each_rank_receives_its_own_state_if_the_ranks_have_no_arrays_in_common(nodes):
     states = [{"shard": random(rank)} for rank in range(3)]
     np.testing.assert_equal(heal(nodes, states), states)
 
 
-def test_a_rank_waits_for_another_local_rank_whose_transfer_outlasts_the_timeout(nodes):
+def test_ranks_do_not_time_out_while_they_wait_for_a_slow_rank_on_the_same_node(nodes):
     nodes[1][1].before_fetch = lambda: time.sleep(2.5)
     states = [state_of(0)] * 3
     np.testing.assert_equal(heal(nodes, states, timedelta(seconds=2)), states)
 
 
 @pytest.mark.parametrize("node", [0, 1])
-def test_all_ranks_fail_promptly_if_one_is_aborted(nodes, node):
+def test_all_recovering_ranks_fail_promptly_if_one_source_rank_or_recovering_rank_is_aborted(nodes, node):
     nodes[1][2].before_fetch = nodes[node][2].abort
     began = time.monotonic()
     assert all(isinstance(each, CheckpointError) for each in heal(nodes, [state_of(0)] * 3))
     assert time.monotonic() - began < LONG.total_seconds() / 2
 
 
-def test_a_manifest_request_does_not_count_as_a_transfer(nodes):
+def test_the_source_does_not_count_a_request_for_its_list_of_arrays_as_a_finished_transfer(nodes):
     release = threading.Event()
     nodes[1][0].before_fetch = release.wait
     with ThreadPoolExecutor(1) as thread:
@@ -116,8 +119,8 @@ def test_a_manifest_request_does_not_count_as_a_transfer(nodes):
     assert not has_ended and nodes[0][0]._source.wait_for_transfers(1, 30)
 
 
-def test_only_ranks_on_the_same_host_share_a_fetch():
-    """On every third attempt to heal, sharing is turned off and each rank fetches its own state."""
+def test_downloads_are_shared_among_at_most_16_ranks_on_the_same_host():
+    """Every third recovery attempt disables sharing, so that each rank fetches its whole state."""
     ranks = tuple(Rank("", f"http://{host}:1/checkpoint/x") for host in ["a"] * 18 + ["b", "a"])
     replica = participant("r", ranks=ranks)
     assert [sharing_ranks(replica, rank) for rank in (3, 17, 18)] == [list(range(16)), [16, 17, 19], [18]]

@@ -1,4 +1,4 @@
-"""The checksum of a training state depends on its keys and values, but not on the order of dict keys."""
+"""The checksum of a training state, which replicas compare to detect that their states have diverged."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from procguard.client.checkpoint.state_checksum import ROW_BYTES, state_sum
 from procguard.errors import UnsupportedState
 
 FLOATS = ROW_BYTES // 4
-"""The number of floats in one row."""
+"""The number of float32 values in one row. The checksum processes an array in rows of ``ROW_BYTES``."""
 
 
 def no_device(tensors: Any, row_bytes: int) -> Any:
@@ -42,7 +42,8 @@ def test_checksum_depends_on_dict_keys_but_not_their_order() -> None:
     assert whole != checksum({"a": one, "b": {"c": two}})
 
 
-def test_checksum_is_the_same_in_every_process() -> None:
+def test_checksum_of_a_fixed_state_equals_a_known_constant() -> None:
+    """The checksum must not depend on the process that computes it."""
     state = {
         "w": np.arange(3000, dtype="<f4"),
         "lr": 0.1,
@@ -91,12 +92,14 @@ def test_checksum_distinguishes_nan_payloads_and_signed_zeros() -> None:
         lambda w: np.concatenate([w[FLOATS : 2 * FLOATS], w[:FLOATS], w[2 * FLOATS :]]),
     ],
 )
-def test_checksum_detects_reordering_truncation_and_reinterpretation(change: Callable[[Any], Any]) -> None:
+def test_checksum_changes_if_an_array_is_reordered_truncated_reshaped_or_viewed_as_another_dtype(
+    change: Callable[[Any], Any],
+) -> None:
     before = weights(6) + np.arange(6 * FLOATS, dtype="f4")
     assert checksum(change(before)) != checksum(before)
 
 
-def test_checksum_ignores_memory_layout() -> None:
+def test_checksum_is_the_same_for_a_strided_array_and_its_contiguous_copy() -> None:
     wide = np.arange(4 * FLOATS, dtype="f4").reshape(4, -1)
     assert checksum(wide[:, ::2]) == checksum(wide[:, ::2].copy())
 
@@ -112,7 +115,7 @@ def test_checksum_skips_excluded_keys() -> None:
     )
 
 
-def test_checksum_rejects_unsupported_state() -> None:
+def test_checksum_rejects_unsupported_value_types_key_types_and_reference_cycles() -> None:
     with pytest.raises(UnsupportedState, match=r"state\['a'\]\[1\]: object of type builtins.set"):
         checksum({"a": [1, {2}]})
     assert checksum({"a": {2}, "b": 1}, "a") == checksum({"b": 1})
