@@ -1,7 +1,7 @@
-"""The byte stream in which a replica sends its training state to a peer.
+"""Encoding and decoding of the byte stream in which a replica sends its training state to a peer.
 
-A stream has a header, which describes the structure of the state, followed by buffers with the array data.
-States must round-trip exactly. Unsupported values and corrupt streams must be rejected.
+A stream starts with a header that describes the structure of the state: its containers, scalars, dtypes and
+shapes. One buffer per array follows, each with a checksum.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ def test_numpy_arrays_round_trip_exactly(array: np.ndarray) -> None:
     assert state["after"] == b"x"
 
 
-def test_fortran_order_stays_fortran_order() -> None:
+def test_a_fortran_ordered_array_is_decoded_in_fortran_order() -> None:
     assert state_of(stream_of(ARRAYS["fortran"])).flags.f_contiguous
 
 
@@ -184,12 +184,12 @@ def test_fortran_order_stays_fortran_order() -> None:
     ],
     ids=repr,
 )
-def test_numpy_scalars_stay_scalars(scalar: Any) -> None:
+def test_numpy_scalars_round_trip_as_scalars_of_the_same_type(scalar: Any) -> None:
     assert identical(state_of(stream_of([scalar])), [scalar])
 
 
-def test_a_shared_array_is_sent_once_and_stays_shared() -> None:
-    """Otherwise an in-place update would apply twice on the source but once on the healed replica."""
+def test_an_array_that_is_referenced_several_times_is_sent_once_and_decoded_as_one_object() -> None:
+    """With separate copies, in-place updates would give different results on the sender and the receiver."""
     large = np.arange(10_000.0)
     state = [large, {"again": large, "a view": large[:]}, large[1:], large.reshape(100, 100), large * 1]
     arrived = state_of(stream := stream_of(state))
@@ -268,15 +268,15 @@ def flat(state: Any) -> list[Any]:
 # --- copies, chunks and imports ---
 
 
-def test_arrays_are_sent_without_a_copy() -> None:
+def test_encode_references_array_memory_instead_of_copying_it() -> None:
     array = np.zeros(1000)
     encoded = encode({"w": array})
     assert any(np.shares_memory(np.frombuffer(part, np.uint8), array) for part in encoded.parts())
-    array[:] = 7  # the live array, not a copy made by encode
+    array[:] = 7  # a write after encode() must show up in the stream
     assert identical(state_of(b"".join(encoded.parts())), {"w": array})
 
 
-def test_an_encoded_state_can_be_sent_repeatedly() -> None:
+def test_an_encoded_state_yields_the_same_bytes_each_time_it_is_sent() -> None:
     encoded = encode({"w": NUMBERS, "step": 3})
     assert b"".join(encoded.parts()) == b"".join(encoded.parts())
 
@@ -327,7 +327,9 @@ assert not {"numpy", "torch", "pickle"} & set(sys.modules), sys.modules.keys()
     assert answer.returncode == 0, answer.stderr
 
 
-def test_missing_numpy_raises_an_error_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decoding_an_array_without_numpy_installed_raises_an_error_with_an_install_hint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     stream = stream_of(NUMBERS)
     monkeypatch.setitem(sys.modules, "numpy", None)
     with pytest.raises(CheckpointError, match="install numpy"):
@@ -370,13 +372,15 @@ class OwnDict(dict[str, int]): ...
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_unsupported_value_error_names_its_path_and_type(state: Any, message: str) -> None:
+def test_the_error_for_an_unsupported_value_names_its_type_and_its_path_in_the_state(
+    state: Any, message: str
+) -> None:
     with pytest.raises(UnsupportedState) as caught:
         encode(state)
     assert message in str(caught.value).replace(f"{__name__}.", "")
 
 
-def test_non_dense_tensors_and_torch_size_are_rejected() -> None:
+def test_encode_rejects_sparse_tensors_meta_tensors_and_torch_size_objects() -> None:
     torch = pytest.importorskip("torch")
     with pytest.raises(UnsupportedState, match=r"state\['w'\]: torch tensor that is not dense"):
         encode({"w": torch.eye(2).to_sparse()})
@@ -386,14 +390,16 @@ def test_non_dense_tensors_and_torch_size_are_rejected() -> None:
         encode([torch.Size([1])])
 
 
-def test_a_reference_cycle_is_rejected_with_its_path() -> None:
+def test_encode_rejects_a_reference_cycle_and_names_its_path_in_the_state() -> None:
     state: dict[str, Any] = {"inner": {}}
     state["inner"]["outer"] = state
     with pytest.raises(UnsupportedState, match=r"state\['inner'\]\['outer'\].*\.\.\..*contains itself"):
         encode(state)
 
 
-def test_a_structure_that_is_too_large_is_rejected_before_it_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encode_rejects_a_state_whose_header_would_exceed_the_size_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(state_stream, "HEADER_BYTES_MAX", 1000)
     encode({"w": np.zeros(10_000)})
     with pytest.raises(CheckpointError, match="hold long lists of numbers in a numpy array"):
@@ -405,7 +411,7 @@ def test_a_structure_that_is_too_large_is_rejected_before_it_is_sent(monkeypatch
 STATE = {"step": 3, "w": np.arange(6, dtype=np.int16), "raw": b"abc", "empty": np.zeros(0), "at": (1.5, None)}
 
 
-def test_every_flipped_byte_is_detected() -> None:
+def test_decode_detects_a_corrupted_byte_at_any_position_in_the_stream() -> None:
     stream = stream_of(STATE)
     for position in range(len(stream)):
         for flip in (0x01, 0x80, 0xFF):
@@ -426,7 +432,7 @@ def test_a_truncated_or_overlong_stream_is_rejected() -> None:
         state_of(stream + b"x")
 
 
-def test_swapped_buffers_are_detected() -> None:
+def test_decode_rejects_a_stream_in_which_the_checksums_of_two_buffers_are_swapped() -> None:
     first, second = buffer(b"aaaa"), buffer(b"bbbb")
     head = forged(["list", ["bytes"], ["bytes"]], [4, 4])
     assert state_of(head + first + second) == [b"aaaa", b"bbbb"]
@@ -434,8 +440,8 @@ def test_swapped_buffers_are_detected() -> None:
         state_of(head + first[:4] + second[4:] + second[:4] + first[4:])
 
 
-def test_array_checksum_is_the_crc_of_its_page_sums() -> None:
-    """Each 4 KiB page is summed as 64-bit words. The CRC covers these sums and the remaining bytes."""
+def test_an_arrays_checksum_is_the_crc32_of_the_sums_of_its_4_kib_pages() -> None:
+    """Each page is summed as 64-bit words. Bytes after the last full page are added to the CRC directly."""
     contents = random.Random(7).randbytes(2 * PAGE_BYTES + 1001)
     words = [struct.unpack("<512Q", contents[at : at + PAGE_BYTES]) for at in (0, PAGE_BYTES)]
     sums = b"".join(struct.pack("<Q", sum(page) % 2**64) for page in words)
@@ -479,8 +485,8 @@ def test_corruption_is_detected_in_an_array_that_is_read_in_several_chunks(
             state_of(stream[:head] + contents + stream[-4:])
 
 
-def test_large_arrays_are_fully_prefaulted_before_they_are_filled() -> None:
-    """Prefaulting maps an array's memory pages into RAM ahead of use."""
+def test_decode_prefaults_each_part_of_a_large_array_before_it_reads_data_into_it() -> None:
+    """Prefaulting maps memory pages into RAM ahead of use. Small arrays are not prefaulted."""
     array = np.ones(PREPARE_AHEAD_BYTES + 3 * READ_BYTES + 1, "u1")
     stream = io.BytesIO(stream_of([array, b"x" * (2 * READ_BYTES), array[:READ_BYTES]]))
     prepared: list[tuple[int, int]] = []
@@ -543,7 +549,7 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("structure", MALFORMED.values(), ids=MALFORMED)
-def test_malformed_structures_are_rejected(structure: Any) -> None:
+def test_decode_rejects_a_header_that_describes_a_malformed_structure(structure: Any) -> None:
     with pytest.raises(CheckpointError):
         state_of(forged(structure))
 
@@ -581,13 +587,13 @@ def test_arrays_with_an_invalid_dtype_or_shape_are_rejected(node: Any) -> None:
 
 
 def test_a_shape_with_too_many_dimensions_is_rejected_quickly() -> None:
-    """The product of these dimensions has 18 million bits and would take minutes to compute."""
+    """Computing the element count of this 300,000-dimensional shape would take minutes."""
     shape = [1 << 62] * 300_000
     with pytest.raises(CheckpointError, match="numpy array of dtype"):
         state_of(forged(["ndarray", "<f4", shape, False], [0], buffer(b"")))
 
 
-def test_an_unreferenced_buffer_is_rejected() -> None:
+def test_decode_rejects_a_buffer_that_the_header_structure_does_not_refer_to() -> None:
     with pytest.raises(CheckpointError, match="1 buffers that the structure does not name"):
         state_of(forged(["list"], [4], buffer(b"abcd")))
 
@@ -595,7 +601,7 @@ def test_an_unreferenced_buffer_is_rejected() -> None:
 @pytest.mark.parametrize(
     "header", [b"", b"\xc1", b"\x91", msgpack.packb([1]), msgpack.packb([1, 2]), b"\x91" * 5000]
 )
-def test_malformed_headers_are_rejected(header: bytes) -> None:
+def test_decode_rejects_a_header_that_is_not_msgpack_of_the_expected_form(header: bytes) -> None:
     with pytest.raises(CheckpointError, match="malformed"):
         state_of(with_preamble(header))
 
@@ -638,17 +644,19 @@ NODES = st.recursive(
 
 
 @given(NODES, st.lists(st.integers(0, 16), max_size=3))
-def test_arbitrary_structures_raise_only_checkpoint_error(structure: Any, lengths: list[int]) -> None:
+def test_decoding_a_random_structure_either_succeeds_or_raises_checkpoint_error(
+    structure: Any, lengths: list[int]
+) -> None:
     buffers = b"".join(buffer(bytes(length)) for length in lengths)
     try:
         header = msgpack.packb([structure, lengths], unicode_errors="surrogatepass")
     except OverflowError:
-        return  # an int that msgpack cannot hold
+        return  # skip generated integers that are too large for msgpack
     with contextlib.suppress(CheckpointError):
         state_of(with_preamble(header) + buffers)
 
 
 @given(st.binary(max_size=100))
-def test_arbitrary_headers_raise_only_checkpoint_error(header: bytes) -> None:
+def test_decoding_a_header_of_random_bytes_raises_checkpoint_error(header: bytes) -> None:
     with pytest.raises(CheckpointError):
         state_of(with_preamble(header))

@@ -1,7 +1,8 @@
 """``HTTPTransport`` sends a training state from a source replica to a receiver over real sockets.
 
-The receiver gets either the complete state of one step or a clear error. It never hangs on a dead source. A
-round is one quorum request. In each round, ``metadata()`` returns a new URL that contains a secret token.
+The source serves a state from ``send_checkpoint()`` until ``disallow_checkpoint()``, and the receiver fetches
+it with ``recv_checkpoint()``. Each call of ``metadata()`` starts a new round (one per quorum request) and
+returns a new URL that contains a secret token.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ def source(transport: Callable[..., HTTPTransport]) -> HTTPTransport:
 
 @pytest.fixture
 def healing(transport: Callable[..., HTTPTransport]) -> HTTPTransport:
+    """Return the transport of the replica that receives the state."""
     return transport()
 
 
@@ -85,6 +87,7 @@ def token_of(url: str) -> str:
 
 
 def refusal(url: str, step: int, wait_s: float) -> tuple[int, str]:
+    """Request a checkpoint, and return the status code and body of the response."""
     with SlowReceiver(url, step, wait_s) as receiver:
         response = receiver.begin()
         return response.status, response.read().decode()
@@ -151,6 +154,7 @@ class FakeSource:
 
 
 def answer(body: bytes, length: int | None = None) -> bytes:
+    """Return an HTTP 200 response with ``body``. ``length`` overrides its Content-Length."""
     declared = len(body) if length is None else length
     return f"HTTP/1.1 200 OK\r\nContent-Length: {declared}\r\n\r\n".encode() + body
 
@@ -164,12 +168,14 @@ def assert_equal(received: Any, sent: dict[str, Any]) -> None:
 # --- successful transfers ---
 
 
-def test_a_state_is_fetched(source: CheckpointTransport, healing: CheckpointTransport) -> None:
+def test_a_receiver_gets_an_equal_and_independent_copy_of_the_state(
+    source: CheckpointTransport, healing: CheckpointTransport
+) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     received = healing.recv_checkpoint(0, url, 7, LONG)
     assert_equal(received, STATE)
-    received["w"][:] = 0  # changes only the receiver's copy
+    received["w"][:] = 0  # modifying the received array must not change the source's state
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
@@ -179,13 +185,13 @@ def test_a_large_state_is_fetched_by_several_receivers_concurrently(
     state = {"w": np.random.default_rng(1).integers(0, 255, 20 << 20, np.uint8), "small": [np.ones(3)] * 50}
     url = source.metadata()
     source.send_checkpoint([1, 2], 7, state, LONG)
-    count = checkpoint_source.TRANSFER_COUNT_MAX + 2  # some have to wait for their turn
+    count = checkpoint_source.TRANSFER_COUNT_MAX + 2  # more receivers than the source serves concurrently
     fetches = [in_thread(transport().recv_checkpoint, 0, url, 7, LONG) for _ in range(count)]
     for fetch in fetches:
         assert np.array_equal(fetch.result(DEADLINE_S)["w"], state["w"])
 
 
-def test_an_early_request_waits_until_the_source_is_ready(
+def test_a_fetch_that_starts_before_send_checkpoint_waits_and_then_succeeds(
     source: HTTPTransport, in_thread: Callable[..., Future[Any]], healing: HTTPTransport
 ) -> None:
     url = source.metadata()
@@ -208,7 +214,9 @@ def test_the_url_of_the_previous_round_is_still_served_but_older_ones_are_reject
         healing.recv_checkpoint(0, urls[0], 7, LONG)
 
 
-def test_the_newest_state_is_the_one_that_is_served(source: HTTPTransport, healing: HTTPTransport) -> None:
+def test_the_source_serves_the_state_of_the_latest_send_checkpoint_call(
+    source: HTTPTransport, healing: HTTPTransport
+) -> None:
     source.send_checkpoint([1], 7, STATE, LONG)
     source.disallow_checkpoint()
     url = source.metadata()
@@ -216,7 +224,7 @@ def test_the_newest_state_is_the_one_that_is_served(source: HTTPTransport, heali
     assert healing.recv_checkpoint(0, url, 8, LONG) == {"new": 1}
 
 
-def test_the_url_uses_the_host_argument_then_the_advertised_host_then_the_hostname(
+def test_the_url_host_is_the_host_argument_else_the_advertised_address_else_the_machine_name(
     transport: Callable[..., HTTPTransport],
 ) -> None:
     unknown = transport(host=None)
@@ -269,13 +277,17 @@ def test_a_request_for_the_wrong_step_is_rejected_and_names_both_steps(
         healing.recv_checkpoint(0, url, 6, LONG)
 
 
-def test_a_source_without_a_state_returns_503_after_the_requested_wait_time(source: HTTPTransport) -> None:
+def test_a_source_without_a_state_returns_503_after_the_wait_time_given_in_the_request(
+    source: HTTPTransport,
+) -> None:
     message = "the source had no state to serve within 0.05 s"
     assert refusal(source.metadata(), 7, wait_s=0.05) == (503, message)
 
 
-def test_the_requested_wait_is_shorter_than_the_receivers_timeout(healing: HTTPTransport) -> None:
-    """A request specifies how long the source may wait for a state to become available."""
+def test_the_receiver_asks_the_source_to_wait_for_less_time_than_its_own_timeout(
+    healing: HTTPTransport,
+) -> None:
+    """A request header specifies how long the source may wait for a state to become available."""
     with FakeSource(b"", closes=True) as fake:
         with pytest.raises(CheckpointError):
             healing.recv_checkpoint(0, fake.url, 7, LONG)
@@ -312,7 +324,7 @@ def test_send_checkpoint_raises_for_an_unsupported_state(source: HTTPTransport) 
         "http://h:x/checkpoint/secret",
     ],
 )
-def test_malformed_metadata_is_rejected_without_leaking_the_token(
+def test_a_malformed_source_url_is_rejected_without_leaking_the_token(
     healing: HTTPTransport, metadata: str
 ) -> None:
     with pytest.raises(CheckpointError, match="metadata is no") as caught:
@@ -326,7 +338,9 @@ def test_an_invalid_host_name_raises_checkpoint_error(healing: HTTPTransport, ho
         healing.recv_checkpoint(0, f"http://{host}:1/checkpoint/t", 7, LONG)
 
 
-def test_an_unusable_port_or_timeout_raises_usage_error(transport: Callable[..., HTTPTransport]) -> None:
+def test_the_constructor_raises_usage_error_for_a_busy_or_invalid_port_or_a_zero_timeout(
+    transport: Callable[..., HTTPTransport],
+) -> None:
     source = transport()
     taken = urllib.parse.urlsplit(source.metadata()).port
     with pytest.raises(UsageError, match=f"port {taken}"):
@@ -376,7 +390,7 @@ def test_a_malformed_request_gets_a_4xx_response_and_logs_no_warning(
     assert capfd.readouterr() == ("", "")
 
 
-def test_transfers_beyond_the_limit_wait_for_their_turn(
+def test_a_transfer_beyond_the_concurrency_limit_waits_until_another_one_finishes(
     source: HTTPTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint_source, "TRANSFER_COUNT_MAX", 2)
@@ -454,14 +468,15 @@ def test_a_transfer_of_many_chunks_allocates_only_one_copy_of_the_state(
     tracemalloc.start()
     try:
         received = healing.recv_checkpoint(0, url, 7, LONG)
-        _, peak_bytes = tracemalloc.get_traced_memory()  # includes the sender and the receiver
+        # The peak includes allocations by both the source and the receiver
+        _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert_equal(received, state)
     assert state_bytes <= peak_bytes < state_bytes + SEND_CHUNK_BYTES / 2
 
 
-def test_a_slow_receiver_is_disconnected_with_an_incomplete_read(
+def test_disallow_checkpoint_disconnects_a_stalled_receiver_after_the_transports_timeout(
     transport: Callable[..., HTTPTransport],
 ) -> None:
     source = transport(timeout=SHORT)
@@ -474,12 +489,14 @@ def test_a_slow_receiver_is_disconnected_with_an_incomplete_read(
             response.read()
 
 
-def test_a_stalled_receiver_is_disconnected(source: HTTPTransport) -> None:
+def test_a_stalled_receiver_is_disconnected_after_the_timeout_given_to_send_checkpoint(
+    source: HTTPTransport,
+) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, SHORT)
     with SlowReceiver(url, 7) as receiver:
         response = receiver.begin()
-        source.disallow_checkpoint()  # returns although the receiver does not read
+        source.disallow_checkpoint()  # this call must return although the receiver does not read
         with pytest.raises((http.client.IncompleteRead, ConnectionError)):
             response.read()
 
@@ -487,6 +504,7 @@ def test_a_stalled_receiver_is_disconnected(source: HTTPTransport) -> None:
 def test_a_receiver_never_gets_a_state_that_mixes_several_steps(
     source: HTTPTransport, transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
 ) -> None:
+    """The source updates its arrays in place between steps, while two receivers fetch them in a loop."""
     weights = [np.zeros(1 << 20, np.int64), np.zeros(7, np.int64)]
     newest = {"round": (source.metadata(), 0)}
     ended = threading.Event()
@@ -525,7 +543,7 @@ def test_a_corrupted_state_is_rejected(healing: HTTPTransport) -> None:
 # --- sources that fail ---
 
 
-def test_fetching_from_a_dead_source_fails_immediately(healing: HTTPTransport) -> None:
+def test_fetching_from_a_closed_port_fails_with_a_connection_refused_error(healing: HTTPTransport) -> None:
     refused = pytest.raises(CheckpointError, match=r"refused.*tried 127.0.0.1; received 0 bytes")
     with closed_port() as port, refused:
         healing.recv_checkpoint(0, f"http://127.0.0.1:{port}/checkpoint/t", 7, LONG)
@@ -563,7 +581,7 @@ def test_a_bad_response_raises_a_checkpoint_error_that_omits_the_token(
 
 
 @pytest.mark.parametrize("reply", [b"", answer(BODY[:2000], len(BODY))], ids=["unanswered", "midway"])
-def test_abort_cancels_a_fetch(
+def test_abort_cancels_a_fetch_that_is_waiting_for_data(
     healing: HTTPTransport, in_thread: Callable[..., Future[Any]], reply: bytes
 ) -> None:
     with FakeSource(reply) as fake:
@@ -586,7 +604,9 @@ def unreachable_url() -> Iterator[str]:
         yield f"http://127.0.0.1:{server.getsockname()[1]}/checkpoint/t"
 
 
-def test_the_error_for_an_unreachable_source_suggests_another_interface(healing: HTTPTransport) -> None:
+def test_the_error_for_a_connection_timeout_suggests_selecting_another_network_interface(
+    healing: HTTPTransport,
+) -> None:
     with unreachable_url() as url, pytest.raises(CheckpointError, match="PROCGUARD_HEAL_IFNAME"):
         healing.recv_checkpoint(0, url, 7, SHORT)
 
@@ -605,7 +625,9 @@ def test_abort_cancels_a_connection_attempt(
             fetch.result(DEADLINE_S)
 
 
-def test_abort_stays_in_effect_until_the_next_round(source: HTTPTransport, healing: HTTPTransport) -> None:
+def test_after_abort_fetching_and_sending_fail_until_the_next_round(
+    source: HTTPTransport, healing: HTTPTransport
+) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     healing.abort()
@@ -617,7 +639,9 @@ def test_abort_stays_in_effect_until_the_next_round(source: HTTPTransport, heali
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
-def test_abort_interrupts_a_transfer_and_stops_serving_the_state(source: HTTPTransport) -> None:
+def test_abort_on_the_source_interrupts_a_running_transfer_and_stops_serving_the_state(
+    source: HTTPTransport,
+) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver:
@@ -628,7 +652,9 @@ def test_abort_interrupts_a_transfer_and_stops_serving_the_state(source: HTTPTra
     assert refusal(url, 7, wait_s=0.05)[0] == 503
 
 
-def test_abort_answers_waiting_requests_with_503(source: HTTPTransport) -> None:
+def test_abort_on_the_source_returns_503_to_requests_that_are_waiting_for_a_state(
+    source: HTTPTransport,
+) -> None:
     url = source.metadata()
     with SlowReceiver(url, 7) as receiver:
         until(lambda: source._source._server.connections)
@@ -637,7 +663,7 @@ def test_abort_answers_waiting_requests_with_503(source: HTTPTransport) -> None:
         assert (response.status, response.read()) == (503, b"the source aborted")
 
 
-def test_a_request_after_an_abort_is_rejected_immediately(source: HTTPTransport) -> None:
+def test_a_request_for_a_round_that_the_source_aborted_gets_503_immediately(source: HTTPTransport) -> None:
     url = source.metadata()
     source.abort()
     assert refusal(url, 7, wait_s=DEADLINE_S) == (503, "the source aborted")
@@ -683,7 +709,7 @@ def test_shutdown_frees_the_port_and_rejects_further_calls(transport: Callable[.
     transport(port=urllib.parse.urlsplit(url).port)
 
 
-def test_shutdown_lets_a_transfer_finish(
+def test_shutdown_waits_for_a_running_transfer_to_finish(
     source: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     url = source.metadata()
@@ -696,7 +722,7 @@ def test_shutdown_lets_a_transfer_finish(
         ended.result(DEADLINE_S)
 
 
-def test_shutdown_without_waiting_cancels_transfers_in_both_directions(
+def test_shutdown_with_wait_false_cancels_both_outgoing_and_incoming_transfers(
     source: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     url = source.metadata()
@@ -712,8 +738,8 @@ def test_shutdown_without_waiting_cancels_transfers_in_both_directions(
             fetch.result(DEADLINE_S)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # the fork is what is tested
-def test_a_forked_child_does_not_affect_the_parents_transport(
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # this test forks deliberately
+def test_a_forked_child_neither_interrupts_the_parents_transfer_nor_keeps_its_port_open(
     transport: Callable[..., HTTPTransport], healing: HTTPTransport
 ) -> None:
     source = transport()
@@ -734,7 +760,7 @@ def test_a_forked_child_does_not_affect_the_parents_transport(
             assert os.read(answered, 5) == b"inert"
             assert len(response.read()) == encode(LARGE).length_bytes
             healing.recv_checkpoint(0, url, 7, LONG)
-            source.shutdown()  # the child is still running but must not hold the port
+            source.shutdown()  # the port must become free although the child is still running
             transport(port=urllib.parse.urlsplit(url).port)
             with pytest.raises(CheckpointError):
                 healing.recv_checkpoint(0, url, 7, LONG)
@@ -746,6 +772,7 @@ def test_a_forked_child_does_not_affect_the_parents_transport(
 
 
 def is_inert(inherited: HTTPTransport) -> bool:
+    """Check that a transport inherited by a fork is unusable. Return whether its socket is closed."""
     inherited.abort()
     inherited.disallow_checkpoint()
     inherited.shutdown()

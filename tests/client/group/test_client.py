@@ -1,7 +1,8 @@
-"""A rank's calls to a real group server (``GroupCore``), over a fake transport and a virtual clock.
+"""``GroupClient`` sends one rank's quorum requests and commit votes to the group server.
 
-The group server runs on rank 0 and combines the quorum requests and commit votes of a replica group's ranks.
-A standing quorum is a quorum that replicas reuse for later steps without contacting the lighthouse.
+A replica group is the set of ranks that hold one model replica. Its group server runs on rank 0, decides
+whether the group commits a step, and requests quorums from the lighthouse (the server that coordinates all
+replicas). The tests use a real group server, a fake transport and a virtual clock.
 """
 
 from __future__ import annotations
@@ -96,14 +97,15 @@ def harness() -> Iterator[Harness]:
     harness.client.close()
 
 
-def test_the_client_looks_up_the_server_and_gets_the_quorum(harness: Harness) -> None:
+def test_the_client_looks_up_the_group_servers_address_and_gets_a_quorum_from_it(harness: Harness) -> None:
     quorum = Quorum(QuorumId(EPOCH, 7), "train", (participant("g", round=1, world_size=2),))
     harness.lighthouse = QuorumFormed(EPOCH, quorum)
     assert harness.ask() == quorum
     assert harness.connected == [("node0", 1)]
 
 
-def test_a_standing_quorum_is_reused_without_being_resent(harness: Harness) -> None:
+def test_the_client_returns_the_cached_quorum_if_all_ranks_may_reuse_it(harness: Harness) -> None:
+    """The lighthouse does not respond in the second step, so the quorum can only come from the cache."""
     quorum = Quorum(QuorumId(EPOCH, 7), "train", (participant("g", round=1, world_size=2),), 3)
     harness.lighthouse = QuorumFormed(EPOCH, quorum)
     harness.ask()
@@ -124,7 +126,7 @@ def test_vote_returns_the_groups_commit_decision(harness: Harness, commits: bool
     )
 
 
-def test_the_last_commit_decision_is_sent_with_the_next_request(harness: Harness) -> None:
+def test_a_quorum_request_includes_the_commit_decision_of_the_previous_step(harness: Harness) -> None:
     harness.rank_0 = rank_0_votes(True)
     harness.client.vote(INCARNATION, 1, True, 10.0)
     with pytest.raises(QuorumTimeout):
@@ -132,7 +134,7 @@ def test_the_last_commit_decision_is_sent_with_the_next_request(harness: Harness
     assert harness.wires[-1].sent[-1].last == CommitDecision(INCARNATION, 1, True)
 
 
-def test_the_client_finds_a_server_that_moved_to_another_port(harness: Harness) -> None:
+def test_the_client_finds_a_group_server_that_moved_to_another_port(harness: Harness) -> None:
     harness.rank_0 = rank_0_votes(True)
     harness.client.vote(INCARNATION, 1, True, 10.0)
     harness.silent.add(("node0", 1))
@@ -146,7 +148,9 @@ def test_the_client_finds_a_server_that_moved_to_another_port(harness: Harness) 
     assert (old.reconnects, old.is_closed) == (1, True), "closing must not wait for the undelivered vote"
 
 
-def test_the_client_reconnects_to_a_silent_server_at_the_same_address(harness: Harness) -> None:
+def test_the_client_reconnects_to_an_unresponsive_group_server_until_the_vote_times_out(
+    harness: Harness,
+) -> None:
     harness.silent.add(("node0", 1))
     with pytest.raises(ReplicaGroupLost, match=r"ranks of replica g did not all vote .* within 2 s"):
         harness.client.vote(INCARNATION, 1, True, 2.0)
@@ -169,8 +173,9 @@ def test_a_quorum_timeout_error_states_which_ranks_or_replicas_were_missing(harn
         harness.ask(1.0)
 
 
-def test_a_quorum_timeout_explains_a_key_mismatch_within_the_group(harness: Harness) -> None:
-    """The key is the shared secret that authenticates connections between the ranks."""
+def test_a_quorum_timeout_error_states_that_the_group_server_has_a_different_authentication_key(
+    harness: Harness,
+) -> None:
     harness.silent.add(("node0", 1))
     with pytest.raises(QuorumTimeout):
         harness.ask(1.0)
@@ -221,7 +226,10 @@ def test_pending_and_later_calls_raise_after_the_replica_group_fails(harness: Ha
         harness.client.vote(INCARNATION, 1, True, 10.0)
 
 
-def test_the_last_commit_decision_still_arrives_after_another_rank_has_left(harness: Harness) -> None:
+def test_after_a_rank_leaves_a_vote_can_still_complete_but_only_within_a_short_grace_period(
+    harness: Harness,
+) -> None:
+    """A quorum request raises ``ReplicaGroupLost``, as does a vote that gets no decision in that period."""
     harness.client.on_rank_left(ReplicaGroupLost("left"))
     with pytest.raises(ReplicaGroupLost):
         harness.client.quorum(asks(1), EPOCH, 10.0)
@@ -244,7 +252,7 @@ def test_a_vote_after_close_raises_usage_error(harness: Harness) -> None:
 
 
 class Member:
-    """A rank's connection to a lighthouse that reports the given step of another replica."""
+    """A fake connection to the lighthouse, which reports that another replica is at ``peer_step``."""
 
     incarnation = INCARNATION
 
@@ -269,9 +277,13 @@ class Member:
         (0, False, "OOM", 600),
     ],
 )
-def test_a_vote_uses_a_shorter_timeout_only_if_another_replica_is_at_a_later_step(
+def test_a_vote_times_out_sooner_only_if_another_replica_is_at_a_later_step(
     peer_step, is_evicted, error, expected_wait_s
 ):
+    """If no other replica is ahead, a restart could lose progress, so a longer timeout applies.
+
+    If one is ahead, an eviction or an error on this rank shortens the wait further.
+    """
     harness, member = Harness(), Member(peer_step)
     client = GroupClient(
         "g", 1, harness._lookup, harness._connect, harness.clock, harness.clock.advance, member
@@ -287,7 +299,7 @@ def test_a_vote_uses_a_shorter_timeout_only_if_another_replica_is_at_a_later_ste
     harness.client.close()
 
 
-def test_a_suspension_of_this_process_does_not_count_toward_the_timeout():
+def test_time_during_which_the_process_is_suspended_does_not_count_toward_the_vote_timeout():
     harness = Harness()
 
     def suspend_once(group):

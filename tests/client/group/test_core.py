@@ -1,9 +1,9 @@
-"""How the group server merges quorum requests and commit votes, and how a new server replaces a failed one.
+"""The group server merges the quorum requests and commit votes of the ranks in one replica group.
 
-The group server runs on rank 0 and combines the quorum requests and commit votes of a replica group's ranks.
-A round is one quorum request and the vote that follows it. The epoch is a number that increases when the
-lighthouse restarts. A standing quorum is a quorum that replicas reuse for later steps without contacting the
-lighthouse.
+The server runs on rank 0 and sends one request for the whole group to the lighthouse, which forms quorums of
+replicas. A round is one quorum request and the commit vote that follows it. A cached quorum is one that
+replicas reuse for later steps without contacting the lighthouse. The tests call the server directly and use
+virtual time.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ class Ranks:
         self.perform(self.group.receive(message, self.now))
 
     def form(self, round: int = 1, epoch: int = EPOCH) -> Quorum:
+        """Deliver a quorum from the lighthouse to the server, and return it."""
         quorum = Quorum(QuorumId(epoch, 7), "train", (self.member(round), participant("b")))
         self.from_lighthouse(QuorumFormed(epoch, quorum))
         return quorum
@@ -131,7 +132,9 @@ def ranks() -> Ranks:
 
 class TestQuorum:
     @pytest.mark.parametrize("order", list(permutations(range(3))))
-    def test_one_request_is_sent_once_all_ranks_have_requested_a_quorum(self, order: tuple[int, ...]) -> None:
+    def test_one_merged_request_goes_to_the_lighthouse_after_all_ranks_have_requested_a_quorum(
+        self, order: tuple[int, ...]
+    ) -> None:
         ranks = Ranks(3)
         for rank in order[:2]:
             ranks.ask(rank)
@@ -141,7 +144,9 @@ class TestQuorum:
         assert [rank.handle for rank in merged.ranks] == ["handle 0", "handle 1", "handle 2"]
         assert (merged.world_size, merged.round, merged.incarnation) == (3, 1, INCARNATION)
 
-    def test_all_ranks_get_the_quorum_and_a_retry_gets_it_again(self, ranks: Ranks) -> None:
+    def test_all_ranks_receive_the_quorum_and_a_rank_that_repeats_its_request_receives_it_again(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(0)
         ranks.ask(1)
         quorum = ranks.form()
@@ -151,7 +156,9 @@ class TestQuorum:
         assert ranks.answers(1, GroupFormed) == [formed, formed]
         assert len(ranks.merged_requests()) == 1
 
-    def test_an_unanswered_lighthouse_request_is_repeated(self, ranks: Ranks) -> None:
+    def test_the_server_resends_its_quorum_request_while_the_lighthouse_does_not_respond(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(0)
         ranks.ask(1)
         ranks.advance(1.0)
@@ -159,38 +166,44 @@ class TestQuorum:
         assert len(repeated) >= 4
         assert all(request == repeated[0] for request in repeated)
 
-    def test_the_group_reports_the_step_of_its_slowest_rank(self, ranks: Ranks) -> None:
+    def test_the_merged_request_contains_the_lowest_step_of_all_ranks(self, ranks: Ranks) -> None:
         ranks.ask(0, step=7, committed_in=5, commit_failures=0)
         ranks.ask(1, step=6, committed_in=9, commit_failures=2, shrink_only=True)
         (merged,) = ranks.merged_requests()
         assert (merged.step, merged.committed_in) == (6, 9)
         assert (merged.commit_failures, merged.shrink_only) == (2, True)
 
-    def test_the_state_checksums_of_all_ranks_are_combined(self, ranks: Ranks) -> None:
+    def test_the_merged_request_contains_the_state_checksums_of_all_ranks(self, ranks: Ranks) -> None:
         for rank in range(2):
             ranks.ask(rank, data=append_checksum(b"a model", StateChecksum(True, (rank,))))
         assert ranks.merged_requests()[0].data == append_checksum(b"a model", StateChecksum(True, (0, 1)))
 
-    def test_a_waiting_rank_learns_which_ranks_are_missing(self, ranks: Ranks) -> None:
+    def test_a_waiting_rank_is_notified_of_the_ranks_that_have_not_requested_a_quorum_yet(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(1)
         ranks.advance(0.2)
         assert ranks.answers(1, GroupWaiting)[-1] == GroupWaiting(1, (0,), None)
 
-    def test_waiting_ranks_learn_why_the_lighthouse_is_waiting(self, ranks: Ranks) -> None:
+    def test_the_lighthouses_reason_for_not_forming_a_quorum_is_forwarded_to_all_ranks(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(0)
         ranks.ask(1)
         why = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
         ranks.from_lighthouse(why)
         assert [ranks.answers(rank, GroupWaiting)[-1] for rank in (0, 1)] == [GroupWaiting(1, (), why)] * 2
 
-    def test_a_request_expires_after_its_ttl(self, ranks: Ranks) -> None:
+    def test_a_ranks_quorum_request_is_dropped_after_its_ttl_expires(self, ranks: Ranks) -> None:
         ranks.ask(0, ttl_s=0.3)
         ranks.advance(1.0)
         ranks.ask(1)
         ranks.advance(1.0)
         assert not ranks.merged_requests()
 
-    def test_a_quorum_of_another_round_or_an_older_epoch_is_ignored(self, ranks: Ranks) -> None:
+    def test_a_quorum_for_another_round_or_from_before_a_lighthouse_restart_is_ignored(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(0, round=2)
         ranks.ask(1, round=2)
         ranks.form(round=1)
@@ -205,7 +218,9 @@ class TestQuorum:
         ranks.from_rank(1, Vote(1, incarnation_id(2), 1, True))
         assert [ranks.last[rank].commits for rank in (0, 1)] == [True, True]
 
-    def test_the_next_quorum_is_requested_once_all_ranks_have_rejoined(self, ranks: Ranks) -> None:
+    def test_after_an_eviction_the_server_requests_a_quorum_only_once_all_ranks_have_rejoined(
+        self, ranks: Ranks
+    ) -> None:
         ranks.group.rejoined(incarnation_id(2))
         ranks.ask(0, incarnation=incarnation_id(2))
         ranks.ask(1)
@@ -215,7 +230,9 @@ class TestQuorum:
         ranks.ask(1, incarnation=incarnation_id(2))
         assert ranks.requests[-1].participant.incarnation == incarnation_id(2)
 
-    def test_a_rank_from_before_a_restart_or_outside_the_group_is_ignored(self, ranks: Ranks) -> None:
+    def test_messages_from_before_a_group_restart_or_with_invalid_rank_information_are_ignored(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(0, incarnation=incarnation_id(0))
         ranks.ask(1, incarnation=incarnation_id(0))
         request = participant("a", ranks=(Rank("", ""),))
@@ -243,7 +260,9 @@ class TestCommit:
             1: [CommitDecision(INCARNATION, 1, commits)],
         }
 
-    def test_a_repeated_vote_counts_once_and_gets_the_decision_again(self, ranks: Ranks) -> None:
+    def test_a_duplicate_vote_counts_once_and_a_vote_after_the_decision_gets_that_decision_again(
+        self, ranks: Ranks
+    ) -> None:
         ranks.vote(0)
         ranks.vote(0)
         assert not ranks.received[0]
@@ -251,7 +270,7 @@ class TestCommit:
         ranks.vote(0)
         assert len(ranks.answers(0, CommitDecision)) == 2
 
-    def test_a_rank_that_skips_the_vote_counts_as_voting_no(self, ranks: Ranks) -> None:
+    def test_a_rank_that_starts_the_next_round_without_voting_counts_as_voting_no(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.ask(1, round=2)
         assert ranks.answers(0, CommitDecision) == [CommitDecision(INCARNATION, 1, False)]
@@ -265,7 +284,11 @@ class TestCommit:
 
 
 class TestServerReplacement:
-    def test_a_new_server_forms_the_quorum_for_waiting_ranks(self, ranks: Ranks) -> None:
+    """The group server fails and is replaced by a new one that has no state."""
+
+    def test_a_replacement_server_delivers_the_quorum_after_the_ranks_resend_their_requests(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(0)
         ranks.ask(1)
         ranks.replace_server()
@@ -276,7 +299,9 @@ class TestServerReplacement:
         ranks.form()
         assert ranks.answers(0, GroupFormed) == ranks.answers(1, GroupFormed) != []
 
-    def test_a_new_server_refetches_a_quorum_that_one_rank_already_has(self, ranks: Ranks) -> None:
+    def test_a_replacement_server_delivers_the_quorum_even_if_only_one_rank_resends_its_request(
+        self, ranks: Ranks
+    ) -> None:
         ranks.ask(0)
         ranks.ask(1)
         ranks.replace_server()
@@ -284,7 +309,7 @@ class TestServerReplacement:
         ranks.form()
         assert len(ranks.answers(1, GroupFormed)) == 1
 
-    def test_a_lagging_rank_gets_its_quorum_after_another_rank_starts_the_next_round(
+    def test_a_replacement_server_delivers_the_previous_rounds_quorum_to_a_rank_that_is_behind(
         self, ranks: Ranks
     ) -> None:
         ranks.replace_server()
@@ -302,7 +327,9 @@ class TestServerReplacement:
         ranks.form(2)
         assert [formed.round for formed in ranks.answers(0, GroupFormed)] == [2]
 
-    def test_a_new_server_decides_once_all_ranks_have_voted_again(self, ranks: Ranks) -> None:
+    def test_a_replacement_server_makes_the_commit_decision_only_after_all_ranks_resend_votes(
+        self, ranks: Ranks
+    ) -> None:
         ranks.vote(0)
         ranks.replace_server()
         ranks.vote(1)
@@ -311,12 +338,13 @@ class TestServerReplacement:
         assert ranks.received[0] == ranks.received[1] == [CommitDecision(INCARNATION, 1, True)]
 
     @pytest.mark.parametrize("commits", [True, False])
-    def test_a_new_server_repeats_the_decision_that_one_rank_received(
+    def test_a_replacement_server_resends_the_commit_decision_to_a_rank_that_missed_it(
         self, ranks: Ranks, commits: bool
     ) -> None:
+        """Rank 1 votes again and waits until rank 0's next quorum request brings the server the decision."""
         ranks.vote(0, commits)
         ranks.vote(1)
-        ranks.received[1].clear()  # the decision was lost in transit
+        ranks.received[1].clear()  # simulate the loss of the commit decision on its way to rank 1
         ranks.replace_server()
         ranks.vote(1)
         ranks.ask(0, round=2)
@@ -324,8 +352,10 @@ class TestServerReplacement:
         ranks.ask(1, round=2)
         assert [merged.round for merged in ranks.merged_requests()] == [2]
 
-    def test_a_new_server_learns_a_lost_decision_from_the_next_quorum_request(self, ranks: Ranks) -> None:
-        """Rank 1 missed the commit decision and votes again. Rank 0's next request contains the decision."""
+    def test_a_replacement_server_learns_the_last_commit_decision_from_a_ranks_quorum_request(
+        self, ranks: Ranks
+    ) -> None:
+        """Rank 0's next request contains the decision. Rank 1 missed it, votes again and receives it."""
         ranks.vote(0)
         ranks.vote(1)
         ranks.received[1].clear()
@@ -335,12 +365,12 @@ class TestServerReplacement:
         assert ranks.answers(1, CommitDecision) == [CommitDecision(INCARNATION, 1, True)]
 
 
-# --- standing quorums -----------------------------------------------------------------------------------
+# --- cached quorums and graceful stops ---
 
 
 @pytest.fixture
 def trained() -> Ranks:
-    """Return two ranks that have committed a step."""
+    """Return a group of two ranks that has formed a quorum and committed one step."""
     ranks = Ranks()
     for rank in range(2):
         ranks.ask(rank)
@@ -351,7 +381,9 @@ def trained() -> Ranks:
     return ranks
 
 
-def test_a_standing_quorum_is_reused_if_all_ranks_may_reuse_it(trained: Ranks) -> None:
+def test_the_cached_quorum_is_reused_without_a_lighthouse_request_if_all_ranks_may_reuse_it(
+    trained: Ranks,
+) -> None:
     for round in (2, 3):
         for rank in range(2):
             trained.ask(rank, round, goes_on=STANDING_QUORUM)
@@ -363,7 +395,7 @@ def test_a_standing_quorum_is_reused_if_all_ranks_may_reuse_it(trained: Ranks) -
 
 @pytest.mark.parametrize("other", [None, STANDING_QUORUM._replace(formation=2)])
 @pytest.mark.parametrize("rank_with_lease", [0, 1])
-def test_a_new_quorum_is_requested_if_one_rank_may_not_reuse_the_standing_quorum(
+def test_a_new_quorum_is_requested_if_the_ranks_do_not_all_have_the_same_cached_quorum(
     trained: Ranks, rank_with_lease: int, other: StandingId | None
 ) -> None:
     for rank in range(2):
@@ -371,14 +403,14 @@ def test_a_new_quorum_is_requested_if_one_rank_may_not_reuse_the_standing_quorum
     assert [type(request) for request in trained.requests] == [QuorumRequest]
 
 
-def test_a_new_server_also_reuses_the_standing_quorum(trained: Ranks) -> None:
+def test_the_cached_quorum_is_still_reused_after_the_group_server_is_replaced(trained: Ranks) -> None:
     trained.replace_server()
     for rank in range(2):
         trained.ask(rank, 2, goes_on=STANDING_QUORUM)
     assert [trained.received[rank][-1] for rank in range(2)] == [GroupReusesQuorum(2)] * 2
 
 
-def test_a_group_supports_standing_quorums_only_if_all_its_ranks_do() -> None:
+def test_the_merged_request_allows_quorum_caching_only_if_all_ranks_allow_it() -> None:
     for second in (True, False):
         ranks = Ranks()
         ranks.ask(0, can_stand=True)
@@ -388,7 +420,7 @@ def test_a_group_supports_standing_quorums_only_if_all_its_ranks_do() -> None:
         assert request.participant.can_stand is second
 
 
-def test_a_stop_request_of_one_rank_applies_to_the_group(trained: Ranks) -> None:
+def test_the_merged_request_asks_to_stop_the_group_if_one_rank_requests_a_stop(trained: Ranks) -> None:
     trained.ask(0, 2)
     trained.ask(1, 2, stops=StopScope.GROUP)
     (request,) = trained.requests
@@ -397,7 +429,7 @@ def test_a_stop_request_of_one_rank_applies_to_the_group(trained: Ranks) -> None
 
 
 def waiting_to_stop(ranks, is_drained=False):
-    """Let two ranks request a quorum while stopping. Advance to just before their request is withdrawn."""
+    """Make a stopping group request a quorum, and advance to just before it would withdraw the request."""
     ranks.ask(0, 2)
     ranks.ask(1, 2, **({} if is_drained else {"stops": StopScope.GROUP, "stop_reason": "new disk"}))
     if is_drained:
@@ -406,8 +438,11 @@ def waiting_to_stop(ranks, is_drained=False):
     assert all(request.ttl_s for request in ranks.requests)
 
 
-def test_time_waited_in_the_last_step_counts_toward_the_stop_deadline(trained):
-    """At the stop deadline, a group that is stopping withdraws its quorum request."""
+def test_a_stopping_group_withdraws_its_quorum_request_sooner_if_it_already_waited_for_peers(trained):
+    """A group that is asked to stop waits a limited time for other replicas.
+
+    The time that its last step spent waiting in collectives counts toward this limit.
+    """
     for rank in 0, 1:
         trained.ask(rank, 2, stops=StopScope.GROUP, report=StepReport(waited_s=STOP_DEADLINE_S - 1))
     trained.advance(0.9)
@@ -417,7 +452,10 @@ def test_time_waited_in_the_last_step_counts_toward_the_stop_deadline(trained):
 
 
 @pytest.mark.parametrize("is_drained", [False, True])
-def test_a_stopping_group_withdraws_its_request_and_notifies_all_ranks(trained, is_drained):
+def test_a_stopping_group_that_gets_no_quorum_withdraws_its_request_and_notifies_all_ranks(
+    trained, is_drained
+):
+    """The stop is requested by a rank or, if ``is_drained``, by the lighthouse."""
     waiting_to_stop(trained, is_drained)
     trained.advance(2.0)
     withdrawal = trained.requests[-1]
@@ -429,7 +467,8 @@ def test_a_stopping_group_withdraws_its_request_and_notifies_all_ranks(trained, 
     assert trained.received[0][-2:] == [forgoes] * 2, "the decision is final"
 
 
-def test_a_quorum_that_formed_before_the_withdrawal_is_still_delivered(trained):
+def test_a_quorum_that_arrives_just_after_a_stopping_group_withdrew_its_request_is_delivered(trained):
+    """The lighthouse may have formed the quorum before it received the withdrawal."""
     waiting_to_stop(trained)
     trained.advance(0.3)
     assert trained.requests[-1].ttl_s == 0.0
@@ -439,7 +478,7 @@ def test_a_quorum_that_formed_before_the_withdrawal_is_still_delivered(trained):
 
 
 @pytest.mark.parametrize("other", [None, {"step": 99}], ids=["absent", "at another step"])
-def test_a_stopping_group_keeps_waiting_if_a_rank_is_absent_or_at_another_step(trained, other):
+def test_a_stopping_group_keeps_waiting_for_a_quorum_if_a_rank_is_absent_or_at_another_step(trained, other):
     trained.ask(0, 2, stops=StopScope.GROUP)
     if other:
         trained.ask(1, 2, **other)
