@@ -30,7 +30,7 @@ for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHU
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Exclude the millions of objects that the framework imports create from garbage collection."""
+    """Exclude the millions of objects created by importing ML frameworks from garbage collection."""
     gc.disable()
     try:
         return (yield)

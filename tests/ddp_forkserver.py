@@ -1,4 +1,7 @@
-"""Forks trainers of the proactive example: ``python -m tests.ddp_forkserver``, see ``tests.forkserver``."""
+"""A fork server (see ``tests.forkserver``) for the trainers of the proactive recovery example.
+
+Run it with ``python -m tests.ddp_forkserver``.
+"""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ class Job:
         self.port = free_ports()
         self.address = f"127.0.0.1:{self.port}"
         self.command_prefixes: dict[str, Sequence[str]] = {}
-        """Command prefixes, by replica ID, for replicas that run elsewhere."""
+        """A command prefix by replica ID, for replicas that run elsewhere, such as in a network namespace."""
         self._flags = flags
         self._state_dirs = 0
         self.start_lighthouse(empty=True)

@@ -42,7 +42,7 @@ INTEGRATIONS = (
     "tests/slurm/test_runner.py*",
     "tests/deploy/test_alerts.py*",
 )
-"""Patterns of node IDs. The core does not import a file whose path matches."""
+"""Node ID patterns of the integration tests. ``--part=core`` does not import a file whose path matches."""
 
 PACKAGES = (
     *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "torchft", "transformers"),

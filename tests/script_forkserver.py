@@ -1,7 +1,7 @@
-"""Forks training scripts: ``python -m tests.script_forkserver MODULE...`` preloads the modules.
+"""A fork server (see ``tests.forkserver``) that runs training scripts.
 
-A child's ``args`` are its working directory, the script, and the script's arguments.
-See ``tests.forkserver``.
+``python -m tests.script_forkserver MODULE...`` preloads the given modules. A child's ``args`` are its working
+directory, the script, and the script's arguments.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Checks that pure modules perform no I/O, and that importing ProcGuard loads few other modules.
+"""Structural rules for the code base, covering I/O, imports and access to environment variables.
 
-A pure module receives time, randomness and I/O as arguments. ``PURE`` lists these modules. A listener is the
-monitor process that each trainer starts. The layering of packages is checked by ``.importlinter`` instead.
+A pure module is one that must not use the clock, randomness or I/O directly, and receives them as arguments
+instead. ``PURE`` lists these modules. The layering of packages is checked separately, by import-linter.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ class WithoutTypeChecking(ast.NodeTransformer):
 
 
 @pytest.mark.parametrize("module", [name for name in MODULES if is_within(name, PURE)])
-def test_pure_modules_do_no_io(module):
+def test_a_pure_module_does_no_io_and_imports_no_impure_module(module):
     assert violations(MODULES[module].read_text(encoding="utf-8"), module) == []
 
 
@@ -216,7 +216,7 @@ def test_every_module_listed_as_pure_exists():
         ("if TYPE_CHECKING:\n    from .link import Link", "client.membership.link"),
     ],
 )
-def test_io_in_a_pure_module_is_detected(source, problem):
+def test_the_purity_check_detects_io_calls_and_imports_of_impure_modules(source, problem):
     (found,) = violations(source, "client.membership.session")
     assert problem in found
 
@@ -229,10 +229,10 @@ PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("[a-z]*.m
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_modules_named_in_the_docs_can_be_imported(page: Path) -> None:
+def test_procguard_modules_and_imports_shown_in_the_docs_exist(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for module, names in SHOWN.findall(text):
-        # Adapters need NumPy or PyTorch, and their own tests import them.
+        # Skip imports from ``procguard.adapters``, which need NumPy or PyTorch. The adapter tests cover them.
         if not module.startswith("procguard.adapters"):
             assert all(hasattr(import_module(module), name.strip()) for name in names.split(",")), module
     for name in set(NAMED.findall(text)):
@@ -274,7 +274,7 @@ def procguard_modules(loaded: set[str]) -> set[str]:
     return {name.partition(".")[2] for name in loaded if name.startswith("procguard.")}
 
 
-def test_importing_the_package_imports_nothing_else() -> None:
+def test_importing_procguard_loads_no_submodule_or_third_party_package() -> None:
     loaded = loaded_by("import procguard")
     assert procguard_modules(loaded) == set()
     assert third_parties(loaded) == set()
@@ -282,22 +282,23 @@ def test_importing_the_package_imports_nothing_else() -> None:
 
 
 def test_the_version_attribute_matches_the_installed_package() -> None:
+    """Accessing an unknown attribute of the ``procguard`` package still raises ``AttributeError``."""
     assert procguard.__version__ == version("procguard")
     with pytest.raises(AttributeError, match="has no attribute 'versoin'"):
         _ = procguard.versoin
 
 
-def test_importing_env_loads_only_env_and_errors() -> None:
+def test_importing_procguard_env_loads_only_procguard_errors_and_the_standard_library() -> None:
     loaded = loaded_by("import procguard.env")
     assert procguard_modules(loaded) == {"env", "errors"}
     assert third_parties(loaded) == set()
 
 
-def test_a_listener_imports_only_zmq_msgspec_and_a_few_procguard_packages() -> None:
-    """Each trainer starts its own listener, so every extra import costs time and memory per trainer."""
+def test_the_monitor_process_imports_only_zmq_msgspec_and_a_few_procguard_packages() -> None:
+    """Each trainer starts its own monitor process, so extra imports cost time and memory per trainer."""
     loaded = loaded_by("import procguard.client.membership.listener")
     unexpected = third_parties(loaded) - {"zmq", "msgspec"}
-    unexpected -= {"typing_extensions"}  # msgspec tries to import this module
+    unexpected -= {"typing_extensions"}  # msgspec tries to import typing_extensions
     assert {name for name in unexpected if not name.startswith(("cython_runtime", "_cython_"))} == set()
     packages = ["errors", "system", "wire", "transport", "client.group", "client.membership"]
     assert {module for module in procguard_modules(loaded) if not is_within(module, packages)} == {"client"}
@@ -358,7 +359,7 @@ def direct_reads(sources: dict[str, str]) -> list[str]:
     return found
 
 
-def test_only_the_env_module_reads_procguard_environment_variables() -> None:
+def test_procguard_environment_variables_are_read_only_through_procguard_env() -> None:
     sources = {module: path.read_text(encoding="utf-8") for module, path in MODULES.items()}
     found = [read for read in direct_reads(sources) if not is_within(read.split()[0], WITHOUT_ENV_MODULE)]
     assert found == [], "read them with procguard.env.Variable"
@@ -373,12 +374,12 @@ def test_only_the_env_module_reads_procguard_environment_variables() -> None:
         "from procguard import names\nos.environ.get(names.NAME)",
     ],
 )
-def test_a_direct_read_of_an_environment_variable_is_detected(source: str) -> None:
+def test_the_source_scan_detects_a_procguard_variable_read_directly_from_os_environ(source: str) -> None:
     assert direct_reads({"names": 'NAME = "PROCGUARD_X"', "reader": source}) == ["reader reads PROCGUARD_X"]
 
 
 @pytest.mark.parametrize("name", ["all_gather_object", "broadcast_object_list", "recv_object_list"])
-def test_linter_bans_collectives_that_unpickle(name):
+def test_ruff_rejects_torch_distributed_collectives_that_unpickle_objects(name):
     ruff = pytest.importorskip("ruff.__main__").find_ruff_bin()
     source = f"import torch.distributed as dist\n\ndist.{name}([])\n"
     command = [ruff, "check", "--no-cache", "--stdin-filename=procguard/example.py"]

@@ -1,4 +1,4 @@
-"""Ctrl-C at any point during a command's startup exits with status 130 and no traceback."""
+"""How ProcGuard's command-line programs handle Ctrl-C (SIGINT), at startup and while running."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ sys.meta_path.insert(0, CtrlC())
 """Code that sends SIGINT just before the module ``wanted`` is imported."""
 
 
-def test_the_console_scripts_under_test_include_procguard_and_procguard_lighthouse() -> None:
+def test_pyproject_declares_the_procguard_and_procguard_lighthouse_console_scripts() -> None:
+    """This checks the parsing of pyproject.toml, which supplies the programs that the Ctrl-C tests run."""
     assert {"procguard", "procguard-lighthouse"} <= SCRIPTS.keys()
 
 
@@ -52,13 +53,13 @@ def interrupted(start: str, imported: str, *arguments: str) -> tuple[int, str, s
 
 @pytest.mark.parametrize("imported", ["option parser", "procguard.errors"])
 @pytest.mark.parametrize("start", STARTS)
-def test_ctrl_c_during_imports_exits_quietly(start: str, imported: str) -> None:
+def test_ctrl_c_during_startup_imports_exits_with_130_and_prints_nothing(start: str, imported: str) -> None:
     if imported == "option parser":
         imported = "argparse" if start == "procguard-run" else "click"
     assert interrupted(start, imported, "--version") == (130, "", "")
 
 
-def test_ctrl_c_during_a_subcommand_import_exits_quietly() -> None:
+def test_ctrl_c_while_a_subcommand_is_imported_exits_with_130_and_prints_nothing() -> None:
     assert interrupted("procguard", "procguard.demo.command", "demo", "--help") == (130, "", "")
 
 
@@ -73,7 +74,7 @@ def startup_sigint_handler() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("startup_sigint_handler")
-def test_ctrl_c_in_a_running_command_allows_cleanup_and_exits_with_130() -> None:
+def test_ctrl_c_in_a_running_command_runs_finally_blocks_and_exits_with_130() -> None:
     cleaned_up = False
     with pytest.raises(SystemExit) as result, ctrl_c.Working():
         try:
@@ -84,7 +85,7 @@ def test_ctrl_c_in_a_running_command_allows_cleanup_and_exits_with_130() -> None
 
 
 @pytest.mark.usefixtures("startup_sigint_handler")
-def test_a_command_can_catch_keyboard_interrupt() -> None:
+def test_ctrl_c_in_a_running_command_raises_a_catchable_keyboard_interrupt() -> None:
     with ctrl_c.Working(), pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)
 

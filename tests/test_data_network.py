@@ -1,7 +1,7 @@
 """Addresses, ports and authentication of the connections between replicas.
 
-In a job with authentication keys, the members of each quorum derive a shared secret. They use this secret to
-authenticate their connections to each other.
+``RingProcessGroup`` is ProcGuard's ring all-reduce over TCP. In a job with authentication keys, the members
+of each quorum derive a shared secret, which authenticates their connections to each other.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ from tests.keys import Keys
 
 
 def listening_on(port):
+    """Return the local IP addresses that have a listening socket on ``port``."""
     connections = psutil.net_connections("tcp")
     return {c.laddr.ip for c in connections if c.status == "LISTEN" and c.laddr.port == port}
 
 
-def test_a_failed_dns_lookup_is_retried(monkeypatch):
+def test_a_temporary_dns_failure_for_the_lighthouse_host_is_retried(monkeypatch):
     answers = [socket.getaddrinfo("127.0.0.1", 1, type=socket.SOCK_DGRAM), None]
 
     def lookup(*args, **kwargs):
@@ -52,7 +53,8 @@ def test_a_failed_dns_lookup_is_retried(monkeypatch):
     assert local_address_toward("lighthouse", 1, DEADLINE_S) == "127.0.0.1" and not answers
 
 
-def test_data_ports_come_from_the_configured_port_range(monkeypatch):
+def test_a_replica_listens_only_on_ports_in_the_configured_port_range(monkeypatch):
+    """If ``PROCGUARD_PORT_RANGE`` has no free port left, creating a process group raises an error."""
     monkeypatch.setenv("PROCGUARD_PORT_RANGE", "19700-19799")
     with Ranks() as ranks, closing(ZmqRankServer("127.0.0.1")) as server, ExitStack() as stack:
         stack.callback((transport := HTTPTransport(LONG)).shutdown)
@@ -75,7 +77,7 @@ def test_an_invalid_port_range_is_rejected(monkeypatch, text):
 
 
 @pytest.mark.parametrize("secret", [b"", b"of another quorum"])
-def test_a_connection_without_the_secret_is_refused_and_the_ring_still_forms(secret):
+def test_a_ring_rejects_an_incoming_connection_with_a_wrong_secret_and_still_forms(secret):
     with Ranks() as ranks:
         groups = ranks.add(2)
         handles = tuple(group.handle() for group in groups)
@@ -90,7 +92,7 @@ def test_a_connection_without_the_secret_is_refused_and_the_ring_still_forms(sec
         assert_works(ranks, groups)
 
 
-def test_a_ring_neighbor_without_the_secret_is_rejected():
+def test_configuring_a_ring_fails_if_the_peer_it_connects_to_lacks_the_secret():
     with Ranks() as ranks, socket.create_server(("127.0.0.1", 0)) as server:
         (group,) = ranks.add(1)
         group.authenticate(b"secret")
@@ -102,16 +104,17 @@ def test_a_ring_neighbor_without_the_secret_is_rejected():
                 configuring.result(DEADLINE_S)
 
 
-def test_a_quorum_with_a_member_of_an_older_release_has_no_secret():
+def test_a_quorum_has_no_shared_secret_if_one_member_runs_an_older_procguard_release():
     current = participant("a", data=Description(["model"], True, "ab").encode())
     assert Description.from_participant(current) == (["model"], True, "ab", False)
     assert quorum_secret(quorum(1, current), 0) and not quorum_secret(quorum(1, current, participant("b")), 0)
 
 
-def test_a_job_with_keys_uses_a_new_secret_per_quorum_and_binds_the_advertised_loopback(
-    tmp_path, monkeypatch
-):
-    """A replica that advertises a loopback address to its peers listens only on that address."""
+def test_each_quorum_gets_a_new_secret_and_replicas_listen_only_on_their_own_address(tmp_path, monkeypatch):
+    """Two replicas with authentication keys form two successive quorums, which must have different secrets.
+
+    Each replica advertises a different loopback address to its peers, and must listen only on that address.
+    """
     keys, secrets = Keys(tmp_path / "keys"), []
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     with lighthouse(f"--keys={keys.directory}") as address, ExitStack() as stack:
@@ -146,7 +149,7 @@ def test_a_job_with_keys_uses_a_new_secret_per_quorum_and_binds_the_advertised_l
     assert len(secrets) == len(set(secrets)) == 2 and all(secrets)
 
 
-def test_an_unknown_gloo_interface_is_rejected(monkeypatch):
+def test_an_unknown_interface_in_gloo_socket_ifname_raises_a_config_error(monkeypatch):
     pytest.importorskip("torch")
     from procguard.adapters.torch import ProcessGroupGloo
 
@@ -176,11 +179,16 @@ print(json.dumps(carried), flush=True), input()
 """
 
 
-def test_gradients_use_the_selected_one_of_two_network_interfaces():
+def test_gloo_allreduce_traffic_uses_only_the_selected_network_interface():
+    """Two ranks run in network namespaces that are connected by two network interfaces.
+
+    The process group's ``host`` address selects the interface, unless ``GLOO_SOCKET_IFNAME`` overrides it.
+    """
     pytest.importorskip("torch")
     hosts = [f"procguard-{uuid.uuid4().hex[:8]}" for _ in range(2)]
 
     def ip(command, check=True):
+        """Run the iproute2 ``ip`` command and return its exit code."""
         return subprocess.run(["ip", *command.split()], check=check, capture_output=True).returncode
 
     with ExitStack() as stack:
@@ -202,7 +210,8 @@ def test_gradients_use_the_selected_one_of_two_network_interfaces():
                 )
             )
             stack.callback(ranks[-1].kill)
-        for _ in range(4):  # each rank prints a line before each case, and then its result
+        # The ranks wait for a line on stdin before each of three all-reduces, and again before exiting.
+        for _ in range(4):
             lines = [rank.stdout.readline() for rank in ranks]
             for rank in ranks:
                 rank.stdin.write(b"\n")

@@ -1,8 +1,7 @@
-"""Run the proactive recovery example, making replica 0 fail in each way that the example supports.
+"""End-to-end tests of the DDP example in examples/ddp_proactive, in which replica 0 fails or leaves.
 
-With proactive recovery, the surviving replicas are notified of a failure instead of waiting for a timeout.
-Each failure runs with and without it, as a separate job. All jobs train concurrently on one lighthouse. A job
-has two replicas, or three if the survivors' weights are compared.
+Replica 0 exits gracefully, is killed, is suspended or hangs. The other replicas are the survivors. With
+proactive recovery, they are notified of the failure instead of waiting for a timeout.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if importlib.util.find_spec("torch") is None:  # only the trainers import it
 FAULTS = ["leave", "kill", "stop", "wedge"]
 AT_STEP, STEPS = 3, 30
 TIMEOUT_S = 1.5
-"""The timeout for collectives, thread heartbeats and progress."""
+"""The timeout for collectives, for heartbeats sent from a thread, and for training progress."""
 WITH_TWO_SURVIVORS = {("kill", True), ("stop", True), ("stop", False)}
 TRAINING_TIMEOUT_S = 3 * DEADLINE_S
 """The timeout for all jobs together, on a loaded machine."""
@@ -53,7 +52,10 @@ class Trainer(Child):
 
 
 class Job:
-    """A job whose first replica fails or leaves as ``how`` specifies."""
+    """A job whose replica 0 fails or leaves at step ``AT_STEP``.
+
+    It has two replicas, or three if the weights of two survivors are compared.
+    """
 
     def __init__(self, directory: Path, how: str, is_proactive: bool) -> None:
         self.groups = 3 if (how, is_proactive) in WITH_TWO_SURVIVORS else 2
@@ -91,7 +93,10 @@ class Job:
 
 @pytest.fixture(scope="module")
 def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[str, bool], Job]]:
-    """Run all jobs, and yield them after their survivors have exited."""
+    """Run one job for each fault, with and without proactive recovery, concurrently on one lighthouse.
+
+    Yield the jobs, keyed by fault and ``is_proactive``, after their survivors have exited.
+    """
     directory = tmp_path_factory.mktemp("ddp")
     jobs = {(how, flag): Job(directory, how, flag) for how in FAULTS for flag in (True, False)}
     with ExitStack() as stack:
@@ -129,9 +134,10 @@ def _has_tag(process: psutil.Process, mark: str) -> bool:
 
 @pytest.mark.parametrize("is_proactive", [True, False], ids=["proactive", "waiting"])
 @pytest.mark.parametrize("how", FAULTS)
-def test_survivors_finish_training_with_equal_weights(
+def test_survivors_train_to_the_last_step_after_replica_0_fails_or_leaves(
     jobs: dict[tuple[str, bool], Job], how: str, is_proactive: bool
 ) -> None:
+    """Their loss must decrease. In the jobs that have two survivors, both must end with equal weights."""
     job = jobs[how, is_proactive]
     (ending,) = job.victim.events("ending")
     assert ending["step"] == AT_STEP and ending["how"] == how
@@ -144,7 +150,7 @@ def test_survivors_finish_training_with_equal_weights(
         committed = [step["step"] for step in steps if step["committed"]]
         assert committed == sorted(set(committed)) and committed[-1] == STEPS
         lost_a_step = not all(step["committed"] for step in steps)
-        # A replica that is notified before its collective starts loses no step.
+        # A survivor may commit every step if it learns of the failure before it starts the all-reduce.
         assert lost_a_step or is_proactive or "requesting a new quorum" in survivor.log.read_text(), (
             job.tail()
         )
@@ -157,8 +163,9 @@ CAUSES = {"leave": "left", "kill": "SIGKILL", "stop": "stopped", "wedge": "no pr
 
 
 @pytest.mark.parametrize("how", FAULTS)
-def test_proactive_survivors_are_notified_of_the_cause(jobs: dict[tuple[str, bool], Job], how: str) -> None:
-    """With proactive recovery, each survivor receives a notification that states why replica 0 is gone."""
+def test_with_proactive_recovery_survivors_are_notified_of_why_replica_0_is_gone(
+    jobs: dict[tuple[str, bool], Job], how: str
+) -> None:
     job = jobs[how, True]
     for survivor in job.survivors:
         notifications = survivor.events("told")
@@ -168,9 +175,10 @@ def test_proactive_survivors_are_notified_of_the_cause(jobs: dict[tuple[str, boo
         assert f"Peer {kind} received: replica 0" in survivor.log.read_text()
 
 
-def test_survivors_without_proactive_recovery_wait_for_the_collective_timeout(
+def test_without_proactive_recovery_a_suspended_peer_causes_a_collective_timeout(
     jobs: dict[tuple[str, bool], Job],
 ) -> None:
+    """The survivors receive no failure notification."""
     job = jobs["stop", False]
     for survivor in job.survivors:
         assert survivor.events("told") == []
@@ -186,8 +194,11 @@ def commands_of_the_readme() -> list[list[str]]:
     return [shlex.split(line) for line in lines if line.startswith("PROCGUARD_")]
 
 
-def test_the_readme_commands_work_under_torchrun(tmp_path: Path) -> None:
-    """The commands run as written, except for other ports and extra options that shorten the run."""
+def test_the_torchrun_commands_in_the_example_readme_train_to_completion(tmp_path: Path) -> None:
+    """Replica 0 leaves mid-training, and replica 1 is notified and finishes.
+
+    The README's commands are run with free ports and with extra options that shorten the run.
+    """
     ours = {"29510": str(free_ports()), "29600": str(free_ports()), "29601": str(free_ports())}
     ports = re.compile("|".join(ours))
     options = "--how=leave --steps=10 --step-time-ms=20"

@@ -1,4 +1,8 @@
-"""Environment variables: accepted formats, their ``TORCHFT_`` aliases, and errors for invalid values."""
+"""Parsing of ProcGuard's environment variables into settings objects, and the errors for invalid values.
+
+For compatibility with torchft, a trainer's ``PROCGUARD_X`` variable can also be set as ``TORCHFT_X``, its
+alias.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ from procguard.errors import ConfigError, UsageError
 
 
 def error_for(**environ: str) -> str:
+    """Return the error message from reading the trainer settings from ``environ``."""
     with pytest.raises(ConfigError) as caught:
         TrainerSettings.read(environ)
     return str(caught.value)
@@ -45,7 +50,7 @@ def error_for(**environ: str) -> str:
         ("host.:65535", "host.", 65535),
     ],
 )
-def test_each_address_format_is_parsed(text: str, host: str, port: int) -> None:
+def test_each_supported_address_format_is_parsed_into_host_and_port(text: str, host: str, port: int) -> None:
     assert parse_address(text) == Address(host, port)
 
 
@@ -79,7 +84,7 @@ def test_each_address_format_is_parsed(text: str, host: str, port: int) -> None:
         "höst:29510",
     ],
 )
-def test_an_invalid_address_error_lists_the_accepted_formats(text: str) -> None:
+def test_an_invalid_address_raises_an_error_that_lists_the_accepted_formats(text: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_address(text)
     assert repr(text) in str(caught.value)
@@ -93,7 +98,7 @@ def test_a_hostname_over_the_dns_length_limit_is_rejected() -> None:
 
 
 @given(st.text())
-def test_a_parsed_address_round_trips(text: str) -> None:
+def test_formatting_a_parsed_address_and_parsing_it_again_gives_the_same_address(text: str) -> None:
     try:
         address = parse_address(text)
     except UsageError:
@@ -107,12 +112,12 @@ def test_a_host_name_with_a_port_is_accepted(host: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["1", "true", "YES", "On"])
-def test_true_flag_values_are_parsed(text: str) -> None:
+def test_1_true_yes_and_on_are_parsed_as_true_in_any_letter_case(text: str) -> None:
     assert parse_flag(text) is True
 
 
 @pytest.mark.parametrize("text", ["0", "False", "no", "OFF"])
-def test_false_flag_values_are_parsed(text: str) -> None:
+def test_0_false_no_and_off_are_parsed_as_false_in_any_letter_case(text: str) -> None:
     assert parse_flag(text) is False
 
 
@@ -123,7 +128,7 @@ def test_an_invalid_boolean_is_rejected() -> None:
     )
 
 
-def test_every_variable_is_read_into_its_setting() -> None:
+def test_every_trainer_environment_variable_is_parsed_into_its_settings_field() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE": "tcp://lighthouse:4000",
         "PROCGUARD_JOB_ID": "träin",
@@ -179,7 +184,7 @@ def test_every_variable_is_read_into_its_setting() -> None:
     assert {entry.metadata["variable"].name for entry in fields(TrainerSettings)} == set(environ)
 
 
-def test_worker_settings_hold_the_guard_address_and_worker_id() -> None:
+def test_worker_settings_read_and_validate_the_supervisor_address_and_worker_id() -> None:
     environ = {"PROCGUARD_GUARD": "127.0.0.1:29520", "PROCGUARD_WORKER_ID": "trainer-0"}
     assert WorkerSettings.read(environ) == WorkerSettings(Address("127.0.0.1", 29520), "trainer-0")
     assert WorkerSettings.read({}) == WorkerSettings(None, None)
@@ -207,7 +212,9 @@ def test_whitespace_around_a_value_is_stripped() -> None:
 @pytest.mark.parametrize(
     "procguard_variables", [{}, {"PROCGUARD_LIGHTHOUSE": ""}, {"PROCGUARD_LIGHTHOUSE": "  "}]
 )
-def test_the_torchft_alias_is_read_when_the_variable_is_unset(procguard_variables: dict[str, str]) -> None:
+def test_the_torchft_alias_is_used_when_the_procguard_variable_is_unset_or_blank(
+    procguard_variables: dict[str, str],
+) -> None:
     settings = TrainerSettings.read({**procguard_variables, "TORCHFT_LIGHTHOUSE": "http://old:29510"})
     assert settings.lighthouse == Address("old", 29510)
 
@@ -228,13 +235,16 @@ def test_the_torchft_alias_is_read_when_the_variable_is_unset(procguard_variable
         ("TORCHFT_KEYS", "keys", "keys", Path("keys")),
     ],
 )
-def test_every_torchft_alias_is_read(alias: str, text: str, setting: str, value: object) -> None:
+def test_a_torchft_alias_sets_the_corresponding_setting_and_no_other(
+    alias: str, text: str, setting: str, value: object
+) -> None:
     settings = TrainerSettings.read({alias: text})
     assert getattr(settings, setting) == value
     assert settings == replace(TrainerSettings(), **{setting: value})  # type: ignore[arg-type]
 
 
 def test_every_procguard_variable_has_a_torchft_alias() -> None:
+    """Set every alias to "?", and expect an error for each one except those that accept any string."""
     procguard_variables = [entry.metadata["variable"].name for entry in fields(TrainerSettings)]
     aliases = {
         name.replace("PROCGUARD_", "TORCHFT_"): "?"
@@ -242,8 +252,8 @@ def test_every_procguard_variable_has_a_torchft_alias() -> None:
         if name.startswith("PROCGUARD_")
     }
     assert {line.split(":")[0] for line in error_for(**aliases).splitlines()} == set(aliases) - {
-        "TORCHFT_JOB_ID",  # "?" is a valid ID
-        "TORCHFT_KEYS",  # "?" is a valid path
+        "TORCHFT_JOB_ID",
+        "TORCHFT_KEYS",
         "TORCHFT_LAUNCH_ID",
         "TORCHFT_DEPARTURE_FILE",
     }
@@ -254,7 +264,7 @@ def test_a_procguard_variable_overrides_its_torchft_alias() -> None:
     assert TrainerSettings.read(environ).quorum_retries == 2
 
 
-def test_an_error_names_the_variable_that_held_the_value() -> None:
+def test_the_error_for_an_invalid_value_in_a_torchft_alias_names_that_alias() -> None:
     assert error_for(TORCHFT_TIMEOUT_SEC="soon").startswith("TORCHFT_TIMEOUT_SEC: 'soon' ")
 
 
@@ -283,22 +293,22 @@ def test_an_invalid_integer_is_rejected(name: str, text: str, accepted: str) -> 
     assert error_for(**{name: text}) == f"{name}: {text!r} is not an integer {accepted}"
 
 
-def test_a_long_value_is_truncated_in_the_error() -> None:
-    problem = error_for(PROCGUARD_QUORUM_RETRIES="9" * 5000)  # more digits than Python converts
+def test_a_very_long_invalid_value_is_truncated_in_the_error_message() -> None:
+    problem = error_for(PROCGUARD_QUORUM_RETRIES="9" * 5000)  # 5000 digits exceed the length limit of int()
     assert problem == f"PROCGUARD_QUORUM_RETRIES: '{'9' * 80}...' is not an integer of 0 or more"
 
 
 @pytest.mark.parametrize("text", ["", "a\0b", "é" * 128, "\udcff"])
-def test_parse_name_rejects_an_invalid_name(text: str) -> None:
+def test_a_job_or_replica_id_is_rejected_if_empty_too_long_not_utf8_or_containing_nul(text: str) -> None:
     with pytest.raises(UsageError, match="UTF-8"):
         parse_name(text)
 
 
-def test_parse_name_accepts_a_name_of_255_bytes() -> None:
+def test_a_job_or_replica_id_of_the_maximum_length_of_255_bytes_is_accepted() -> None:
     assert len(parse_name("é" * 127 + "e").encode()) == 255
 
 
-def test_the_environment_variable_of_each_lighthouse_option_is_found() -> None:
+def test_lighthouse_options_are_read_from_prefixed_environment_variables() -> None:
     """For example, the option ``min_replicas`` is read from ``PROCGUARD_LIGHTHOUSE_MIN_REPLICAS``."""
     environ = {
         "PROCGUARD_LIGHTHOUSE": "host:29510",
@@ -312,7 +322,7 @@ def test_the_environment_variable_of_each_lighthouse_option_is_found() -> None:
     }
 
 
-def test_kubernetes_service_variables_are_ignored() -> None:
+def test_variables_that_kubernetes_injects_for_services_are_not_mistaken_for_settings() -> None:
     """Kubernetes sets ``PROCGUARD_LIGHTHOUSE_PORT=tcp://...`` for a service named procguard-lighthouse."""
     environ = {
         "PROCGUARD_LIGHTHOUSE_PORT": "tcp://10.0.0.11:29510",

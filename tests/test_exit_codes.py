@@ -1,4 +1,4 @@
-"""The table in docs/reference/exit-codes.md matches the ``exit_codes`` module."""
+"""ProcGuard's process exit codes: their documentation, and the mapping from exceptions to codes."""
 
 from __future__ import annotations
 
@@ -29,5 +29,5 @@ def test_the_docs_list_exactly_the_defined_exit_codes() -> None:
         (ValueError("loss is nan"), exit_codes.FAILED),
     ],
 )
-def test_each_error_maps_to_its_exit_code(error: Exception, code: int) -> None:
+def test_each_exception_type_maps_to_its_exit_code(error: Exception, code: int) -> None:
     assert exit_codes.code_for(error) == code

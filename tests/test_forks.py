@@ -1,8 +1,7 @@
-"""A trainer's forked children, such as data loader workers, neither block the trainer nor hide its crash.
+"""Failure detection for a trainer that forks child processes, such as data loader workers.
 
-Each trainer is a real process connected to a real lighthouse. A listener is the monitor process that reports
-its trainer's exit. The lighthouse's log must show that the exit was detected directly, because waiting for a
-heartbeat timeout would be too slow.
+Each test runs a real trainer process and a real lighthouse. A listener is the monitor process that a trainer
+starts to report its exit to the lighthouse.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ def cause(lighthouse: Lighthouse) -> str:
     return lighthouse.error_line("sending failure notification")
 
 
-def test_a_crash_is_reported_for_a_trainer_that_forks_while_its_manager_starts(
+def test_a_crash_is_reported_even_if_the_trainer_forked_while_its_manager_was_starting(
     lighthouse: Lighthouse,
 ) -> None:
     program = """
@@ -101,7 +100,10 @@ die()
 
 
 @pytest.mark.parametrize("listener", ["survives", "is killed too", "is disabled"])
-def test_a_crash_at_startup_is_reported_while_children_survive(lighthouse: Lighthouse, listener: str) -> None:
+def test_a_crash_is_detected_without_a_heartbeat_timeout_while_a_forked_child_survives(
+    lighthouse: Lighthouse, listener: str
+) -> None:
+    """The trainer is killed right after startup. Its listener survives, is killed too, or is disabled."""
     program = f"""
 manager = make_manager(proactive_recovery={listener != "is disabled"})
 fork()
@@ -115,7 +117,7 @@ die()
     assert "timed out" not in found
 
 
-def test_a_forked_child_holds_no_socket_of_its_parent(lighthouse: Lighthouse) -> None:
+def test_a_forked_child_keeps_none_of_the_trainers_sockets_open(lighthouse: Lighthouse) -> None:
     program = """
 manager = make_manager()
 is_watched(manager)
@@ -137,9 +139,10 @@ manager.shutdown()
 def test_a_killed_listener_is_replaced_although_a_forked_child_holds_its_socket(
     lighthouse: Lighthouse,
 ) -> None:
-    """The trainer forks between creating the listener's socket pair and starting the listener process.
+    """The trainer must notice that its listener died, even though the socket between them stays open.
 
-    The fork is made from C, so Python's fork hooks do not close the sockets in the child.
+    The child is forked through libc, which bypasses the ``os.register_at_fork`` hooks that would close the
+    socket.
     """
     program = """
 libc, link_pair = ctypes.PyDLL(None), listener_hosts.link_pair
