@@ -1,4 +1,7 @@
-"""Faulty replicas that keep sending heartbeats, with a real lighthouse and real Managers in threads."""
+"""Detection and handling of gray failures, in which a replica is faulty or slow but has not crashed.
+
+The tests that train use a real lighthouse and run each replica's Manager in a thread.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +32,20 @@ QUARANTINE_FLAGS = "--quarantine-backoff-ms=100 --quarantine-probes=1"
 
 @pytest.fixture(scope="module")
 def address():
+    """Yield the address of a lighthouse that the tests of this module share."""
     with lighthouse(*FLAGS.split(), *QUARANTINE_FLAGS.split()) as address:
         yield address
 
 
 class Job:
+    """Replicas that train in threads, with the averaged gradients and the error of each."""
+
     def __init__(self, address, job_id, stack):
         self._address, self._job_id, self._stack = address, job_id, stack
         self.averages, self.errors, self.managers = {}, {}, {}
 
     def start(self, name, gradient, state=None, **options):
-        """Train in a thread. ``gradient`` takes the Manager and returns this replica's value."""
+        """Train a replica in a thread. ``gradient(manager)`` returns its gradient value for the step."""
         state = state or {"weights": np.zeros(1)}
         manager = self.managers[name] = Manager(
             RingProcessGroup(),
@@ -87,7 +93,8 @@ def job(address, request):
         yield Job(address, request.node.name, stack)
 
 
-def test_nonfinite_gradients_are_excluded_and_their_replica_is_eventually_quarantined(job):
+def test_a_replica_with_nan_gradients_is_excluded_from_the_average_and_then_quarantined(job):
+    """Quarantine removes the replica from the quorum, and its training loop raises ``ReplicaQuarantined``."""
     is_broken = threading.Event()
     job.start("a", lambda manager: 1.0, on_nonfinite="exclude")
     job.start("b", lambda manager: 2.0, on_nonfinite="exclude")
@@ -101,7 +108,7 @@ def test_nonfinite_gradients_are_excluded_and_their_replica_is_eventually_quaran
     assert set(averages[averages.index((3, 3.0)) :]) == {(3, 3.0), (3, 1.5), (2, 1.5)}
 
 
-def test_the_status_of_a_stalled_job_shows_the_stack_of_the_replica_that_hangs(job):
+def test_the_lighthouse_status_names_a_hanging_replica_and_shows_its_stack_trace(job):
     released = threading.Event()
 
     def hangs_in_step_five(manager):
@@ -118,7 +125,8 @@ def test_the_status_of_a_stalled_job_shows_the_stack_of_the_replica_that_hangs(j
         released.set()
 
 
-def test_a_slow_state_transfer_may_exceed_the_timeout_while_it_makes_progress(job, monkeypatch):
+def test_a_state_transfer_that_keeps_making_progress_may_outlast_the_manager_timeout(job, monkeypatch):
+    """A joining replica loads the weights from a peer slowly, and still receives all of them."""
     options = {"timeout": timedelta(seconds=1)}
     for name in "ab":
         job.start(
@@ -148,6 +156,6 @@ def test_the_reachability_check_reports_only_addresses_that_do_not_accept_connec
         assert unreachable([good, bad, "not an address"]) == (bad,)
 
 
-def test_an_unknown_value_of_on_nonfinite_is_rejected(address):
+def test_the_manager_rejects_an_unknown_value_for_its_on_nonfinite_option(address):
     with pytest.raises(UsageError, match=r"on_nonfinite.*'skip'"):
         Manager(RingProcessGroup(), None, None, 1, lighthouse_addr=address, on_nonfinite="skip")

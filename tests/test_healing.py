@@ -1,9 +1,7 @@
-"""Healing under network faults, with real transports and a real ring all-reduce in one process.
+"""Healing, in which a replica that is behind loads the state of an up-to-date replica, called the source.
 
-A joining replica heals by loading the state of an up-to-date replica, called the source. ``FakeLighthouse``
-forms one quorum per step. Each transfer passes through a ``Proxy`` that can reset the connection, stall or
-corrupt a byte. After each of these faults, the other replicas commit the step, no replica loads invalid
-state, and the joining replica heals in the next step.
+The replicas run as threads of one process, with real HTTP state transfers and a real ring all-reduce. A fake
+lighthouse forms one quorum per step.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ FAULT_AT_BYTES = SEND_CHUNK_BYTES + (SEND_CHUNK_BYTES >> 1)
 """The fault is injected after this many bytes."""
 CHUNK_BYTES = 1 << 16
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
-"""SO_LINGER: closing sends a reset."""
+"""An ``SO_LINGER`` value that makes ``close`` send a TCP reset."""
 
 STEP_OPTIONS = StepOptions(
     min_replica_size=1,
@@ -55,7 +53,10 @@ Fault = Callable[["Proxy", bytes], bytes | None]
 
 
 class Proxy:
-    """A TCP proxy to a healing source. ``fault`` runs once and returns the bytes to forward, or None."""
+    """A TCP proxy in front of a healing source, which can reset, stall or corrupt a state transfer.
+
+    ``fault`` runs once, mid-transfer. It returns the bytes to forward, or None to stop forwarding.
+    """
 
     def __init__(self) -> None:
         self.fault: Fault | None = None
@@ -77,7 +78,7 @@ class Proxy:
         self._threads[-1].start()
 
     def _accept(self, source: tuple[str, int]) -> None:
-        with suppress(OSError):  # closed
+        with suppress(OSError):  # raised when the proxy is closed
             while True:
                 downstream, _ = self._listening.accept()
                 upstream = socket.create_connection(source)
@@ -174,6 +175,7 @@ class Outcome(NamedTuple):
     gradient: float
     """The averaged gradient. Each replica contributes 1."""
     source: int | None
+    """The index of the replica that this one healed from, or None if it did not heal."""
 
 
 class Replicas:
@@ -244,6 +246,7 @@ class Replicas:
 
 @pytest.fixture
 def make_job() -> Iterator[Callable[..., Replicas]]:
+    """Yield a factory that takes overrides of the step options, and each replica's initial step by name."""
     with ExitStack() as stack:
 
         def make(rules: dict[str, Any] | None = None, **steps: int) -> Replicas:
@@ -265,13 +268,17 @@ def make_job() -> Iterator[Callable[..., Replicas]]:
     ],
     ids=["cut off", "corrupted", "black hole"],
 )
-def test_a_failed_transfer_is_retried_from_another_source(
+def test_a_failed_state_transfer_is_retried_from_another_source_in_the_next_step(
     make_job: Callable[..., Replicas],
     caplog: pytest.LogCaptureFixture,
     fault: Fault,
     timeout: timedelta,
     expected: str,
 ) -> None:
+    """A proxy resets, corrupts or stalls the first transfer.
+
+    The healing replica loads none of that state, and the other replicas commit the step without it.
+    """
     job = make_job({"timeout": timeout}, a=5, b=5, c=0)
     job.proxies["a"].fault = fault
     outcomes = job.step("a", "b", "c")
@@ -297,7 +304,7 @@ def test_a_failed_transfer_is_retried_from_another_source(
     [(("a",), [0, 0]), (("a", "b"), [0, 1])],
     ids=["one source", "two sources"],
 )
-def test_two_replicas_heal_concurrently(
+def test_two_replicas_heal_in_the_same_step_from_different_sources_if_available(
     make_job: Callable[..., Replicas], sources: tuple[str, ...], healed_from: list[int]
 ) -> None:
     job = make_job(**dict.fromkeys(sources, 5), y=0, z=2)
@@ -323,12 +330,13 @@ SPARES = {"world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
         ),
     ],
 )
-def test_replicas_agree_on_the_participants_in_each_mode(
+def test_healing_and_spare_replicas_are_left_out_of_the_gradient_average_as_configured(
     make_job: Callable[..., Replicas], rules: dict[str, Any], ranks: list[int | None]
 ) -> None:
-    """The participants are the replicas whose gradients are averaged. The step options determine them.
+    """One of three replicas heals. All three must agree on the number of contributors and commit the step.
 
-    Each participant contributes a gradient of 1, so the average is 1. Every replica commits the step.
+    The healing replica contributes gradients only with ``use_async_quorum=False``. With
+    ``FIXED_WITH_SPARES``, only ``min_replica_size`` replicas contribute, and the rest are spares.
     """
     job = make_job(rules, a=5, b=5, c=0)
     outcomes = job.step("a", "b", "c")
@@ -341,7 +349,7 @@ def test_replicas_agree_on_the_participants_in_each_mode(
 
 
 @pytest.mark.parametrize("init_sync", [True, False])
-def test_replicas_adopt_the_same_initial_weights_only_with_init_sync(
+def test_replicas_with_different_initial_weights_are_synchronized_only_with_init_sync(
     make_job: Callable[..., Replicas], init_sync: bool
 ) -> None:
     job = make_job({"init_sync": init_sync, "min_replica_size": 3}, a=0, b=0, c=0)

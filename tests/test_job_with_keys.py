@@ -1,7 +1,7 @@
-"""A real job with authentication keys trains, recovers, and accepts commands only from an operator.
+"""Authentication keys, tested with real lighthouse and trainer processes.
 
-Trainers authenticate with member keys. An operator is a user whose key also permits commands, such as
-evicting or draining a replica.
+Trainers authenticate to the lighthouse with member keys. An operator is a user whose key also permits
+commands, such as evicting a replica.
 """
 
 from __future__ import annotations
@@ -43,10 +43,12 @@ def job(keys: Keys, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
 
 @pytest.fixture
 def duo(job: Job, keys: Keys) -> list[Trainer]:
+    """Return the job's two trainers, after starting any that is not running."""
     return job.ensure_training("a", "b", PROCGUARD_KEYS=str(keys.directory))
 
 
 def procguard(job: Job, *arguments: str, **environ: str) -> Result:
+    """Run the ``procguard`` command against the job's lighthouse."""
     environ = {"PROCGUARD_LIGHTHOUSE": job.address, **environ}
     return CliRunner().invoke(main, arguments, env=environ)
 
@@ -64,7 +66,9 @@ def test_no_key_secret_appears_in_logs_status_or_process_environments(
     assert not [secret for secret in secrets if secret in str(seen)]
 
 
-def test_a_job_with_keys_survives_kill_9(job: Job, duo: list[Trainer], keys: Keys) -> None:
+def test_a_job_with_keys_keeps_training_when_a_trainer_is_killed_and_replaced(
+    job: Job, duo: list[Trainer], keys: Keys
+) -> None:
     survivor, victim = duo
     victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, [survivor]) == {"killed by SIGKILL"}
@@ -114,7 +118,10 @@ def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys
     job.check()
 
 
-def test_an_operator_drains_a_replica_without_losing_a_step(job: Job, duo: list[Trainer], keys: Keys) -> None:
+def test_only_an_operator_can_drain_a_replica_and_its_peer_loses_no_step(
+    job: Job, duo: list[Trainer], keys: Keys
+) -> None:
+    """A drained replica finishes its step and exits gracefully, so its peer commits every step."""
     survivor, leaver = duo
     rejected = procguard(job, "drain", "b", PROCGUARD_KEYS=str(keys.path("a")))
     assert rejected.exit_code == 1
@@ -134,9 +141,13 @@ def test_an_operator_drains_a_replica_without_losing_a_step(job: Job, duo: list[
     job.check()
 
 
-def test_a_member_key_is_added_and_revoked_while_the_job_trains(
+def test_a_key_added_during_training_admits_a_replica_and_revoking_it_evicts_the_replica(
     job: Job, duo: list[Trainer], keys: Keys
 ) -> None:
+    """The other replicas are notified of the eviction and keep training.
+
+    Cleanup kills the evicted replica's monitor process, which would keep retrying with the revoked key.
+    """
     path = add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     joiner = job.start("c", PROCGUARD_KEYS=str(path))
     job.await_training(*duo, joiner)
@@ -147,21 +158,21 @@ def test_a_member_key_is_added_and_revoked_while_the_job_trains(
     job.await_training(*duo)
     assert job.members()["c"].state is MemberState.FAILED
     joiner.close()
-    for pid in joiner.last[
-        "listeners"
-    ]:  # a listener would keep retrying its exit report with the revoked key
+    for pid in joiner.last["listeners"]:
         os.kill(pid, signal.SIGKILL)
 
 
-def test_status_without_a_key_names_the_variable_to_set(job: Job) -> None:
+def test_the_status_command_fails_without_a_key_and_suggests_setting_procguard_keys(job: Job) -> None:
     shown = procguard(job, "status", "--timeout=0.2")
     assert shown.exit_code == 1
     assert "set PROCGUARD_KEYS" in shown.stderr
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-def test_keys_on_only_one_side_give_a_clear_error(keys: Keys, tmp_path: Path, has_key: bool) -> None:
-    """Either the trainer or the lighthouse has keys, but not both. The error names ``PROCGUARD_KEYS``."""
+def test_a_trainer_cannot_connect_if_only_it_or_only_the_lighthouse_has_keys(
+    keys: Keys, tmp_path: Path, has_key: bool
+) -> None:
+    """The trainer exits with an error that advises setting or unsetting ``PROCGUARD_KEYS``."""
     flags = [] if has_key else [f"--keys={keys.directory}"]
     environ = {"PROCGUARD_KEYS": str(keys.directory)} if has_key else {}
     with Lighthouse("--port=0", f"--state-dir={tmp_path}", *flags).listening() as lighthouse:
@@ -180,7 +191,8 @@ def test_keys_on_only_one_side_give_a_clear_error(keys: Keys, tmp_path: Path, ha
         lighthouse.error_line("PROCGUARD_KEYS")
 
 
-def test_a_lighthouse_on_all_interfaces_requires_keys_or_the_insecure_flag(keys: Keys) -> None:
+def test_a_lighthouse_does_not_start_on_0_0_0_0_without_keys_or_the_insecure_flag(keys: Keys) -> None:
+    """It also does not start if its key directory lacks ``lighthouse.key``."""
     with Running("procguard.lighthouse.cli", "--port=0", "--bind=0.0.0.0") as lighthouse:
         assert lighthouse.exit_code() == 2
         errors = lighthouse.rest_of_errors()
@@ -192,7 +204,7 @@ def test_a_lighthouse_on_all_interfaces_requires_keys_or_the_insecure_flag(keys:
         assert "has no lighthouse.key" in lighthouse.rest_of_errors()
 
 
-def test_ranks_of_a_group_train_with_their_member_key(job: Job, keys: Keys) -> None:
+def test_both_ranks_of_a_replica_group_commit_steps_with_a_shared_member_key(job: Job, keys: Keys) -> None:
     run = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "WORLD_SIZE": "2", "PROCGUARD_JOB_ID": "group"}
     ranks = [job.start("b", PROCGUARD_KEYS=str(keys.directory), RANK=str(rank), **run) for rank in range(2)]
     job.until(

@@ -1,8 +1,9 @@
-"""The protocol between the lighthouse and trainers, with and without faults, in virtual time.
+"""The protocol between the lighthouse and its trainers, on a simulated network with a simulated clock.
 
-- A listener is a trainer's monitor process. It sends heartbeats, reports the trainer's exit, and passes
-  notifications about failed peers to the trainer.
-- An incarnation is one membership of a replica. A replica that rejoins after an eviction gets a new one.
+- A listener is a trainer's monitor process. It sends heartbeats to the lighthouse, reports the trainer's
+  exit, and forwards notifications about failed peers to the trainer.
+- An incarnation is the ID that a replica receives when it joins. A replica that rejoins after an eviction
+  receives a new one.
 - A departure is a graceful exit, as opposed to a failure.
 """
 
@@ -35,6 +36,7 @@ NAMES = ("a", "b", "c")
 
 @pytest.fixture
 def cluster() -> VirtualCluster:
+    """Return a cluster with no trainers."""
     return VirtualCluster()
 
 
@@ -68,7 +70,7 @@ def test_trainers_join_form_a_quorum_and_send_heartbeats(trio: VirtualCluster) -
     assert all(trainer.wire.reconnects == 0 for trainer in trio.trainers.values())
 
 
-def test_a_withdrawn_request_does_not_count_toward_a_quorum() -> None:
+def test_a_withdrawn_quorum_request_does_not_count_toward_min_replicas() -> None:
     cluster = VirtualCluster(min_replicas=2)
     cluster.add("a", "b")
     cluster["a"].ask()
@@ -81,7 +83,9 @@ def test_a_withdrawn_request_does_not_count_toward_a_quorum() -> None:
     cluster.await_quorum("a", "b")
 
 
-def test_the_quorum_id_is_stable_across_steps(trio: VirtualCluster) -> None:
+def test_the_quorum_id_stays_the_same_across_steps_while_the_members_do_not_change(
+    trio: VirtualCluster,
+) -> None:
     first = trio["a"].installed
     for _ in range(5):
         for name in NAMES:
@@ -94,7 +98,9 @@ def test_the_quorum_id_is_stable_across_steps(trio: VirtualCluster) -> None:
     assert trio.member("a").step == 5
 
 
-def test_a_new_replica_that_has_not_requested_a_quorum_does_not_block_one(trio: VirtualCluster) -> None:
+def test_a_new_replica_does_not_delay_the_quorum_and_is_included_once_it_requests_one(
+    trio: VirtualCluster,
+) -> None:
     trio.add("d")
     trio.quorum(*NAMES)
     trio["d"].ask()
@@ -103,7 +109,7 @@ def test_a_new_replica_that_has_not_requested_a_quorum_does_not_block_one(trio: 
     trio.quorum(*NAMES, among=(*NAMES, "d"))
 
 
-def test_a_quorum_request_waits_for_min_replicas() -> None:
+def test_no_quorum_forms_until_min_replicas_have_requested_one() -> None:
     cluster = VirtualCluster(min_replicas=2)
     cluster.add("a")
     cluster["a"].ask()
@@ -115,8 +121,10 @@ def test_a_quorum_request_waits_for_min_replicas() -> None:
     cluster.await_quorum("a", "b")
 
 
-def test_a_replica_that_misses_the_join_timeout_is_left_out_and_can_rejoin(trio: VirtualCluster) -> None:
-    """Its peers form a quorum without it, and its collective is aborted."""
+def test_a_replica_that_requests_a_quorum_too_late_is_left_out_but_joins_the_next_one(
+    trio: VirtualCluster,
+) -> None:
+    """After the join timeout, its peers form a quorum without it, and its collective is aborted."""
     trio["a"].ask()
     trio["b"].ask()
     trio.advance(SETTINGS.join_timeout_s - 1)
@@ -129,9 +137,10 @@ def test_a_replica_that_misses_the_join_timeout_is_left_out_and_can_rejoin(trio:
     trio.assert_no_failures()
 
 
-def test_without_proactive_recovery_a_listener_stays_connected_but_does_not_notify_its_trainer(
+def test_with_proactive_recovery_disabled_a_trainer_is_not_notified_of_a_peer_crash(
     cluster: VirtualCluster,
 ) -> None:
+    """The lighthouse still detects the crash, and the survivor's listener stays connected."""
     cluster.add("a", "b", proactive=False)
     cluster.quorum("a", "b")
     cluster["b"].crash()
@@ -168,7 +177,10 @@ def test_a_failure_notification_includes_the_uncaught_exception(trio: VirtualClu
     )
 
 
-def test_a_lost_host_is_reported_after_the_disconnect_grace(trio: VirtualCluster) -> None:
+def test_a_host_failure_is_reported_to_peers_only_after_the_disconnect_grace_period(
+    trio: VirtualCluster,
+) -> None:
+    """The trainer and its listener die together, so the lighthouse sees only their connections close."""
     trio["c"].lose_host()
     trio.advance(0.29)
     assert trio["a"].notifications == []
@@ -176,7 +188,9 @@ def test_a_lost_host_is_reported_after_the_disconnect_grace(trio: VirtualCluster
     assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.CONNECTION_LOST
 
 
-def test_a_silent_connection_is_reported_after_the_heartbeat_timeout(trio: VirtualCluster) -> None:
+def test_a_trainer_whose_heartbeats_are_dropped_is_reported_after_the_heartbeat_timeout(
+    trio: VirtualCluster,
+) -> None:
     listener = trio["c"].listener
     assert listener is not None
     listener.wire.is_blackholed = True
@@ -193,8 +207,10 @@ def test_a_crash_unblocks_peers_that_wait_for_a_quorum(trio: VirtualCluster) -> 
     trio.await_quorum("a", "b")
 
 
-def test_a_notification_may_arrive_before_the_quorum_reply(trio: VirtualCluster) -> None:
-    """Replica a is notified of c's crash before it receives the quorum that contains c."""
+def test_a_trainer_discards_a_late_quorum_reply_that_includes_a_peer_known_to_have_crashed(
+    trio: VirtualCluster,
+) -> None:
+    """The crash notification arrives before the reply. The survivors then form a new quorum."""
     trio["a"].wire.dropped_types = (QuorumFormed,)
     for name in NAMES:
         trio[name].ask()
@@ -219,7 +235,9 @@ def test_a_replacement_reuses_the_replica_id_with_a_new_incarnation(trio: Virtua
     only_notification(trio, "c", "a", "b")
 
 
-def test_a_replica_id_in_use_becomes_available_when_its_holder_exits(trio: VirtualCluster) -> None:
+def test_a_second_trainer_with_the_same_replica_id_is_rejected_until_the_first_one_crashes(
+    trio: VirtualCluster,
+) -> None:
     holder = trio["c"]
     twin = Trainer(trio, "c")
     trio.trainers["twin"] = twin
@@ -260,7 +278,9 @@ def test_a_departure_after_finishing_the_step_aborts_no_collective(trio: Virtual
     assert trio["a"].pg.aborted == []
 
 
-def test_a_departure_mid_step_aborts_the_step_after_the_grace_period(trio: VirtualCluster) -> None:
+def test_a_departure_mid_step_aborts_the_collective_of_a_peer_only_after_a_grace_period(
+    trio: VirtualCluster,
+) -> None:
     trio["c"].leave()
     trio.advance(0.29)
     assert trio["a"].pg.aborted == []
@@ -299,11 +319,10 @@ def test_a_briefly_suspended_trainer_is_not_evicted(trio: VirtualCluster) -> Non
     trio.quorum(*NAMES)
 
 
-def test_an_evicted_trainer_gets_a_new_incarnation_from_a_restarted_lighthouse(trio: VirtualCluster) -> None:
-    """The evicted trainer's listener has stopped sending heartbeats for the old incarnation.
-
-    If the restarted lighthouse accepted that incarnation, it would have a member without heartbeats.
-    """
+def test_an_evicted_trainer_rejoins_with_a_new_incarnation_after_a_lighthouse_restart(
+    trio: VirtualCluster,
+) -> None:
+    """The restarted lighthouse must not reuse the old incarnation, which no longer sends heartbeats."""
     first = trio["c"].incarnation
     trio["c"].suspend()
     trio.advance(1.3)
@@ -337,7 +356,9 @@ def with_progress_timeout(*names: str) -> VirtualCluster:
 
 @pytest.mark.parametrize("holds_gil", [False, True], ids=["spins", "holds the GIL"])
 @pytest.mark.parametrize("names", [("a", "b"), NAMES], ids=["two replicas", "three replicas"])
-def test_a_stalled_trainer_is_evicted_and_can_rejoin(names: tuple[str, ...], holds_gil: bool) -> None:
+def test_a_trainer_that_makes_no_progress_is_evicted_after_the_timeout_and_can_rejoin(
+    names: tuple[str, ...], holds_gil: bool
+) -> None:
     cluster = with_progress_timeout(*names)
     *survivors, victim = names
     stalled = cluster[victim]
@@ -374,7 +395,11 @@ def test_a_stalled_trainer_is_evicted_and_can_rejoin(names: tuple[str, ...], hol
     assert stalled.notifications == []
 
 
-def test_a_waiting_or_paused_trainer_does_not_hit_the_progress_timeout() -> None:
+def test_a_trainer_that_waits_for_peers_or_is_paused_is_not_evicted_for_lack_of_progress() -> None:
+    """The progress timeout does not apply in a collective, healing, a quorum request or an explicit pause.
+
+    It applies again once the paused trainer resumes computing.
+    """
     cluster = with_progress_timeout(*NAMES)
     cluster.add("d", progress_timeout_s=PROGRESS_TIMEOUT_S)
     for name, phase in zip(NAMES, (Phase.COLLECTIVE, Phase.HEAL, Phase.PAUSED), strict=True):
@@ -397,7 +422,7 @@ def test_progress_reports_keep_a_long_step_from_timing_out() -> None:
     cluster.assert_no_failures()
 
 
-def test_a_lighthouse_restart_delays_the_progress_timeout_but_does_not_disable_it() -> None:
+def test_a_stalled_trainer_is_evicted_one_full_progress_timeout_after_a_lighthouse_restart() -> None:
     cluster = with_progress_timeout(*NAMES)
     cluster["a"].enter_phase(Phase.COLLECTIVE)
     cluster["b"].enter_phase(Phase.COLLECTIVE)
@@ -410,7 +435,7 @@ def test_a_lighthouse_restart_delays_the_progress_timeout_but_does_not_disable_i
     cluster.quorum("a", "b")
 
 
-def test_a_lighthouse_hang_does_not_count_toward_the_progress_timeout() -> None:
+def test_no_trainer_is_evicted_for_lack_of_progress_while_the_lighthouse_itself_hangs() -> None:
     cluster = with_progress_timeout(*NAMES)
     cluster.hang_lighthouse(2 * PROGRESS_TIMEOUT_S)
     for name in NAMES:
@@ -422,8 +447,10 @@ def test_a_lighthouse_hang_does_not_count_toward_the_progress_timeout() -> None:
 # --- Multiple jobs ---
 
 
-def test_jobs_with_the_same_replica_ids_are_isolated(trio: VirtualCluster) -> None:
-    """The jobs stay isolated even if one job ID is a prefix of the other."""
+def test_a_crash_in_one_job_does_not_affect_another_job_with_the_same_replica_ids(
+    trio: VirtualCluster,
+) -> None:
+    """The two jobs share a lighthouse, and one job ID is a prefix of the other."""
     theirs = ("train2:a", "train2:b")
     trio.add(*theirs, min_replicas=2)
     trio.quorum(*theirs)
@@ -455,7 +482,9 @@ def test_jobs_with_the_same_replica_ids_are_isolated(trio: VirtualCluster) -> No
     trio.quorum("b", "c")
 
 
-def test_a_restarted_lighthouse_keeps_jobs_apart(trio: VirtualCluster) -> None:
+def test_two_jobs_keep_separate_quorums_and_notifications_after_a_lighthouse_restart(
+    trio: VirtualCluster,
+) -> None:
     theirs = ("train2:a", "train2:b", "train2:c")
     trio.add(*theirs)
     trio.quorum(*theirs)
@@ -474,8 +503,10 @@ def test_a_restarted_lighthouse_keeps_jobs_apart(trio: VirtualCluster) -> None:
 # --- Message loss ---
 
 
-def test_a_lost_notification_is_recovered_at_the_next_beacon(trio: VirtualCluster) -> None:
-    """A beacon is a periodic message from the lighthouse that lets a trainer detect missed notifications."""
+def test_a_lost_failure_notification_is_delivered_after_the_next_periodic_broadcast(
+    trio: VirtualCluster,
+) -> None:
+    """The lighthouse periodically broadcasts its latest sequence number, so a listener can detect a gap."""
     listener = trio["a"].listener
     assert listener is not None
     listener.wire.dropped_types = (NoticeBatch,)
@@ -488,7 +519,9 @@ def test_a_lost_notification_is_recovered_at_the_next_beacon(trio: VirtualCluste
     only_notification(trio, "c", "a", "b")
 
 
-def test_a_lost_notification_is_recovered_when_a_later_one_arrives(trio: VirtualCluster) -> None:
+def test_a_lost_failure_notification_is_delivered_when_a_later_one_reveals_the_gap(
+    trio: VirtualCluster,
+) -> None:
     trio.add("d")
     listener = trio["a"].listener
     assert listener is not None
@@ -518,19 +551,21 @@ def test_a_quorum_reply_lost_in_a_disconnect_is_requested_again(trio: VirtualClu
     trio.settle()
     trio["a"].ask()
     assert trio.service is not None
-    trio.service.run_once()  # the reply is now in flight
+    trio.service.run_once()  # the lighthouse has now sent the quorum reply, which has not arrived yet
     trio.network.cut(trio["a"].wire.end)
     trio.network.mend(trio["a"].wire.end)
     trio.await_quorum(*NAMES)
 
 
-def test_a_silently_broken_connection_is_reopened(trio: VirtualCluster) -> None:
+def test_a_trainer_reconnects_and_gets_its_quorum_if_its_connection_silently_drops_messages(
+    trio: VirtualCluster,
+) -> None:
     trio["a"].wire.is_blackholed = True
     trio.quorum(*NAMES)
     assert trio["a"].wire.reconnects == 1
 
 
-def test_a_brief_disconnect_causes_no_failure(trio: VirtualCluster) -> None:
+def test_a_brief_disconnect_from_the_lighthouse_evicts_no_trainer(trio: VirtualCluster) -> None:
     for _ in range(5):
         for wire in trio.wires():
             trio.network.cut(wire.end)
@@ -544,7 +579,10 @@ def test_a_brief_disconnect_causes_no_failure(trio: VirtualCluster) -> None:
 
 
 @pytest.mark.parametrize("connection", [0, 1], ids=["trainer", "listener"])
-def test_a_crash_is_reported_despite_a_brief_disconnect(trio: VirtualCluster, connection: int) -> None:
+def test_a_trainer_that_is_briefly_disconnected_during_a_peer_crash_is_still_notified(
+    trio: VirtualCluster, connection: int
+) -> None:
+    """Either the trainer's own connection to the lighthouse is interrupted, or its listener's."""
     line = list(trio.wires())[connection].end
     trio.network.cut(line)
     trio["c"].crash()
@@ -556,7 +594,9 @@ def test_a_crash_is_reported_despite_a_brief_disconnect(trio: VirtualCluster, co
     only_notification(trio, "c", "a", "b")
 
 
-def test_a_trainer_rejoins_after_a_long_partition(trio: VirtualCluster) -> None:
+def test_a_trainer_is_evicted_during_a_long_network_partition_and_rejoins_afterward(
+    trio: VirtualCluster,
+) -> None:
     first = trio["c"].incarnation
     assert trio["c"].listener is not None
     ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
@@ -614,6 +654,10 @@ def test_a_new_listener_delivers_the_notifications_that_the_old_one_missed(trio:
 def test_a_lighthouse_restart_evicts_no_member_and_a_new_quorum_forms(
     trio: VirtualCluster, epoch: int | None
 ) -> None:
+    """The lighthouse restarts with its saved state, or without it and with a higher or lower ``epoch``.
+
+    The epoch is a counter that identifies each start of the lighthouse.
+    """
     incarnations = [trio[name].incarnation for name in NAMES]
     before = trio["a"].installed
     trio.restart_lighthouse(epoch)
@@ -666,8 +710,11 @@ def test_a_host_lost_during_a_lighthouse_outage_is_eventually_evicted(trio: Virt
     trio.await_quorum("a", "b")
 
 
-def test_peers_accept_an_evicted_incarnation_that_a_new_lighthouse_readmits(trio: VirtualCluster) -> None:
-    """Replica c was partitioned and never learned of its eviction, so the new lighthouse accepts it."""
+def test_peers_accept_an_evicted_trainer_that_a_restarted_lighthouse_readmits(trio: VirtualCluster) -> None:
+    """The trainer is evicted during a network partition, does not learn of it, and keeps its incarnation.
+
+    Its peers form a quorum with it again, and still abort their collective when it later crashes.
+    """
     assert trio["c"].listener is not None
     ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
     for end in ends:
@@ -686,12 +733,14 @@ def test_peers_accept_an_evicted_incarnation_that_a_new_lighthouse_readmits(trio
 
 
 @pytest.mark.parametrize("connection", [0, 1], ids=["trainer", "listener"])
-def test_an_epoch_seen_by_only_one_connection_excludes_no_member(
+def test_a_quorum_forms_after_only_one_member_saw_a_lighthouse_with_a_higher_epoch(
     trio: VirtualCluster, connection: int
 ) -> None:
-    """A lighthouse with a high epoch (start counter) runs briefly, and only one connection reaches it.
+    """The epoch is a counter that identifies each start of the lighthouse.
 
-    The next lighthouse starts with a lower epoch. All members must still be able to join its quorum.
+    A lighthouse with a high epoch runs briefly, and only one trainer or its listener connects to it. The next
+    lighthouse starts with a lower epoch. It must increase its epoch and form a quorum of all members,
+    evicting none.
     """
     for other in set(trio.wires()) - {list(trio.wires())[connection]}:
         trio.network.cut(other.end)
@@ -739,15 +788,13 @@ def test_repeated_lighthouse_restarts_evict_no_member(trio: VirtualCluster) -> N
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_harmless_faults_cause_no_failure_notification(seed: int) -> None:
-    """All trainers survive disconnects, lost frames and restarts, and every step gets a quorum.
-
-    The test ID contains the seed that reproduces a failure.
-    """
+def test_random_transient_faults_cause_no_failure_notification_and_every_quorum_forms(seed: int) -> None:
+    """The faults are brief disconnects, dropped messages, and restarts of listeners and of the lighthouse."""
     rng = random.Random(seed)
     cluster = VirtualCluster()
     cluster.add(*NAMES)
-    epochs = rng.sample(range(EPOCH - 900, EPOCH + 900), 400)  # a distinct epoch for each lighthouse
+    # A distinct start counter for each lighthouse restart
+    epochs = rng.sample(range(EPOCH - 900, EPOCH + 900), 400)
     for _ in range(12):
         for name in rng.sample(NAMES, 3):
             cluster[name].ask()
@@ -762,6 +809,10 @@ def test_harmless_faults_cause_no_failure_notification(seed: int) -> None:
 
 
 def disturb(cluster: VirtualCluster, rng: random.Random, epochs: list[int]) -> None:
+    """Inject one random transient fault, which must not cause an eviction.
+
+    Only a trainer's own connection is blackholed, because its listener's connection carries the heartbeats.
+    """
     wires = list(cluster.wires())
     fault = rng.randrange(5)
     if fault == 0:
@@ -772,9 +823,7 @@ def disturb(cluster: VirtualCluster, rng: random.Random, epochs: list[int]) -> N
             cluster.network.mend(wire.end)
         cluster.advance(0.1)  # let one heartbeat through before the next fault
     elif fault == 1:
-        wires[
-            2 * rng.randrange(3)
-        ].is_blackholed = True  # a trainer's connection, which carries no heartbeats
+        wires[2 * rng.randrange(3)].is_blackholed = True
     elif fault == 2:
         cluster[rng.choice(NAMES)].start_listener()
     elif fault == 3:
@@ -791,11 +840,8 @@ def disturb(cluster: VirtualCluster, rng: random.Random, epochs: list[int]) -> N
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_each_exit_is_reported_once_and_the_survivors_continue(seed: int) -> None:
-    """Mix crashes, departures and replacements with harmless faults. Survivors get only true notifications.
-
-    The test ID contains the seed that reproduces a failure.
-    """
+def test_random_crashes_and_departures_are_each_reported_to_the_survivors_exactly_once(seed: int) -> None:
+    """Trainers exit and are replaced amid transient network faults. No live trainer is reported as failed."""
     rng = random.Random(seed)
     cluster = VirtualCluster()
     cluster.add(*NAMES)
@@ -830,7 +876,7 @@ def notified_incarnations(trainer: Trainer) -> list[tuple[str, Incarnation]]:
 
 
 def disturb_harmlessly_for(cluster: VirtualCluster, rng: random.Random, victim: str) -> None:
-    """Inject a harmless fault into the victim's peers, possibly before the lighthouse learns of the exit."""
+    """Inject a transient fault into the victim's peers, possibly before the lighthouse learns of the exit."""
     bystanders = [name for name in cluster.trainers if name != victim]
     fault = rng.randrange(3)
     if fault == 0:

@@ -23,7 +23,7 @@ def test_unmarked(): pytest.importorskip("a_missing_package")
 
 
 @pytest.mark.parametrize("pattern", INTEGRATIONS)
-def test_each_integration_pattern_matches_a_file(pattern):
+def test_each_pattern_that_selects_integration_tests_matches_an_existing_file(pattern):
     assert list(REPOSITORY.glob(pattern.partition("::")[0]))
 
 
@@ -35,9 +35,10 @@ def test_each_integration_pattern_matches_a_file(pattern):
         ([], "2 passed, 1 skipped"),
     ],
 )
-def test_part_option_selects_tests_and_fails_a_test_that_lacks_a_package(
+def test_the_part_option_selects_tests_and_turns_a_missing_package_skip_into_a_failure(
     tmp_path, monkeypatch, options, summary
 ):
+    """Run pytest on a small sample suite with the given options, and check its summary line."""
     (tmp_path / "test_suite.py").write_text(SUITE)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     command = [

@@ -1,10 +1,7 @@
-"""Faults and bad input on real processes: healthy trainers continue, and only failed ones are reported.
+"""Fault injection and invalid input, with real lighthouse and trainer processes.
 
-Most tests share one job of three trainers. They must leave all three running, with equal weights and no stray
-processes. Each test first restores the job, so that one failing test does not break the rest.
-
-A listener is the monitor process that sends a trainer's heartbeats and reports its exit. An incarnation is
-one membership of a replica, from joining the job until failing or leaving.
+A failure is "reported" when the lighthouse notifies the surviving trainers of it. A listener is the monitor
+process that sends a trainer's heartbeats and reports its exit to the lighthouse.
 """
 
 from __future__ import annotations
@@ -87,6 +84,10 @@ def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedJob]:
 
 @pytest.fixture
 def job(shared_job: SharedJob) -> Iterator[Job]:
+    """Yield the shared job of three trainers, restored so that one failing test does not break the rest.
+
+    After the test, the three trainers must train together, with equal weights and no stray processes.
+    """
     job = shared_job.restored_job()
     yield job
     job.kill_all_except(*REPLICAS)
@@ -96,6 +97,7 @@ def job(shared_job: SharedJob) -> Iterator[Job]:
 
 @pytest.fixture
 def trio(job: Job) -> list[Trainer]:
+    """Return the three trainers of the shared job."""
     return job.ensure_training(*REPLICAS)
 
 
@@ -127,18 +129,20 @@ EXITS = {
 }
 
 
-def test_each_kind_of_exit_is_reported_with_its_cause(job: Job, trio: list[Trainer]) -> None:
+def test_each_kind_of_trainer_exit_is_reported_to_the_survivors_with_its_cause(
+    job: Job, trio: list[Trainer]
+) -> None:
     victim_ids = [f"victim-{number}" for number in range(len(EXITS))]
     victims = job.ensure_training(*REPLICAS, *victim_ids)[len(trio) :]
     for victim, (code, cause) in zip(victims, EXITS.items(), strict=True):
         victim.fail_with(code)
         assert job.await_notifications(victim, trio) == {cause}, code
     job.await_training(*trio)
-    victims[-1].close()  # still running after exec
+    victims[-1].close()  # the trainer that called exec() is still running
 
 
-def test_ctrl_c_is_reported_as_a_departure(job: Job, trio: list[Trainer]) -> None:
-    """A departure is a graceful exit, as opposed to a failure."""
+def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(job: Job, trio: list[Trainer]) -> None:
+    """The listener ignores SIGINT and other job-wide signals, so it survives to report the trainer's exit."""
     *survivors, victim = trio
     (listener,) = victim.last["listeners"]
     for number in SENT_TO_ALL:
@@ -149,7 +153,9 @@ def test_ctrl_c_is_reported_as_a_departure(job: Job, trio: list[Trainer]) -> Non
     job.await_training(*survivors)
 
 
-def test_all_trainers_are_killed_at_once_and_replaced(job: Job, trio: list[Trainer]) -> None:
+def test_replacement_trainers_train_together_after_all_trainers_are_killed(
+    job: Job, trio: list[Trainer]
+) -> None:
     for victim in trio:
         victim.inject_signal(signal.SIGKILL)
     replacements = [job.start(victim.replica_id) for victim in trio]
@@ -178,7 +184,8 @@ def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
     victim.exit_code()
     job.start_lighthouse()
     causes = {"killed by SIGKILL", "did not come back after the lighthouse restarted"}
-    # The victim's listener retries its exit report for ten seconds.
+    # The cause is SIGKILL only if the lighthouse restarts within the ten seconds for which the killed
+    # trainer's listener keeps trying to report the exit.
     assert job.await_notifications(victim, survivors) <= causes
     job.await_training(*survivors)
 
@@ -193,7 +200,9 @@ def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(job: Job,
     job.await_training(*survivors, replacement)
 
 
-def test_trainers_survive_a_long_lighthouse_suspension(job: Job, trio: list[Trainer]) -> None:
+def test_trainers_are_not_evicted_when_the_lighthouse_is_suspended_and_later_resumed(
+    job: Job, trio: list[Trainer]
+) -> None:
     before = [trainer.incarnation for trainer in trio]
     lines = [trainer.log.count("No response from the lighthouse for") for trainer in trio]
     job.lighthouse.send(signal.SIGSTOP)
@@ -254,7 +263,9 @@ def test_a_trainer_killed_together_with_its_listener_is_reported(job: Job, trio:
 
 
 @pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGTSTP], ids=["SIGSTOP", "Ctrl-Z"])
-def test_a_suspended_trainer_rejoins(job: Job, trio: list[Trainer], number: signal.Signals) -> None:
+def test_a_suspended_trainer_is_reported_as_failed_and_rejoins_when_resumed(
+    job: Job, trio: list[Trainer], number: signal.Signals
+) -> None:
     *survivors, victim = trio
     victim.inject_signal(number)
     assert job.await_notifications(victim, survivors) == {"process stopped (SIGSTOP)"}
@@ -266,7 +277,7 @@ def test_a_suspended_trainer_rejoins(job: Job, trio: list[Trainer], number: sign
     assert len(victim.events_of("healed")) > healed
 
 
-def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(tmp_path: Path) -> None:
+def test_a_trainer_suspended_for_less_than_the_heartbeat_timeout_is_not_evicted(tmp_path: Path) -> None:
     with Job(tmp_path, *("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")) as job:
         both = job.ensure_training("0", "1")
         before = [trainer.incarnation for trainer in both]
@@ -284,7 +295,10 @@ def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(tmp_pa
 
 
 @pytest.mark.parametrize("code", ["spin()", "hold_the_gil()"])
-def test_a_stalled_trainer_fails_and_rejoins_when_it_resumes(tmp_path: Path, code: str) -> None:
+def test_a_trainer_that_hangs_past_the_progress_timeout_is_evicted_and_rejoins_when_it_resumes(
+    tmp_path: Path, code: str
+) -> None:
+    """The trainer hangs in a busy loop or while holding the GIL."""
     with Job(tmp_path) as job:
         both = survivor, victim = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         victim.faulted_incarnations.append(victim.incarnation)
@@ -305,7 +319,10 @@ def test_a_stalled_trainer_fails_and_rejoins_when_it_resumes(tmp_path: Path, cod
     ["spin(manager.report_progress)", "with manager.pause_progress('an evaluation'): spin()"],
     ids=["report_progress", "pause_progress"],
 )
-def test_a_long_step_that_reports_progress_or_a_pause_is_not_a_failure(tmp_path: Path, code: str) -> None:
+def test_a_step_may_exceed_the_progress_timeout_if_it_reports_progress_or_pauses_the_timeout(
+    tmp_path: Path, code: str
+) -> None:
+    """The step calls ``Manager.report_progress`` or runs inside ``Manager.pause_progress``."""
     with Job(tmp_path) as job:
         both = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         before = [trainer.incarnation for trainer in both]
@@ -325,7 +342,10 @@ BALLAST = {"BALLAST_BYTES": str(3 << 24)}
 
 
 def pause_mid_transfer(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
-    """Return three trainers, the healing source among them, and a joining trainer paused mid-transfer."""
+    """Start a fourth trainer, and pause the state transfer that heals it.
+
+    Return the three original trainers, the one among them that sends the state, and the new trainer.
+    """
     trio = job.ensure_training(*REPLICAS, **BALLAST)
     for trainer in trio:
         trainer.run_code(f"pause_first_transfer({str(mark)!r})")
@@ -343,7 +363,10 @@ def pause_mid_transfer(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Tr
     [(signal.SIGKILL, "killed by SIGKILL"), (signal.SIGSTOP, "process stopped (SIGSTOP)")],
     ids=["SIGKILL", "SIGSTOP"],
 )
-def test_healing_survives_a_source_failure(tmp_path: Path, number: signal.Signals, cause: str) -> None:
+def test_a_joining_trainer_heals_from_another_peer_if_its_source_fails_mid_transfer(
+    tmp_path: Path, number: signal.Signals, cause: str
+) -> None:
+    """The source, which is the peer that sends the training state, is killed or suspended."""
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
         trio, source, joiner = pause_mid_transfer(job, mark)
@@ -359,7 +382,9 @@ def test_healing_survives_a_source_failure(tmp_path: Path, number: signal.Signal
         job.check()
 
 
-def test_peers_continue_when_a_healing_replica_is_killed(tmp_path: Path) -> None:
+def test_peers_keep_training_when_a_joining_trainer_is_killed_during_its_state_transfer(
+    tmp_path: Path,
+) -> None:
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
         trio, _, joiner = pause_mid_transfer(job, mark)
@@ -375,7 +400,7 @@ def test_peers_continue_when_a_healing_replica_is_killed(tmp_path: Path) -> None
 # --- Multiple jobs ---
 
 
-def test_jobs_with_the_same_replica_ids_are_isolated(tmp_path: Path) -> None:
+def test_killing_a_trainer_does_not_affect_another_job_with_the_same_replica_ids(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
         ours = job.ensure_training("0", "1", PROCGUARD_JOB_ID="train")
         theirs = survivor, victim = job.ensure_training("0", "1", PROCGUARD_JOB_ID="train2")
@@ -401,7 +426,10 @@ def test_jobs_with_the_same_replica_ids_are_isolated(tmp_path: Path) -> None:
 # --- Child processes ---
 
 
-def test_the_exit_of_a_forked_data_loader_is_not_a_failure(job: Job, trio: list[Trainer]) -> None:
+def test_the_exit_of_a_forked_data_loader_worker_is_not_reported_as_a_trainer_failure(
+    job: Job, trio: list[Trainer]
+) -> None:
+    """The worker also gets a ``UsageError`` when it tries to use the Manager that it inherited."""
     before = [trainer.incarnation for trainer in trio]
     parent = trio[-1]
     parent.run_code("emit('reaped', status=os.waitpid(fork(manager, keep_running=False), 0)[1])")
@@ -413,7 +441,9 @@ def test_the_exit_of_a_forked_data_loader_is_not_a_failure(job: Job, trio: list[
     assert [trainer.incarnation for trainer in trio] == before
 
 
-def test_surviving_children_do_not_hide_a_trainer_crash(job: Job, trio: list[Trainer]) -> None:
+def test_a_killed_trainer_is_reported_even_though_its_child_processes_keep_running(
+    job: Job, trio: list[Trainer]
+) -> None:
     *survivors, victim = trio
     earlier = len(victim.events_of("child"))
     victim.run_code("fork(manager, keep_running=True)")
@@ -439,7 +469,9 @@ def test_surviving_children_do_not_hide_a_trainer_crash(job: Job, trio: list[Tra
 # --- Without proactive recovery ---
 
 
-def test_without_proactive_recovery_peers_survive_a_kill_without_a_notification(job: Job) -> None:
+def test_with_proactive_recovery_disabled_survivors_of_a_kill_keep_training_without_being_notified(
+    job: Job,
+) -> None:
     threaded = {"PROCGUARD_PROACTIVE_RECOVERY": "0", "PROCGUARD_JOB_ID": "threaded"}
     *survivors, victim = job.ensure_training("t0", "t1", "t2", **threaded)
     assert not any(trainer.last["listeners"] for trainer in (*survivors, victim))
@@ -464,7 +496,10 @@ def http_server() -> Iterator[int]:
         thread.join()
 
 
-def test_invalid_settings_raise_one_clear_error(job: Job, trio: list[Trainer]) -> None:
+def test_a_misconfigured_trainer_exits_with_a_single_error_that_names_the_problem(
+    job: Job, trio: list[Trainer]
+) -> None:
+    """The cases are an invalid boolean, a missing or wrong lighthouse address, and a duplicate replica ID."""
     holder = trio[0]
     with http_server() as http, closed_port() as closed:
         cases = [
@@ -550,7 +585,9 @@ FRAMES = {
 }
 
 
-def test_invalid_traffic_on_both_ports_does_not_affect_training(job: Job, trio: list[Trainer]) -> None:
+def test_invalid_traffic_sent_to_the_lighthouse_ports_does_not_affect_training(
+    job: Job, trio: list[Trainer]
+) -> None:
     before = [trainer.incarnation for trainer in trio]
     steps = [len(trainer.events_of("step", committed=False)) for trainer in trio]
     with ExitStack() as noise:
@@ -572,7 +609,7 @@ def test_invalid_traffic_on_both_ports_does_not_affect_training(job: Job, trio: 
     assert [len(trainer.events_of("step", committed=False)) for trainer in trio] == steps
 
 
-def test_a_failed_incarnation_is_not_brought_back_by_its_heartbeats(job: Job) -> None:
+def test_a_late_heartbeat_or_reconnect_does_not_revive_a_replica_that_was_marked_as_failed(job: Job) -> None:
     lighthouse = job.lighthouse
     welcome = lighthouse.answer(HELLO)
     assert isinstance(welcome, Welcome)

@@ -1,6 +1,7 @@
-"""Replica groups of two real processes: the ranks of a group fail together, and other groups continue.
+"""Fault injection into a job of two replica groups, each with two ranks that run as real processes.
 
-The tests share one job of two groups, and each test must leave both groups running.
+The ranks of a group fail together, while the other group keeps training. ``Agent`` starts and restarts the
+groups, as torchrun would.
 """
 
 from __future__ import annotations
@@ -45,12 +46,14 @@ class Agent:
             self.job.await_training(*[self.groups[name][rank] for name in names])
 
     def is_watched(self) -> None:
+        """Wait until every rank has a listener process."""
         trainers = [trainer for group in self.groups.values() for trainer in group]
         self.job.until(lambda: all(trainer.is_watched for trainer in trainers), "all ranks have a listener")
 
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """Yield the agent of a job that the tests share. Each test must leave both groups running."""
     with Job(tmp_path_factory.mktemp("groups")) as job:
         agent = Agent(job)
         agent.start("0", "1")
@@ -67,8 +70,10 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         (1, signal.SIGTERM, "left after receiving SIGTERM"),
     ],
 )
-def test_a_rank_exit_fails_its_group_until_restarted(agent: Agent, rank: int, number: int, how: str) -> None:
-    """When one rank exits, the other rank of its group exits too. The group trains again after a restart."""
+def test_when_one_rank_is_killed_its_whole_group_exits_and_rejoins_after_a_restart(
+    agent: Agent, rank: int, number: int, how: str
+) -> None:
+    """The other group is notified of which rank exited and why, and keeps training."""
     job, survivors, group = agent.job, agent.groups["0"], agent.groups["1"]
     victim, other = group[rank], group[1 - rank]
     victim.hang()
@@ -86,7 +91,8 @@ def test_a_rank_exit_fails_its_group_until_restarted(agent: Agent, rank: int, nu
     job.check()
 
 
-def test_a_group_keeps_training_when_the_listener_process_of_rank_0_is_killed(agent: Agent) -> None:
+def test_a_group_keeps_training_when_the_monitor_process_of_its_rank_0_is_killed(agent: Agent) -> None:
+    """The monitor process, which sends the heartbeats, is replaced automatically."""
     incarnations = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     for name in ("0", "1"):
         rank_0 = agent.groups[name][0]
@@ -116,7 +122,9 @@ def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_group_rejoins_without_a_restart_after_a_suspended_rank_resumes(agent: Agent, rank: int) -> None:
+def test_a_group_with_a_suspended_rank_is_evicted_and_rejoins_when_the_rank_resumes(
+    agent: Agent, rank: int
+) -> None:
     job, survivors, victim = agent.job, agent.groups["0"], agent.groups["1"][rank]
     victim.inject_signal(signal.SIGSTOP)
     assert job.await_notifications(victim, survivors) == {f"process stopped (SIGSTOP) (rank {rank})"}
@@ -127,7 +135,9 @@ def test_a_group_rejoins_without_a_restart_after_a_suspended_rank_resumes(agent:
     job.check()
 
 
-def test_suspending_all_ranks_loses_no_committed_step(agent: Agent) -> None:
+def test_training_continues_from_the_last_step_after_all_ranks_are_suspended_and_resumed(
+    agent: Agent,
+) -> None:
     job, trainers = agent.job, [*agent.groups["0"], *agent.groups["1"]]
     for trainer in trainers:
         trainer.inject_signal(signal.SIGSTOP)
@@ -146,13 +156,14 @@ def test_suspending_all_ranks_loses_no_committed_step(agent: Agent) -> None:
 def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_be_restarted(
     tmp_path: Path,
 ) -> None:
+    """With proactive recovery disabled, the ranks have no monitor process to notify them of failures."""
     with Job(tmp_path) as job:
         agent = Agent(job, PROCGUARD_PROACTIVE_RECOVERY="0")
         agent.start("0", "1")
         agent.await_training("0", "1")
         agent.groups["1"][1].inject_signal(signal.SIGKILL)
         agent.await_training("0")
-        # Without a listener process, rank 0 is not notified of the kill. It exits when the group restarts.
+        # The surviving rank of the failed group exits only when its group is restarted.
         survivor = agent.groups["1"][0]
         agent.start("1")
         assert survivor.exit_code() == LOST_PEERS
