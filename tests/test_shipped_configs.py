@@ -1,4 +1,8 @@
-"""The files in configs/ load and run, and their comments state the correct defaults."""
+"""The files in configs/ are valid, and their comments state the correct defaults.
+
+They configure the guard, ProcGuard's process supervisor. The full config, procguard_config.yaml, is the
+reference for all keys. The example config, example_config.yaml, is a short runnable sample.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +96,7 @@ def keys_of(model: type[BaseModel], above: KeyPath = ()) -> Iterator[KeyPath]:
 
 
 def as_written(default: object) -> str:
+    """Format a default value as the config comments write it."""
     if default is None:
         return "null"
     if isinstance(default, bool):
@@ -102,13 +107,13 @@ def as_written(default: object) -> str:
 
 
 @pytest.mark.parametrize("path", [FULL, EXAMPLE], ids=lambda path: path.name)
-def test_each_shipped_config_loads(path: Path) -> None:
+def test_each_shipped_config_loads_and_defines_workers(path: Path) -> None:
     config = ConfigLoader(path, ENVIRON).load()
     assert config.workers
     assert Path(config.state.state_file).is_relative_to(REPOSITORY / "run")
 
 
-def test_the_full_config_lists_every_key() -> None:
+def test_the_full_config_lists_every_key_of_the_config_schema() -> None:
     keys = {entry.path for entry in commented(FULL)}
     missing = {path_text(path) for path in keys_of(GuardConfig)} - {path_text(path) for path in keys}
     assert missing == set()
@@ -130,7 +135,7 @@ def test_the_full_config_documents_the_default_and_unit_of_each_key() -> None:
         assert unit is None or re.search(rf"\(.*{unit}", comment), f"{path_text(path)}: {unit}? {comment}"
 
 
-def test_the_example_states_the_correct_defaults() -> None:
+def test_the_defaults_quoted_in_the_example_config_comments_match_the_code() -> None:
     config = GuardConfig()
     text = EXAMPLE.read_text(encoding="utf-8")
     assert "(health_check_interval, whose default is 5)" in text
@@ -144,7 +149,7 @@ def test_the_example_states_the_correct_defaults() -> None:
     assert len(re.findall("default is", text)) == 3
 
 
-def test_the_example_worker_sends_heartbeats_and_exits_on_sigterm() -> None:
+def test_a_worker_from_the_example_config_sends_heartbeats_and_exits_with_0_on_sigterm() -> None:
     [worker, *_] = [at for at in ConfigLoader(EXAMPLE, ENVIRON).load().workers if at.tasks]
     assert worker.working_dir == str(REPOSITORY)
     heartbeats: list[str] = []
@@ -170,7 +175,8 @@ def test_the_example_worker_sends_heartbeats_and_exits_on_sigterm() -> None:
     assert output.startswith("working on shard-0, shard-1\n")
 
 
-def test_the_systemd_unit_parses_and_has_the_expected_settings() -> None:
+def test_the_systemd_unit_uses_notify_supports_reload_and_does_not_restart_on_a_config_error() -> None:
+    """The unit has ``Type=notify``, and its start and reload commands use the same config file."""
     unit = ConfigParser(interpolation=None, strict=True)
     unit.optionxform = str  # type: ignore[assignment,method-assign]
     unit.read_string((CONFIGS / "procguard.service").read_text(encoding="utf-8"))

@@ -1,8 +1,7 @@
-"""Four real trainers keep committing steps with a cached quorum while replicas join and leave.
+"""Training with a cached quorum, in a job of four real trainer processes.
 
-A cached ("standing") quorum is reused across steps without a request to the lighthouse.
-
-A replica loses a step if it has to discard the step instead of committing it.
+A cached quorum is reused across steps without a request to the lighthouse. A replica loses a step if it has
+to discard the step instead of committing it.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tests.job import Job, Trainer
 
 REPLICAS = ("0", "1", "2", "3")
 STEPS_WITHOUT_LIGHTHOUSE = 100
-"""The number of steps without the lighthouse. They take about 3 s, which exceeds the quorum timeout."""
+"""How many steps to train while the lighthouse is down. They take about 3 s, more than the quorum timeout."""
 
 
 @pytest.fixture(scope="module")
@@ -27,12 +26,13 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
 
 
 def is_standing(job: Job) -> bool:
-    """Return whether the members are reusing a standing quorum."""
+    """Return whether the members are reusing a cached quorum."""
     (view,) = job.snapshot().jobs
     return view.quorum is not None and view.quorum.stands
 
 
 def full_job(job: Job) -> list[Trainer]:
+    """Return the four trainers once they train together with a cached quorum."""
     trainers = job.ensure_training(*REPLICAS)
     job.until(lambda: is_standing(job), "the quorum is reused")
     return trainers
@@ -71,16 +71,16 @@ def leave_and_return(job: Job, nth: int) -> list[str]:
     return replicas_with_lost_steps(trainers, seen)
 
 
-def test_peers_lose_no_step_when_a_replica_leaves_and_rejoins(job: Job) -> None:
+def test_peers_lose_no_step_when_a_replica_leaves_gracefully_and_rejoins(job: Job) -> None:
     assert leave_and_return(job, 0) == []
 
 
 @pytest.mark.chaos
-def test_peers_lose_no_step_in_twenty_departures_and_rejoins(job: Job) -> None:
+def test_peers_lose_no_step_when_replicas_leave_gracefully_and_rejoin_twenty_times(job: Job) -> None:
     assert [leave_and_return(job, nth) for nth in range(20)] == [[]] * 20
 
 
-def test_killing_the_lighthouse_costs_no_step(job: Job) -> None:
+def test_trainers_lose_no_step_while_the_lighthouse_is_killed_and_later_restarted(job: Job) -> None:
     trainers = full_job(job)
     seen = [len(trainer.events_of("step")) for trainer in trainers]
     quorum = trainers[0].last["quorum"]
@@ -98,7 +98,7 @@ def test_killing_the_lighthouse_costs_no_step(job: Job) -> None:
     job.check()
 
 
-def test_failures_and_joins_are_handled_after_a_lighthouse_restart(job: Job) -> None:
+def test_after_a_lighthouse_restart_a_killed_trainer_is_reported_and_its_replacement_joins(job: Job) -> None:
     *survivors, victim = full_job(job)
     job.kill_lighthouse()
     job.start_lighthouse()
@@ -111,12 +111,12 @@ def test_failures_and_joins_are_handled_after_a_lighthouse_restart(job: Job) -> 
     job.check()
 
 
-def test_a_lighthouse_outage_logs_only_one_warning(job: Job) -> None:
-    """Later attempts to reconnect are logged at INFO level."""
+def test_each_trainer_logs_only_one_warning_during_a_lighthouse_outage(job: Job) -> None:
+    """Further failed attempts to reconnect are logged at INFO level."""
     offsets = {trainer: len(trainer.log) for trainer in full_job(job)}
 
     def levels(text: str) -> list[list[str]]:
-        """Return the log level of each trainer's new lines that contain ``text``."""
+        """Return, for each trainer, the levels of the lines containing ``text`` logged during this test."""
         logs = (trainer.log[offset:].splitlines() for trainer, offset in offsets.items())
         return [[line.split()[2] for line in lines if text in line] for lines in logs]
 

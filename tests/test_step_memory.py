@@ -1,8 +1,8 @@
-"""A step's large buffers are not part of reference cycles, so they are freed when the step ends.
+"""The large buffers of a training step are freed by reference counting, without the garbage collector.
 
-The cyclic garbage collector is triggered by object counts, not bytes. If ten small objects in a cycle held 40
-MiB of gradients per step, memory would run out before a collection. These tests disable the collector and
-check that no array is left in a cycle.
+Python's cyclic garbage collector is triggered by object counts, not bytes, so gradients held in a reference
+cycle could exhaust memory before it runs. Each test disables the collector and runs two replicas in one
+process, once with NumPy arrays and once with PyTorch tensors.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class Tensors:
 
 @pytest.fixture(params=["numpy", "torch"])
 def library(request: pytest.FixtureRequest) -> Any:
+    """Return the array type and process group class for NumPy or for PyTorch."""
     if request.param == "numpy":
         return Arrays()
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
@@ -118,7 +119,11 @@ def wraps_futures(library: Any, world: World, rank: int, replica: Replica) -> No
 
 
 @pytest.mark.parametrize("step", [commits, in_place, loses_its_peer, times_out, never_commits, wraps_futures])
-def test_step_buffers_are_freed_without_the_garbage_collector(library: Any, world: World, step: Step) -> None:
+def test_no_gradient_buffer_is_left_in_a_reference_cycle_after_a_step(
+    library: Any, world: World, step: Step
+) -> None:
+    """The step is committed, aborted, timed out or abandoned, or uses ``wrap_future``."""
+
     def run(rank: int, replica: Replica) -> None:
         replica.start_quorum()
         step(library, world, rank, replica)
@@ -131,7 +136,8 @@ def test_step_buffers_are_freed_without_the_garbage_collector(library: Any, worl
     assert_leaves_nothing(library, steps)
 
 
-def test_healed_state_is_freed_without_the_garbage_collector(library: Any, world: World) -> None:
+def test_state_loaded_from_a_peer_is_not_left_in_a_reference_cycle(library: Any, world: World) -> None:
+    """One replica falls behind and heals, which means that it loads the other replica's state."""
     world.states[0]["weights"] = library.full(7)
 
     def steps(count: int) -> None:
@@ -153,6 +159,7 @@ def test_healed_state_is_freed_without_the_garbage_collector(library: Any, world
 
 
 def assert_leaves_nothing(library: Any, steps: Callable[[int], None]) -> None:
+    """Assert that running the steps leaves no array or tensor in a reference cycle."""
     steps(2)  # warm up, to exclude one-time allocations
     gc.collect()
     gc.disable()
@@ -191,7 +198,7 @@ def allocated_bytes() -> int:
 
 @pytest.mark.parametrize("steps", [5, pytest.param(50, marks=pytest.mark.chaos)])
 def test_memory_does_not_grow_with_the_number_of_steps(library: Any, world: World, steps: int) -> None:
-    """The garbage collector is disabled, so a reference cycle would leak 4 MiB per step and replica."""
+    """A reference cycle would leak each replica's 4 MiB gradient buffer in every step."""
 
     def run(rank: int, replica: Replica) -> None:
         for _ in range(steps):

@@ -1,7 +1,7 @@
-"""When one rank receives a stop signal, the ranks in the stop's scope exit cleanly after the same step.
+"""Graceful stops on SIGTERM, in a job of two replica groups with two real processes each.
 
-The scope is either the signaled rank's replica group or the whole job. The job has two replica groups of two
-ranks each.
+When one rank receives the signal, other ranks stop with it. ``scope`` selects which: the ranks of its replica
+group, or all ranks of the job.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def assert_stopped_together(trainers: list[Trainer]) -> None:
 
 
 def stop(directory: Path, scope: str, seed: int) -> None:
-    """Start a new job, and signal a random rank at a random time."""
+    """Send SIGTERM to a random rank at a random time, and assert that the ranks in scope stop together."""
     random_ = random.Random(seed)
     with Job(directory) as job:
         agent = Agent(job, STOP_SIGNALS="SIGTERM", STOP_SCOPE=scope)
@@ -52,13 +52,17 @@ def stop(directory: Path, scope: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("scope", ["group", "job"])
-def test_all_ranks_stop_after_the_same_step(tmp_path: Path, scope: str) -> None:
+def test_sigterm_to_one_rank_makes_its_group_or_job_exit_cleanly_after_the_same_step(
+    tmp_path: Path, scope: str
+) -> None:
     stop(tmp_path, scope, seed=0)
 
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("scope", ["group", "job"])
-def test_ranks_stop_together_regardless_of_when_the_signal_arrives(tmp_path: Path, scope: str) -> None:
+def test_ranks_exit_after_the_same_step_regardless_of_when_sigterm_arrives(
+    tmp_path: Path, scope: str
+) -> None:
     for seed in range(1, SIGNAL_TIMES // 2 + 1):
         directory = tmp_path / str(seed)
         directory.mkdir()

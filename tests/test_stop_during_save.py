@@ -1,4 +1,7 @@
-"""A replica stops while its peer is saving a checkpoint, with a real lighthouse and ``RingProcessGroup``."""
+"""A replica is asked to stop while its peer is busy, for example saving a checkpoint.
+
+The Managers run in one process, with a real lighthouse and a real all-reduce.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,13 @@ def step(manager):
 
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("is_drained", [False, True])
-def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, is_drained, ranks):
+def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer(
+    monkeypatch, tmp_path, is_drained, ranks
+):
+    """The stop comes from ``Manager.request_stop`` or from an operator's drain (graceful removal) command.
+
+    The stopping replica stays at its last committed step, and the peer later continues alone.
+    """
     keys = Keys(tmp_path / "keys")
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "test")
@@ -50,7 +59,8 @@ def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, i
             while not all(each._round and each._round.can_reuse for each in saver + stopper):
                 list(steps(saver + stopper))
             saved = stopper[0].current_step()
-            waiting = steps(stopper)  # the saver does not join the step until its peer has stopped
+            # Only the stopping replica starts the next step. Its peer stays idle, as if saving a checkpoint.
+            waiting = steps(stopper)
             if is_drained:
                 drain = Drain("default", "b", stopper[0]._membership.incarnation, StopScope.GROUP, "")
                 send_command(find(lighthouse.address), drain, DEADLINE_S)
@@ -69,7 +79,7 @@ def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, i
                     0,
                 )
 
-            # The saver trains alone. The stopped replica stays a member, as if writing its own checkpoint.
+            # The peer must be able to train alone, even though the stopped replica has not shut down yet.
             assert any(list(steps(saver)) == [True] * ranks for _ in range(2))
             for each in saver:
                 assert (each.current_step(), each.num_participants()) == (saved + 1, 1)

@@ -1,4 +1,4 @@
-"""Replica IDs and stop reasons with control characters or invalid UTF-8 are logged safely."""
+"""Sanitizing of replica IDs and stop reasons in a trainer's log, with real processes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ manager.shutdown()
 """
 
 
-def test_a_trainer_logs_a_peer_id_with_control_characters_and_a_non_utf8_stop_reason_safely():
+def test_a_trainer_log_escapes_control_characters_and_replaces_invalid_utf8():
+    """The control character is in a crashed peer's replica ID, and the invalid byte is in a stop reason."""
     with Lighthouse("--port=0", "--log-level=INFO").listening() as lighthouse:
         environ = {**os.environ, "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"}
         peer, survivor = (

@@ -1,7 +1,7 @@
 """Fault injection into real processes that run torchft's unmodified Manager and Gloo group on ProcGuard.
 
-The script (``tests/torchft_train.py``) uses only torchft. Its collectives time out after five minutes, so a
-replica that continues sooner was unblocked by an abort.
+The training script, ``tests/torchft_train.py``, uses only torchft. Its collective timeout is longer than the
+test's deadline, so the survivors continue in time only if ProcGuard aborts their collective.
 """
 
 from __future__ import annotations
@@ -206,13 +206,20 @@ def job(shared_job: Job, tmp_path: Path) -> Iterator[Job]:
 @pytest.mark.parametrize(
     "fsdp", [pytest.param("0", id="ddp", marks=pytest.mark.chaos), pytest.param("1", id="fsdp")]
 )
-def test_a_group_killed_mid_step_is_restarted_and_heals(job: Job, fsdp: str) -> None:
+def test_a_replica_group_keeps_training_when_its_peer_group_is_killed_and_later_rejoins(
+    job: Job, fsdp: str
+) -> None:
+    """Two groups of two ranks train with DDP or FSDP. Group 1 is killed mid-step and then restarted.
+
+    It must load the state of group 0, and both groups must finish with the same weights.
+    """
     zero, one = job.start("0", FSDP=fsdp), job.start("1", FSDP=fsdp)
     job.train(*zero, *one, groups=2)
 
-    # Gloo does not detect a suspended rank, and an abort does not unblock a collective that waits for one.
+    # Suspend rank 1 of group 1, so that its peer in group 0 blocks in a collective. Gloo does not detect a
+    # suspended rank, and aborting the Gloo group does not unblock that collective.
     os.kill(one[1].pid, signal.SIGSTOP)
-    # Both ranks of group 0 are notified of this kill, including the one that waits for the suspended rank.
+    # Kill rank 0 of group 1. Both ranks of group 0 must be notified, including the blocked one.
     os.kill(one[0].pid, signal.SIGKILL)
     job.train(*zero, groups=1)
     assert all("Peer failure received: replica 1:" in trainer.log for trainer in zero)
@@ -225,6 +232,7 @@ def test_a_group_killed_mid_step_is_restarted_and_heals(job: Job, fsdp: str) -> 
     for rank in range(RANKS):
         weights = {(e["step"], e["weights"]) for e in ended if e["rank"] == rank}
         assert len(weights) == 1, ended
-    assert len({event["weights"] for event in ended}) == RANKS  # each rank has a shard of its own
+    # The two ranks of a group hold different shards.
+    assert len({event["weights"] for event in ended}) == RANKS
     losses = [step["loss"] for step in zero[0].committed]
     assert losses[-1] < losses[0] / 2

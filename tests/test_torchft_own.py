@@ -22,7 +22,10 @@ DEADLINE_S = 300.0
 
 
 def passed(tmp_path: Path, which: str, *modules: str) -> int:
-    """Run the selected tests, serially because they choose their ports, and return how many passed."""
+    """Run the torchft tests that match the ``-k`` expression, and return how many passed.
+
+    They run serially, because they choose their own ports.
+    """
     ran = subprocess.run(
         [
             *(sys.executable, "-m", "pytest", "-q", "-p", "tests.on_procguard", "-p", "no:cacheprovider"),
@@ -56,5 +59,5 @@ def test_torchft_local_sgd_and_diloco_tests_pass(tmp_path: Path) -> None:
 
 
 @pytest.mark.chaos
-def test_torchft_lighthouse_and_upscale_tests_pass(tmp_path: Path) -> None:
+def test_torchft_tests_of_the_lighthouse_and_of_adding_replicas_mid_training_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, TIMING_SENSITIVE, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12

@@ -1,7 +1,7 @@
-"""Kill one replica of a training loop with a forking DataLoader, in a short run of the benchmark.
+"""Failure detection in a PyTorch training loop whose DataLoader forks worker processes.
 
-The benchmark measures the notification latency. This test checks that the survivors receive the actual cause
-instead of a heartbeat timeout.
+The test runs ``benchmarks.train_loops``, which kills one replica and records the notifications that the
+surviving replicas receive.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ for module, package in (("torch", "torch"), ("sklearn", "demo")):
 DEADLINE_S = 180
 
 
-@pytest.mark.chaos  # test_forks and test_process_faults cover this without PyTorch
-def test_survivors_are_notified_while_the_killed_trainers_loader_workers_run() -> None:
+@pytest.mark.chaos  # test_forks.py and test_process_faults.py cover forked children without PyTorch
+def test_survivors_are_notified_of_a_killed_trainer_whose_dataloader_workers_keep_running() -> None:
+    """The notification must name SIGKILL as the cause, and not a heartbeat timeout."""
     command = [sys.executable, "-m", "benchmarks.train_loops", "--json", "--variant=workers", "--kills=1"]
     with subprocess.Popen(
         command, cwd=REPOSITORY, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -31,10 +32,11 @@ def test_survivors_are_notified_while_the_killed_trainers_loader_workers_run() -
         try:
             output, errors = running.communicate(timeout=DEADLINE_S)
         finally:
-            running.terminate()  # the benchmark then stops its trainers
+            running.terminate()  # on SIGTERM, the benchmark stops the trainers that it started
     report = json.loads(output or "{}")
     (case,) = report["cases"]
     assert (case["n"], case["note"]) == (2, "killed by SIGKILL"), errors
     missed = [target["name"] for target in report["targets"] if not target["met"]]
-    latency = "the longest notification time in ms (workers variant)"  # may be missed under load
+    # The benchmark's latency target is not enforced, because a loaded machine may miss it.
+    latency = "the longest notification time in ms (workers variant)"
     assert set(missed) <= {latency}, errors

@@ -46,7 +46,8 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, reap)
     for line in sys.stdin:
         request = json.loads(line)
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})  # until ``children`` has the new PID
+        # Block SIGCHLD until the new PID is in ``children``.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
         pid = os.fork()
         if pid == 0:
             run_trainer(request)

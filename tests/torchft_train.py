@@ -2,7 +2,7 @@
 
 Two ranks each hold one layer as a shard of the model, replicated across the replica groups. With ``FSDP=1``,
 PyTorch shards a single layer instead. The script prints events as JSON lines and stops after the step given
-in the file ``LAST_STEP``.
+in the file that the environment variable ``LAST_STEP`` names.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def main() -> None:
     port = int(os.environ["MASTER_PORT"])
     store = TCPStore("127.0.0.1", port, is_master=RANK == 0, wait_for_workers=False)
     emit("store")
-    model = nn.Linear(16, 4)  # random, so it differs between processes until they heal
+    model = nn.Linear(16, 4)  # initialized randomly, so replicas differ until they heal
     if IS_SHARDED:
         shard(model, store)
     inner = torch.optim.SGD(model.parameters(), lr=0.05)

@@ -175,7 +175,7 @@ class Trainer:
         self._perform(self.requests.join(self.cluster.clock()))
 
     def ask(self) -> None:
-        """Begin a step."""
+        """Begin a step by requesting a quorum."""
         self.abort.begin_round()
         self._ask(0)
 

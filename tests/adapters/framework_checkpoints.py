@@ -1,6 +1,7 @@
-"""The training task of ``checkpointing.trainer``, implemented in each framework with ``checkpoint_dir``.
+"""The training task of ``checkpointing.trainer``, written for Lightning, Transformers and Accelerate.
 
-Each function calls ``after_step(manager)`` in every step, and returns the steps that it trained.
+Each ``with_*`` function trains with ``checkpoint_dir`` set, calls ``after_step(manager)`` after every step,
+and returns the numbers of the steps that it trained.
 """
 
 from __future__ import annotations
@@ -145,7 +146,11 @@ def with_accelerate(directory, steps, after_step, fsdp=False, **options):
 
 
 def main(words):
-    """Run as a rank of ``checkpointing.runs``: ``DIRECTORY --options JSON FRAMEWORK STEPS SIGNAL_AT``."""
+    """Run one rank for ``checkpointing.runs``.
+
+    The arguments are ``DIRECTORY --options JSON FRAMEWORK STEPS SIGNAL_AT``. Rank 0 sends itself SIGTERM at
+    step ``SIGNAL_AT``.
+    """
     directory, _, options, framework, steps, signal_at = words
     os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=os.environ["WORLD_SIZE"])
     dist.init_process_group("gloo")

@@ -1,4 +1,4 @@
-"""Lightning, Transformers and Accelerate programs that ``jobs`` forks, one process per rank."""
+"""Lightning, Transformers and Accelerate training programs, which a fork server runs once per rank."""
 
 from __future__ import annotations
 
@@ -24,13 +24,15 @@ from tests.adapters.torch.programs import await_file, replica, weights, whole
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
 from tests.forkserver import serve
 
-# A global batch is three times what a replica's two ranks load at a time, so two replicas get unequal parts
-# of it.
+# A replica's two ranks load 4 samples at a time, so a global batch of 12 is split unequally between two
+# replicas.
 BATCH, GLOBAL_BATCH = 2, 12
 MANAGER = {"check_state_every": 2}
 
 
 class Numbers(IterableDataset):
+    """A stateful iterable dataset of the integers below ``SAMPLES``."""
+
     position = 0
 
     def __iter__(self):
@@ -46,7 +48,7 @@ class Numbers(IterableDataset):
 
 
 class Scenario:
-    """The script of one process in a test that kills and restarts the replica that writes checkpoints.
+    """The behavior of one process in a test that kills and restarts the replica that writes checkpoints.
 
     ``role`` is one of:
 
@@ -165,7 +167,7 @@ def with_lightning(role, mode, data):
     assert module.validated == [*range(dist.get_rank(), 4, dist.get_world_size())]
     assert trainer.callback_metrics["mean"] == 1.5
     assert trainer.global_step == scenario.manager.current_step()
-    module.state_dict()  # reshards after the validation
+    module.state_dict()  # state_dict() reshards the parameters that validation left unsharded
     return scenario.result(module)
 
 

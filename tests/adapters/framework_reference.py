@@ -1,4 +1,4 @@
-"""A tiny language model and its training in one plain PyTorch process. Imports nothing from ProcGuard."""
+"""A tiny language model and its reference training loop, in one process and without ProcGuard."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def sentences(indices):
 
 
 def train(steps, on_loss=lambda loss: None):
-    """Return the weights and gradient norms after one step for each list of sample indices."""
+    """Train one step per list of sample indices, and return the final weights and the gradient norms."""
     model, norms = language_model(), []
     optimizer, scheduler = optimizer_of(model)
     for indices in steps:
