@@ -1,4 +1,4 @@
-"""The job restart benchmark, with one trial."""
+"""Smoke test of the benchmark that measures how long a multi-node job takes to restart after a failure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.benchmarks.running import cases, report_of
 
 
 @pytest.mark.chaos
-def test_job_restarts_and_imports_torch_after_a_node_is_killed() -> None:
+def test_the_benchmark_reports_the_times_from_a_node_kill_to_worker_start_and_first_all_reduce() -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
     report = report_of(
         "agent", "--trials=1", "--launcher=procguard-run", "--settings=tuned", "--fault=node killed"

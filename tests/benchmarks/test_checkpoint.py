@@ -1,4 +1,4 @@
-"""A small run of the checkpoint benchmark. A target is a limit that a measured value should meet."""
+"""Smoke test of the benchmark that measures the cost of saving checkpoints and of recovering from kills."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.checkpoint import main
 pytestmark = pytest.mark.chaos
 
 
-def test_a_small_run_reports_every_target_and_equal_model_weights():
+def test_a_small_run_reports_all_pass_criteria_and_ends_with_the_weights_of_an_uninterrupted_run():
     pytest.importorskip("torch", "2.9")
     flags = "--json --megabytes 100 --saves 1 --kills 1 --spacing 4 --interval 2"
     result = CliRunner().invoke(main, flags.split(), catch_exceptions=False)

@@ -1,4 +1,4 @@
-"""A small run of the DDP step benchmark against PyTorch's DDP. It starts six processes that import torch."""
+"""Smoke tests of the benchmark that compares ProcGuard's DDP wrapper with PyTorch's DDP."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.chaos
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
 
-def test_a_small_run_reports_step_time_and_memory() -> None:
+def test_a_small_run_reports_step_time_and_memory_for_both_ddp_implementations() -> None:
     report = report_of("ddp", "--mib=4", "--turns=1", "--beside=torch")
     found = cases(report)
     for kind in ("torch", "procguard"):
@@ -18,6 +18,6 @@ def test_a_small_run_reports_step_time_and_memory() -> None:
     assert report["targets"][0]["name"] == "median step time relative to DDP with 4 MiB of gradients"
 
 
-def test_a_short_soak_reports_memory() -> None:
+def test_a_40_step_run_in_soak_mode_reports_only_memory_usage() -> None:
     report = report_of("ddp", "--mib=4", "--soak=40")
     assert cases(report) == {("memory, 40 steps of 4 MiB", 2, "MiB RSS")}

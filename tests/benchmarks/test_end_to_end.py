@@ -1,4 +1,4 @@
-"""A small run of the end-to-end goodput benchmark."""
+"""Smoke test of the end-to-end benchmark of goodput, the share of time that goes to useful training."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.chaos  # four processes that import torch
-def test_a_small_run_reports_goodput_after_one_kill() -> None:
+@pytest.mark.chaos  # slow: starts four processes that import torch
+def test_a_small_run_with_one_killed_replica_reports_positive_goodput_and_no_diverged_weights() -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
     report = report_of("end_to_end", "--by=procguard", "--count=1", "--every=3", "--settings=default")
     assert cases(report) == {("goodput, procguard, default", 4, "%")}

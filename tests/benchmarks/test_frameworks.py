@@ -1,4 +1,4 @@
-"""A small run of the benchmark that times Lightning and Transformers steps with ProcGuard and with DDP."""
+"""Smoke test of the benchmark that times Lightning and Transformers steps with ProcGuard and with DDP."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import pytest
 
 from tests.benchmarks.running import cases, report_of
 
-pytestmark = pytest.mark.chaos  # four processes that import a framework
+pytestmark = pytest.mark.chaos  # slow: starts four processes that import Lightning or Transformers
 
 
 @pytest.mark.parametrize("framework", ["lightning", "transformers"])
-def test_a_small_run_compares_step_time_with_ddp(framework: str) -> None:
+def test_a_small_run_reports_step_times_for_both_procguard_and_ddp(framework: str) -> None:
     pytest.importorskip(framework, reason=f"not installed: pip install 'procguard[{framework}]'")
     report = report_of("frameworks", "--mib=0.25", "--turns=1", f"--framework={framework}")
     assert cases(report) == {(f"{framework}, 0.25 MiB, {kind}", 2, "ms") for kind in ("ddp", "procguard")}

@@ -1,4 +1,4 @@
-"""A small run of the healing benchmark."""
+"""Smoke tests of the benchmark of healing, in which a recovering replica copies the model state of a peer."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from benchmarks.heal import checksum, state_of
 from tests.benchmarks.running import cases, report_of
 
 
-def test_a_small_run_reports_throughput_and_memory() -> None:
+def test_a_small_run_reports_transfer_throughput_and_the_peak_memory_of_sender_and_receiver() -> None:
     report = report_of("heal", "--mib=4", "--rounds=2", "--kind=numpy")
     assert cases(report) == {
         ("floor: bare TCP", 2, "GB/s"),
@@ -19,8 +19,8 @@ def test_a_small_run_reports_throughput_and_memory() -> None:
     assert [target["bound"] for target in report["targets"]] == ["at most", "at most", "at least"]
 
 
-@pytest.mark.chaos  # each of its processes imports torch
-def test_a_small_run_compares_tensor_healing_with_torchft() -> None:
+@pytest.mark.chaos  # slow: every process of this benchmark imports torch
+def test_a_small_run_with_torch_tensors_reports_throughput_and_memory_for_procguard_and_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("heal", "--mib=4", "--rounds=2", "--kind=tensors", "--kind=torchft")
     assert {
@@ -31,7 +31,7 @@ def test_a_small_run_compares_tensor_healing_with_torchft() -> None:
     assert "healing throughput relative to torchft" in {target["name"] for target in report["targets"]}
 
 
-def test_the_checksum_changes_with_the_state() -> None:
+def test_the_checksum_is_equal_for_identical_states_and_changes_when_one_weight_changes() -> None:
     state = state_of(1 << 20)
     before = checksum(state)
     assert checksum(state_of(1 << 20)) == before

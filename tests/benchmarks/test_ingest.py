@@ -1,4 +1,4 @@
-"""A small run of the heartbeat ingest benchmark."""
+"""Smoke tests of the benchmark of heartbeat processing in the lighthouse, the coordination server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LOADS = ("% of a core", "CPU us/beat", "MiB RSS")
 SMALL = ("--rounds=1", "--beats=2000", "--members=10", "--turns=1", "--windows=1", "--window=0.2", "--fresh")
 
 
-def test_a_small_run_reports_every_ingest_case() -> None:
+def test_a_small_run_reports_heartbeat_throughput_connection_rate_cpu_and_memory() -> None:
     report = report_of("ingest", *SMALL, "--alone", "--keys", "--knocks=3")
     assert cases(report) == {
         ("floor: bare ROUTER drain", 20, "beats/s"),
@@ -29,8 +29,8 @@ def test_a_small_run_reports_every_ingest_case() -> None:
     assert len(report["targets"]) == 2
 
 
-@pytest.mark.chaos  # torchft's lighthouse imports torch
-def test_a_small_run_compares_ingest_with_torchft() -> None:
+@pytest.mark.chaos  # slow: torchft's lighthouse imports torch
+def test_a_small_run_also_reports_the_cpu_and_memory_usage_of_the_torchft_lighthouse() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("ingest", *SMALL)
     assert {("10 Hz, torchft", members, unit) for members in (1, 10) for unit in LOADS} <= cases(report)

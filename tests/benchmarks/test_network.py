@@ -14,7 +14,8 @@ pytestmark = [
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
 
-def test_gradients_and_healing_state_are_each_sent_over_the_network_only_once():
+def test_gradient_sync_and_recovery_from_a_peer_each_transfer_about_one_copy_of_the_data():
+    """The traffic must be within 5% of the ideal amount, both with and without FSDP."""
     report = report_of("network", "--mib=8", "--batch=8", "--mbit=800", "--turns=1", "--no-torchft")
     found = {case["name"]: case["max"] for case in report["cases"]}
     for mode in ("plain", "fsdp"):

@@ -1,7 +1,8 @@
-"""Generating docs/benchmarks.md from the saved benchmark reports and the handwritten notes.
+"""Generating the page docs/benchmarks.md from saved benchmark reports and a Markdown template.
 
-The notes contain placeholders such as ``{{quorum; torchft; 8}}``, which select results from the reports. A
-case is one measured quantity in a report.
+The template contains placeholders that select results from the reports. For example, ``{{quorum; torchft;
+8}}`` selects the result named "torchft" for 8 replicas in the quorum benchmark. A target is a limit that a
+measured value should meet.
 """
 
 from __future__ import annotations
@@ -28,13 +29,12 @@ REPORTS = {
 }
 
 
-def test_generated_files_are_current() -> None:
+def test_the_checked_in_generated_files_match_what_the_generator_produces() -> None:
     for path, text in generated().items():
         assert path.read_text("utf-8") == text, "run python -m benchmarks.page"
 
 
-def test_page_gives_the_origin_of_every_benchmark() -> None:
-    """The page template has a ``{{NAME}}`` placeholder for each benchmark in the suite."""
+def test_the_page_template_has_a_placeholder_for_every_benchmark_in_the_suite() -> None:
     template = (NOTES / "page.md").read_text("utf-8")
     assert [one.name for one in SUITE if "{{" + one.name + "}}" not in template] == []
 
@@ -46,7 +46,7 @@ def test_each_benchmark_accepts_the_flags_that_the_suite_passes_to_it(benchmark:
         command.make_context(benchmark.name, flags.split())
 
 
-def test_placeholder_selects_exactly_one_case() -> None:
+def test_a_placeholder_renders_the_selected_result_and_raises_if_it_is_ambiguous_or_unknown() -> None:
     assert render("{{quorum; torchft; 8}}, {{quorum; torchft; 2; ms}}", REPORTS) == "2 ms, 0.5 ms"
     assert "| torchft | 5 | 2 ms |" in render("{{quorum; *}}", REPORTS)
     for invalid in ("{{quorum; torchft}}", "{{quorum; other}}", "{{other}}"):
@@ -69,7 +69,9 @@ def test_rendered_report_shows_its_date_commit_and_missed_targets() -> None:
         ([None], "not within 30 s"),
     ],
 )
-def test_a_result_shows_a_median_only_with_enough_finished_trials(times_ms, text) -> None:
+def test_trial_times_are_shown_as_a_median_or_as_a_range_if_there_are_few_and_timeouts_are_noted(
+    times_ms, text
+) -> None:
     assert result(asdict(Case.of_trials("kill", 4, times_ms, limit_s=30))) == text
 
 

@@ -1,4 +1,4 @@
-"""The quorum latency benchmark."""
+"""The benchmark of quorum latency, the time that replicas need to agree on the participants of a step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ def test_quorum_latency_is_the_time_from_the_last_request_to_the_last_reply() ->
 
 
 def test_a_small_quorum() -> None:
-    """A small run reports the latency of each implementation at each quorum size."""
+    """A small run reports a latency for each implementation, with 2 and with 3 replicas.
+
+    The implementations are ProcGuard, a baseline of plain sockets, and torchft if it is installed.
+    """
     report = report_of("quorum", "--rounds=1", "--members=2", "--members=3")
     kinds = {PROCGUARD, BARE} | ({TORCHFT} if find_spec("torchft") else set())
     assert cases(report) == {(kind, members, "ms") for kind in kinds for members in (2, 3)}

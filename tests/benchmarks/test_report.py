@@ -19,7 +19,7 @@ def test_a_quantile_is_one_of_the_samples_and_is_not_interpolated(share: float, 
     assert quantile([4, 2, 3, 1], share) == value
 
 
-def test_a_case_summarizes_its_samples() -> None:
+def test_a_case_records_the_sample_count_minimum_maximum_and_unit() -> None:
     times = Case.of("crash", 4, [3.0, 1.0, 2.0], "a note")
     assert times == Case("crash", 4, 3, 1.0, None, None, 3.0, "ms", "a note")
     assert Case.of("RSS", 4, [60.0], unit="MiB").unit == "MiB"
@@ -28,7 +28,7 @@ def test_a_case_summarizes_its_samples() -> None:
 @pytest.mark.parametrize(
     ("n", "p50", "p99"), [(4, None, None), (5, 3, None), (99, 50, None), (100, 50.5, 99)]
 )
-def test_quantiles_require_enough_samples(n, p50, p99) -> None:
+def test_p50_is_reported_only_with_at_least_5_samples_and_p99_with_at_least_100(n, p50, p99) -> None:
     case = Case.of("crash", 4, range(1, n + 1))
     assert (case.p50, case.p99) == (p50, p99)
 
@@ -47,7 +47,9 @@ def test_a_target_is_met_up_to_and_including_its_bound() -> None:
     assert not Target.at_least("rate", 2, 1.9996).met
 
 
-def test_a_report_is_a_table_or_one_json_object(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_report_prints_its_cases_and_targets_as_json_or_as_a_text_table(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     report = Report("heal", "this machine")
     report.cases.append(Case.of("heal", 2, [1.25], unit="GB/s"))
     report.targets += [Target.at_least("heal GB/s", 1, 1.25), Target.at_most("memory", 1.5, 2.0)]

@@ -1,4 +1,4 @@
-"""A small run of the worker restart benchmark."""
+"""Smoke test of the benchmark of how fast the process supervisor detects and replaces a killed worker."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SITUATIONS = ("alone", "neighbour prints 10,000 lines/s", "its child's child hol
 
 
 @pytest.mark.chaos
-def test_a_small_run_reports_every_restart_case() -> None:
+def test_a_small_run_reports_detection_and_restart_times_idle_cost_and_bulk_start_and_stop_times() -> None:
     flags = ("--kills=2", "--idle=2", "--window=0.1", "--crowd=5", "--crowds=1")
     report = report_of("restart", *flags)
     assert {case for case in cases(report) if case[2] == "ms"} == {

@@ -1,4 +1,4 @@
-"""A small run of the lighthouse scale benchmark."""
+"""Smoke test of the benchmark of how the lighthouse (coordination server) scales with the replica count."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.benchmarks.running import cases, report_of
 
 
 @pytest.mark.chaos
-def test_a_small_run_reports_load_and_notification_latency() -> None:
+def test_a_small_run_reports_cpu_memory_and_failure_notification_latency_for_each_job_size() -> None:
     report = report_of("scale", "--members=3", "--members=12", "--windows=1", "--window=0.2", "--deaths=2")
     assert cases(report) == {
         (name, members, unit)

@@ -1,4 +1,4 @@
-"""A short run of the soak benchmark."""
+"""Smoke test of the benchmark that runs healthy replicas under CPU load and counts false failure reports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.benchmarks.running import cases, report_of
 
 
 @pytest.mark.chaos
-def test_a_short_soak_meets_its_targets() -> None:
+def test_a_short_run_under_cpu_load_reports_no_healthy_replica_as_failed() -> None:
     report = report_of("soak", "--seconds=1", "--members=2", "--per-core=1")
     assert cases(report) == {
         ("soak", 2, "replica-hours"),

@@ -12,13 +12,13 @@ from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, rate_
 DEADLINE_S = 60.0
 
 
-def test_the_heartbeat_rate_is_derived_from_heartbeat_ages() -> None:
+def test_the_heartbeat_rate_is_estimated_from_the_time_since_the_last_heartbeat_of_each_client() -> None:
     assert rate_per_s([0.0, 0.02, 0.04, 0.06, 0.08, 0.1]) == pytest.approx(6 / 0.1)
     assert rate_per_s([]) == 0
 
 
 @pytest.mark.skipif(not IS_INSTALLED, reason="torchft is not installed: pip install 'procguard[torchft]'")
-def test_all_members_send_heartbeats() -> None:
+def test_the_torchft_lighthouse_receives_heartbeats_from_all_ten_started_clients() -> None:
     with torchft_lighthouse() as running, HelperProcesses() as helpers:
         assert helpers.start("benchmarks.torchft_coordination", "beat", running.address, "10").receive() == {
             "ready": 10

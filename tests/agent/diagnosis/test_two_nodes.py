@@ -1,4 +1,7 @@
-"""Faults injected into a plain PyTorch script on two nodes. Both nodes must name the faulty rank and line."""
+"""Root cause reports in real two-node jobs under ``procguard-run``, a torchrun replacement.
+
+One rank crashes or hangs. The failure reports of both nodes must name that rank and its source line.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def address():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_report_names_the_rank_and_line(run, address, seed):
+def test_both_nodes_report_the_rank_and_source_line_of_an_injected_hang_or_crash(run, address, seed):
     rng, kind = random.Random(seed), KINDS[seed % len(KINDS)]
     sizes = (2, 2) if seed >= 3 else (1, 2)
     culprit, step = rng.randrange(sum(sizes)), rng.randrange(3, 40)
@@ -76,7 +79,7 @@ def test_report_names_the_rank_and_line(run, address, seed):
             assert f"did not enter all_reduce #{step + 1};" in errors
 
 
-def test_node_whose_workers_succeeded_reports_the_cause_too(run, address):
+def test_a_node_whose_workers_succeeded_also_reports_the_rank_that_failed_on_the_other_node(run, address):
     program = """\
 import os, sys, time
 if os.environ["RANK"] == "1":

@@ -1,4 +1,7 @@
-"""Worker error files, including missing, truncated and third-party ones."""
+"""Writing and reading error files, the JSON files that hold a worker's uncaught exception.
+
+As in torchelastic, the ``@record`` decorator writes the file to the path in ``TORCHELASTIC_ERROR_FILE``.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,9 @@ import pytest
 from procguard.agent.files.error_files import read_error, record
 
 
-def test_an_error_file_written_by_record_is_read_back(
+def test_the_record_decorator_writes_an_error_file_with_the_exception_message_and_traceback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``record`` is the decorator that writes a worker's uncaught exception to its error file."""
     path = tmp_path / "error.json"
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(path))
 
@@ -58,7 +60,7 @@ def test_a_truncated_or_invalid_error_file_is_reported_as_unreadable(tmp_path: P
     assert "cannot be read" in error.message
 
 
-def test_a_missing_or_empty_error_file_gives_no_error(tmp_path: Path) -> None:
+def test_reading_a_missing_or_empty_error_file_returns_none(tmp_path: Path) -> None:
     assert read_error(tmp_path / "error.json") is None
     (tmp_path / "error.json").touch()
     assert read_error(tmp_path / "error.json") is None

@@ -1,4 +1,8 @@
-"""The run record, a file that lets a new agent with the same run ID resume after an agent is killed."""
+"""Finding abandoned runs, whose agent (the per-node launcher process) has died.
+
+Each agent keeps a run record, a state file in its log directory. A new agent with the same run ID uses it to
+resume an abandoned run.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ def test_a_run_counts_as_abandoned_only_after_its_agent_has_crashed(tmp_path: Pa
     running.close()
 
 
-def test_a_truncated_run_record_is_ignored(tmp_path: Path) -> None:
+def test_a_run_with_a_truncated_record_is_not_listed_as_abandoned(tmp_path: Path) -> None:
     logs = DefaultLogsSpecs(str(tmp_path))
     directory = create_run(logs, "job")
     (directory.path / "agent.json").write_text('{"run_id": "jo')
@@ -43,7 +47,7 @@ def test_a_truncated_run_record_is_ignored(tmp_path: Path) -> None:
     assert list(abandoned_runs(logs, "job")) == []
 
 
-def test_a_directory_that_other_users_could_have_written_is_not_adopted(
+def test_a_run_directory_that_is_a_symlink_group_writable_or_owned_by_another_user_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "elsewhere").mkdir()

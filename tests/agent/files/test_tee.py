@@ -1,4 +1,4 @@
-"""``Tee`` copies every line of the workers' log files to the console, whole and with a prefix."""
+"""``Tee`` follows the workers' log files and copies each line to the console, with a per-worker prefix."""
 
 from __future__ import annotations
 
@@ -47,12 +47,14 @@ def test_each_update_of_a_progress_bar_is_shown_on_its_own_line(tee: Tee, tmp_pa
     assert shown(tee, tmp_path / "a", b"10%\r20%\r\n") == b"[w0]:10%\n[w0]:20%\n"
 
 
-def test_an_unterminated_line_does_not_grow_memory_without_bound(tee: Tee, tmp_path: Path) -> None:
+def test_a_line_longer_than_the_line_length_limit_is_copied_without_losing_bytes(
+    tee: Tee, tmp_path: Path
+) -> None:
     text = b"x" * (3 * LINE_BYTES_MAX)
     assert shown(tee, tmp_path / "a", text).replace(b"[w0]:", b"").replace(b"\n", b"") == text
 
 
-def test_filters_match_the_line_and_not_its_prefix(tee: Tee, tmp_path: Path) -> None:
+def test_only_lines_that_match_a_filter_are_copied(tee: Tee, tmp_path: Path) -> None:
     found = shown(tee, tmp_path / "a", b"loss 1\nw0\nstep\n", filters=(b"loss", b"step"))
     assert found == b"[w0]:loss 1\n[w0]:step\n"
 
@@ -69,7 +71,9 @@ def test_writing_to_a_closed_console_marks_it_closed_without_raising(tee: Tee, t
     assert sink.is_broken
 
 
-def test_a_stalled_console_does_not_block_the_agent_or_lose_output(tee: Tee, tmp_path: Path) -> None:
+def test_a_blocked_console_does_not_block_switching_log_files_and_no_output_is_lost(
+    tee: Tee, tmp_path: Path
+) -> None:
     before, after = tmp_path / "before", tmp_path / "after"
     before.write_bytes(MORE_THAN_A_PIPE_HOLDS)
     after.write_bytes(b"started again\n")

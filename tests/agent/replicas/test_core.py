@@ -1,10 +1,11 @@
-"""When ``procguard-run --replicas`` restarts a replica, and which exit code it returns.
+"""When the launcher starts and stops replicas, and which exit code it returns, tested in virtual time.
 
-The launcher's state machine runs against the lighthouse's state machine in virtual time.
+The launcher is the ``procguard-run --replicas`` process on a node. It starts one agent (a torchrun-like
+process) for each data-parallel replica, and the agent runs that replica's workers. The lighthouse is the
+server that coordinates the replicas, as in torchft. A replica is evicted when the lighthouse marks it as
+failed, although its processes may still be running. The job is finished once a replica completes training.
 
-The launcher is the ``procguard-run --replicas`` process on a node. It starts one agent per replica, and each
-agent runs that replica's workers. To drain a replica is to make it leave gracefully. A replica is evicted
-when the lighthouse marks it as failed, although its processes may still be running.
+The tests connect the launcher's state machine to the lighthouse's, without real processes.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from tests.lighthouse.trainer import JOB
 
 
 class Launcher:
+    """The launcher's state machine, connected to a simulated job. It records the actions that it requests."""
+
     def __init__(self, job, groups="ab", launch="first", **settings):
         self.job, self.effects, self.exit_code, self.is_connected = job, [], None, True
         self.core = Supervision(Settings(JOB, launch, 2, groups, **settings), job.now)
@@ -71,6 +74,7 @@ def job():
 
 @pytest.fixture
 def launcher(job):
+    """Return a launcher whose replicas "a" and "b" have trained for 40 steps."""
     launcher = Launcher(job)
     start_training(launcher)
     return launcher
@@ -101,9 +105,10 @@ def leave_and_exit(launcher, group, reason=LeaveReason.FINISHED, code=0):
         (LeaveReason.FAILED, 5, 5),
     ],
 )
-def test_the_launcher_exit_code_depends_on_why_the_replicas_left(
+def test_the_launcher_exits_with_143_if_the_replicas_were_stopped_and_otherwise_with_their_code(
     launcher, is_connected, reason, worker_code, expected
 ):
+    """This holds whether or not the launcher is connected to the lighthouse."""
     launcher.is_connected = is_connected
     for group in "ab":
         leave_and_exit(launcher, group, reason, worker_code)
@@ -111,7 +116,7 @@ def test_the_launcher_exit_code_depends_on_why_the_replicas_left(
     assert launcher.exit_code == expected
 
 
-def test_draining_one_replica_does_not_end_the_job_while_the_other_replica_restarts(job, launcher):
+def test_stopping_one_replica_gracefully_does_not_end_the_job_while_the_other_replica_restarts(job, launcher):
     job.kill("b")
     launcher.core.observe("b", AgentStatus(attempt=2))
     leave_and_exit(launcher, "a", LeaveReason.STOPPED)
@@ -128,7 +133,9 @@ def test_draining_one_replica_does_not_end_the_job_while_the_other_replica_resta
     assert launcher.exit_code == 0
 
 
-def test_a_replica_that_finishes_early_does_not_hide_the_later_failure_of_a_peer(job, launcher):
+def test_the_job_fails_if_one_replica_finishes_early_and_its_peer_trains_further_and_then_fails(
+    job, launcher
+):
     leave_and_exit(launcher, "a")
     job.train("b", start=40, until=50)
     job.kill("b")
@@ -150,8 +157,10 @@ def test_a_stuck_replica_is_stopped_and_then_killed_after_the_job_finishes(job, 
 
 
 @pytest.mark.parametrize("is_evicted", [True, False])
-def test_a_replica_at_the_last_step_may_save_for_as_long_as_it_needs(job, launcher, is_evicted):
-    """The launcher does not stop a replica that may still be saving a checkpoint after a peer finished."""
+def test_a_replica_that_reached_the_last_step_is_not_stopped_after_its_peer_finishes(
+    job, launcher, is_evicted
+):
+    """It may still be saving a checkpoint, so it is still running 200 s later, even if it was evicted."""
     if is_evicted:
         job.silence("b")
     leave_and_exit(launcher, "a")
@@ -159,8 +168,8 @@ def test_a_replica_at_the_last_step_may_save_for_as_long_as_it_needs(job, launch
     assert (launcher.exit_code, launcher.count(StopAgent("b"))) == (None, 0)
 
 
-def test_a_stopped_replica_restarts_if_the_script_trains_again(job, launcher):
-    """Replica "b" is stopped because "a" finished. When "a" starts to train again, "b" is restarted."""
+def test_a_replica_stopped_because_its_peer_finished_is_restarted_if_the_peer_trains_again(job, launcher):
+    """A script may run several training phases in a row."""
     job.kill("b")
     job.finish("a")
     run(launcher)
@@ -176,7 +185,10 @@ def test_a_stopped_replica_restarts_if_the_script_trains_again(job, launcher):
 @pytest.mark.parametrize(
     ("reset_on_progress", "step", "starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)]
 )
-def test_an_agent_that_exits_without_a_result_is_replaced(job, code, reset_on_progress, step, starts):
+def test_an_agent_that_crashes_is_restarted_up_to_the_restart_limit(
+    job, code, reset_on_progress, step, starts
+):
+    """With ``reset_on_progress``, the restart count is reset whenever the agent has reported a step."""
     launcher = Launcher(job, "a", reset_on_progress=reset_on_progress)
     for _ in range(10):
         run(launcher)
@@ -186,7 +198,7 @@ def test_an_agent_that_exits_without_a_result_is_replaced(job, code, reset_on_pr
     assert launcher.count(StartAgent("a")) == starts
 
 
-def test_lost_steps_are_logged_immediately_and_again_when_the_job_ends(job, launcher):
+def test_steps_lost_in_a_rollback_are_logged_immediately_and_again_when_the_job_ends(job, launcher):
     job.kill("a", "b")
     job.start("a", "b", attempt=1)
     job.train("a", "b", start=10, until=100)
@@ -211,9 +223,10 @@ def test_a_restarted_lighthouse_learns_from_the_launcher_that_the_job_has_finish
 
 
 @pytest.mark.parametrize(("finisher_code", "expected"), [(0, [0, 0]), (5, [5, 93])])
-def test_a_node_whose_replica_restarted_after_training_finished_waits_for_the_other_nodes_result(
+def test_a_node_whose_replica_missed_the_end_of_training_waits_for_the_result_of_the_other_node(
     job, finisher_code, expected
 ):
+    """Both nodes exit with 0 if the replica that finished exits with 0. Otherwise both fail."""
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
@@ -267,8 +280,8 @@ def test_a_finished_node_waits_out_a_lighthouse_outage_to_report_that_the_job_fi
     assert (nodes[0].exit_code, job.outcome.is_final) == (0, True)
 
 
-def test_a_node_waits_for_the_exit_code_of_a_finished_replica_whose_launcher_is_silent(job):
-    """The finished replica is on another node, whose launcher sends no updates for 100 seconds."""
+def test_a_node_keeps_waiting_for_the_result_of_a_finished_replica_on_an_unresponsive_node(job):
+    """The other node's launcher sends no updates for 100 s. Then it reports success, and both exit with 0."""
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
@@ -280,7 +293,9 @@ def test_a_node_waits_for_the_exit_code_of_a_finished_replica_whose_launcher_is_
     assert [node.exit_code for node in nodes] == [0, 0]
 
 
-def test_a_rolled_back_replica_is_stopped_when_an_evicted_peer_finishes_the_job(job, launcher):
+def test_a_replica_that_restarted_from_step_0_is_stopped_when_its_evicted_peer_finishes_the_job(
+    job, launcher
+):
     job.silence("a")
     job.kill("b")
     job.start("b", attempt=1)
@@ -292,7 +307,7 @@ def test_a_rolled_back_replica_is_stopped_when_an_evicted_peer_finishes_the_job(
     assert launcher.count(StopAgent("b")) == 1
 
 
-def test_relaunching_a_node_that_finished_stops_its_replica_and_exits_with_0(job):
+def test_a_node_relaunched_after_it_finished_the_job_stops_its_new_replica_and_exits_with_0(job):
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     job.kill("a")
@@ -306,7 +321,10 @@ def test_relaunching_a_node_that_finished_stops_its_replica_and_exits_with_0(job
     assert replacement.exit_code == 0
 
 
-def test_a_replica_that_stays_evicted_at_the_last_step_is_logged_and_eventually_stopped(job, launcher):
+def test_the_launcher_waits_about_10_minutes_for_an_evicted_replica_at_the_last_step_then_stops_it(
+    job, launcher
+):
+    """Its peer has finished. The launcher logs once that it is waiting."""
     job.silence("b")
     leave_and_exit(launcher, "a")
     run(launcher, seconds=620)
@@ -314,7 +332,8 @@ def test_a_replica_that_stays_evicted_at_the_last_step_is_logged_and_eventually_
     assert launcher.count(StopAgent("b")) == 1
 
 
-def test_a_requeued_job_resumes_training_although_it_reuses_the_launch_id(job, launcher):
+def test_a_stopped_job_resumes_training_when_it_is_launched_again_with_the_same_launch_id(job, launcher):
+    """The launch ID identifies one launch of a job, but a job that the scheduler requeues keeps it."""
     for group in "ab":
         leave_and_exit(launcher, group, LeaveReason.JOB_STOPPED)
     run(launcher)
@@ -325,7 +344,8 @@ def test_a_requeued_job_resumes_training_although_it_reuses_the_launch_id(job, l
     assert (job.outcome.step, job.outcome.is_final) == (50, False)
 
 
-def test_a_signal_handler_that_exits_with_0_does_not_finish_the_job(job, launcher):
+def test_after_sigterm_the_job_counts_as_stopped_even_if_the_replicas_leave_without_an_error(job, launcher):
+    """A script's SIGTERM handler may exit with 0, but the launcher must still exit with 143."""
     launcher.core.signaled(15)
     for group in "ab":
         job.finish(group, LeaveReason.UNSTATED)
@@ -334,7 +354,7 @@ def test_a_signal_handler_that_exits_with_0_does_not_finish_the_job(job, launche
     assert (launcher.exit_code, job.outcome.outcome.name) == (143, "STOPPED")
 
 
-def test_a_node_that_gets_sigterm_reports_that_the_node_stopped_and_not_the_job(job):
+def test_after_sigterm_to_one_of_two_nodes_its_launcher_logs_that_only_this_node_was_stopped(job):
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     nodes[1].core.signaled(15)

@@ -1,4 +1,4 @@
-"""With ``checkpoint_dir`` set, a replica that hangs permanently is evicted, restarted and healed."""
+"""Recovery from a permanent hang in one replica of a real job with two data-parallel replicas."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ HANG = """\
 @pytest.mark.chaos
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_replica_that_hangs_while_holding_the_gil_is_restarted_after_the_timeout(ranks):
+    """Only the hung replica restarts. It rejoins, and the final weights match those of a reference run."""
     pytest.importorskip("torch")
     loop = hang_soak.LOOP.replace("        is_chosen =", HANG + "        is_chosen =")
     loop = loop.replace("checkpoint_dir=", "timeout=timedelta(seconds=25), checkpoint_dir=")

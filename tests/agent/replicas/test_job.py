@@ -1,4 +1,8 @@
-"""How ``--replicas`` assigns replica groups to nodes and GPUs, and which options each group's agent gets."""
+"""How ``procguard-run --replicas`` assigns replica groups to nodes and GPUs, and configures their agents.
+
+A group is the set of workers that train one data-parallel replica. The launcher starts one agent, a
+torchrun-like process, for each group on its node.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
         "--replicas 0",
     ],
 )
-def test_impossible_jobs_are_rejected(options, monkeypatch):
+def test_invalid_option_combinations_with_replicas_raise_a_usage_error(options, monkeypatch):
     monkeypatch.setattr(devices, "visible_gpus", lambda _: list("0123"))
     with pytest.raises(UsageError):
         parse_job(parse([*options.split(), "train.py"], {}), {})
@@ -81,10 +85,10 @@ def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeyp
         ("2", "-1", [None, None]),
     ],
 )
-def test_without_nvml_the_listed_gpus_are_divided_if_there_are_enough(
+def test_without_nvml_cuda_visible_devices_is_split_among_the_groups_if_it_lists_enough_gpus(
     monkeypatch, tmp_path, workers, listed, expected
 ):
-    """The GPUs in ``CUDA_VISIBLE_DEVICES`` are divided among the groups if every worker can get one."""
+    """If there are fewer GPUs than workers, the groups get no ``CUDA_VISIBLE_DEVICES`` of their own."""
     monkeypatch.setattr(devices, "NVML", str(tmp_path / "missing"))
     monkeypatch.setattr(devices, "AMD_TOPOLOGY_DIR", tmp_path / "missing")
     environment = {"CUDA_VISIBLE_DEVICES": listed}
@@ -93,7 +97,7 @@ def test_without_nvml_the_listed_gpus_are_divided_if_there_are_enough(
     assert ([group.get("CUDA_VISIBLE_DEVICES") for group in groups], job.workers) == (expected, 2)
 
 
-def test_slurm_tasks_are_divided_among_the_groups():
+def test_under_slurm_the_task_id_determines_the_group_and_the_node_rank_within_it():
     line = parse(["--replicas=2", "--from-slurm", "--rdzv-endpoint=head", "train.py"], SLURM)
     job = parse_job(line, SLURM)
     assert (job.job_id, job.external_lighthouse, job.placements[0][:3]) == (
@@ -111,8 +115,8 @@ def test_training_progress_resets_the_restart_count_only_if_max_restarts_is_not_
     assert [(job.max_restarts, job.reset_on_progress) for job in jobs] == [(3, True), (3, False)]
 
 
-def test_agents_use_the_trainers_quorum_timeout_as_their_connect_timeout():
-    """With equal timeouts, agents tolerate a lighthouse outage for as long as their trainers do."""
+def test_the_quorum_timeout_is_passed_to_each_agent_as_its_rendezvous_connect_timeout():
+    """Agents then tolerate an outage of the coordination server for as long as their workers do."""
     options = [
         "--replicas=2",
         "--from-slurm",

@@ -1,7 +1,8 @@
-"""``procguard-run --replicas`` with real agents and lighthouses.
+"""End-to-end tests of ``procguard-run --replicas`` with real processes.
 
-The launcher is the ``procguard-run --replicas`` process. It starts one agent for each replica group
-("group"), and each agent runs that group's workers.
+The launcher is the ``procguard-run --replicas`` process. It starts one agent, a torchrun-like process, for
+each data-parallel replica group ("group"), and each agent runs that group's workers. The lighthouse is the
+server that coordinates the groups, as in torchft. The launcher starts one unless it is given an address.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ while not os.path.exists(f"exit-{group}"):
 
 
 def starts(tmp_path, group, count):
+    """Wait until the group has started ``count`` workers, and return their PIDs."""
     path = tmp_path / f"starts-{group}"
     until(
         lambda: path.exists() and len(path.read_text().split()) >= count, f"{count} starts in group {group}"
@@ -42,7 +44,8 @@ def finish(tmp_path, group):
     (tmp_path / f"exit-{group}").touch()
 
 
-def test_only_the_failed_group_restarts_and_no_group_restarts_once_the_job_is_done(run, tmp_path):
+def test_only_the_failed_group_restarts_and_no_group_restarts_after_one_has_finished(run, tmp_path):
+    """The launcher also restarts its lighthouse, which is killed along with a worker."""
     port = free_ports()
     job = run(SCRIPT, "--replicas=3", "--nproc-per-node=2", f"--master-port={port}")
     pids = [starts(tmp_path, group, 2) for group in range(3)]
@@ -62,7 +65,7 @@ def test_only_the_failed_group_restarts_and_no_group_restarts_once_the_job_is_do
     assert "Restarted the lighthouse" in errors
 
 
-def test_killed_agent_is_restarted_and_a_signal_stops_all_groups(run, tmp_path):
+def test_a_killed_agent_is_restarted_and_sigterm_to_the_launcher_stops_all_groups(run, tmp_path):
     with Lighthouse("--port=0") as lighthouse:
         address = lighthouse.listening().address
         job = run(SCRIPT, PET_REPLICAS="2", PROCGUARD_LIGHTHOUSE=address)
@@ -72,10 +75,11 @@ def test_killed_agent_is_restarted_and_a_signal_stops_all_groups(run, tmp_path):
         output, errors = job.communicate()
     assert job.returncode == 128 + signal.SIGTERM, errors
     assert address.rpartition(":")[2] in output
-    assert not any(map(lives, pids))  # init may not have reaped the killed agent's worker yet
+    # The killed agent's worker may still be a zombie, which counts as exited
+    assert not any(map(lives, pids))
 
 
-def test_job_fails_if_no_group_succeeds(run):
+def test_the_launcher_exits_with_the_exit_code_of_the_workers_if_all_groups_fail(run):
     job = run("raise SystemExit(5)", "--replicas=2", "--max-restarts=0", f"--master-port={free_ports()}")
     job.communicate()
     assert job.returncode == 5
@@ -94,7 +98,8 @@ def test_all_nodes_exit_with_0_when_one_of_two_multi_node_groups_finishes(run, t
     assert len(starts(tmp_path, 0, 2)) == 2
 
 
-def test_sigterm_to_both_agent_and_launcher_stops_gracefully_and_a_second_sigterm_kills(run, tmp_path):
+def test_one_sigterm_to_both_agent_and_launcher_is_graceful_and_a_second_one_kills_the_workers(run, tmp_path):
+    """The launcher forwards its SIGTERM to the agent, which must not count it as a second signal."""
     handler = "import signal; signal.signal(15, lambda *_: open('stopping', 'w').close())\n"
     job = run(handler + SCRIPT + "open('saved', 'w')", "--replicas=2", f"--master-port={free_ports()}")
     pids = starts(tmp_path, 0, 1) + starts(tmp_path, 1, 1)
@@ -111,7 +116,7 @@ def test_sigterm_to_both_agent_and_launcher_stops_gracefully_and_a_second_sigter
     until(lambda: not any(map(lives, pids)), "the workers are killed")
 
 
-def test_a_lighthouse_that_cannot_listen_reports_its_error(run):
+def test_the_launcher_exits_with_2_and_names_the_port_if_the_lighthouse_port_is_in_use(run):
     port = free_ports()
     with socket.create_server(("127.0.0.1", port)):
         job = run("pass", "--replicas=2", f"--master-port={port}")

@@ -1,4 +1,7 @@
-"""``procguard-run --replicas`` with real Managers, two ranks per replica and default settings."""
+"""Fault-tolerant training under the ``procguard-run --replicas`` launcher, with real processes.
+
+The job has two data-parallel replicas of two ranks each, and uses the default settings.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +58,8 @@ class Training:
         return json.loads(path.read_text()) if path.exists() else [0, 0, 0]
 
     def await_both(self, without=()):
+        """Wait until both replicas train together, and none of the given PIDs is still one of their ranks."""
+
         def is_training(name):
             pid, _, replicas = self.last(name)
             return replicas == 2 and pid not in without
@@ -73,6 +78,7 @@ def training(run, tmp_path):
 
 
 def test_the_job_survives_repeated_failures_and_finishes_despite_a_stuck_replica(training):
+    """Workers are killed or raise, and are restarted. Finally one is frozen, and the job exits with 0."""
     for _ in range(4):
         os.kill(pid := training.last("11")[0], signal.SIGKILL)
         training.await_both(without=[pid])
@@ -90,8 +96,8 @@ def test_the_job_survives_repeated_failures_and_finishes_despite_a_stuck_replica
     assert "steps in total" not in errors
 
 
-def test_a_job_that_lost_all_replicas_reports_lost_steps_and_a_stop_exits_with_143(training):
-    """All ranks are killed and restart. A stop is then requested, and the launcher exits with 143."""
+def test_after_all_ranks_are_killed_the_job_restarts_and_reports_the_steps_that_were_lost(training):
+    """The script then requests a stop, and the launcher exits with 143."""
     until(lambda: training.last("00")[1] > 10, "ten steps")
     pids = [training.last(name)[0] for name in RANKS]
     for pid in pids:

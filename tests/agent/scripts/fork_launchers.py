@@ -1,4 +1,4 @@
-"""Imports both launchers once, then forks one per node for each JSON request on stdin."""
+"""Imports torchrun and ``procguard-run`` once, then forks one per node for each JSON request on stdin."""
 
 from __future__ import annotations
 

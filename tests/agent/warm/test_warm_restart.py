@@ -1,7 +1,7 @@
 """Warm restarts, which fork workers from a standby process that has already imported their packages.
 
-A forked (warm) worker must behave like a newly started (cold) one. Most tests use small fake packages in a
-temporary site-packages directory.
+A forked (warm) worker must behave like a newly started (cold) one. The agent is the per-node launcher
+process, which starts both the standby process and the workers.
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ sys.exit(7)
 
 @pytest.fixture
 def job(run, tmp_path):
+    """Start a two-worker job that preloads small fake packages from a temporary directory."""
     (tmp_path / "site-packages/torch").mkdir(parents=True)
     for name, text in PACKAGES.items():
         (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
@@ -66,12 +67,15 @@ def job(run, tmp_path):
 
 
 def states(tmp_path, attempt):
+    """Wait for both workers of an attempt to write their state, and return it."""
     paths = [tmp_path / f"state-{attempt}-{rank}" for rank in range(2)]
     until(lambda: all(path.exists() for path in paths), f"attempt {attempt}")
     return [json.loads(path.read_text()) for path in paths]
 
 
 def standby(tmp_path, other_than=None):
+    """Wait until a standby process is ready, and return its PID."""
+
     def latest_pid():
         lines = [
             line for path in tmp_path.glob("logs/*/events.jsonl") for line in path.read_text().splitlines()
@@ -89,7 +93,7 @@ def is_gone(pid):
         return True
 
 
-def test_warm_workers_match_cold_ones_and_a_package_upgrade_forces_a_cold_start(job, tmp_path):
+def test_warm_workers_behave_like_cold_ones_and_a_package_upgrade_forces_a_cold_start(job, tmp_path):
     cold, first = states(tmp_path, 0), standby(tmp_path)
     (tmp_path / "mine.py").write_text("VERSION = 22")
     os.kill(cold[1]["pid"], signal.SIGKILL)
@@ -165,7 +169,10 @@ while True:  # as Accelerate does in every step
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
-def test_imports_with_side_effects_run_in_each_worker(run, tmp_path, is_listed):
+def test_modules_with_import_side_effects_are_not_preloaded_but_imported_by_each_warm_worker(
+    run, tmp_path, is_listed
+):
+    """The side effects include seeding the RNG, logging, and creating a lock or a temporary directory."""
     (tmp_path / "site-packages").mkdir()
     for name, text in SIDE_EFFECTS.items():
         (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
@@ -197,8 +204,11 @@ def test_the_preload_option_rejects_invalid_module_names(names):
         parse([f"--preload={names}", "train.py"], {})
 
 
-def test_preload_plan_skips_the_main_package_and_finds_env_vars_that_differ_by_rank():
-    """The preload plan lists the modules that the standby process imports in advance."""
+def test_the_preload_plan_omits_the_main_package_and_lists_env_vars_that_differ_between_ranks():
+    """The preload plan specifies the modules that the standby process imports in advance.
+
+    The main package is the one that contains the training script, here ``app`` in ``python -m app.train``.
+    """
     modules = [[name, f"{name}.py", 0] for name in ("app", "app.model", "numpy")]
     reports = [{"modules": modules, "own": [], "changes": [{"CACHE": rank, "SAME": "1"}]} for rank in "01"]
     plan = Plan(["python", "-u", "-m", "app.train"])
@@ -210,7 +220,7 @@ def test_preload_plan_skips_the_main_package_and_finds_env_vars_that_differ_by_r
 
 
 @pytest.mark.chaos
-def test_numpy_and_torch_draw_different_numbers_in_each_warm_worker(run, tmp_path):
+def test_numpy_and_torch_generate_different_random_numbers_in_each_warm_worker(run, tmp_path):
     pytest.importorskip("torch")
     script = """\
 import json, os, sys, time
