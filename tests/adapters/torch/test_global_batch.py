@@ -1,6 +1,7 @@
-"""The samples of each step under a fixed global batch and under custom samplers.
+"""Which samples each replica gets in a step, with a fixed global batch size or a custom sampler.
 
-With a fixed global batch, each step uses the same number of samples, however many replicas are alive.
+``ElasticLoader`` wraps a ``DataLoader`` and divides its batches among the live replicas. With a fixed global
+batch size, each step uses the same number of samples, however many replicas are alive.
 """
 
 from __future__ import annotations
@@ -42,10 +43,12 @@ def run(make_loader, memberships, **options):
 
 
 def indices(steps):
+    """Return the samples of all steps, without the random number that ``run`` appends to each batch."""
     return [index for step in steps for batch in step for index in batch[:-1]]
 
 
-def test_the_replicas_parts_cover_the_global_batch_and_prefetching_predicts_them():
+def test_a_global_batch_is_split_evenly_among_replicas_without_gaps_or_overlap():
+    """Also checks that ``next_share``, used for prefetching, returns each replica's next micro-batch."""
     for shares in range(1, 12):
         for count in range(1, 14):
             batch = GlobalBatch(shares)
@@ -58,6 +61,8 @@ def test_the_replicas_parts_cover_the_global_batch_and_prefetching_predicts_them
 
 
 class Augmented:
+    """A dataset that adds noise from the Python, NumPy and torch generators to each index."""
+
     def __len__(self):
         return 50
 
@@ -65,7 +70,7 @@ class Augmented:
         return index + (random.random() + np.random.rand() + torch.rand(1).item()) / 3
 
 
-def test_samples_and_random_numbers_do_not_depend_on_membership_or_workers():
+def test_seeded_samples_and_random_numbers_do_not_depend_on_the_number_of_replicas_or_workers():
     options = {"global_batch_size": 6, "seed_micro_batches": True, "seed": 5}
     alone = run(lambda: DataLoader(Augmented(), 2, shuffle=True), [1] * 9, **options)
     changing = [2, 4, 1, 3, 3, 2, 1, 4, 2]
@@ -83,13 +88,13 @@ def test_samples_and_random_numbers_do_not_depend_on_membership_or_workers():
         ({"global_batch_size": 8, "batches_per_step": 2}, "batches_per_step"),
     ],
 )
-def test_an_incompatible_global_batch_size_is_rejected(options, named):
+def test_an_invalid_global_batch_size_raises_a_usage_error_that_names_the_option(options, named):
     with pytest.raises(UsageError, match=named):
         ElasticLoader(FakeManager(), DataLoader(range(40), 4), **options)
 
 
-def test_peeking_loads_each_batch_once_and_ends_with_the_step():
-    """``peek()`` does not load a batch twice, and raises an error once the step has ended."""
+def test_peek_returns_the_steps_micro_batches_without_consuming_or_reloading_them():
+    """After the step has committed, ``peek()`` raises ``UsageError``."""
     manager, loaded = FakeManager(), []
     source = DataLoader(range(40), 2, collate_fn=lambda batch: loaded.append(batch) or batch)
     batches = ElasticLoader(manager, source, global_batch_size=4).micro_batches()
@@ -100,7 +105,7 @@ def test_peeking_loads_each_batch_once_and_ends_with_the_step():
 
 
 @pytest.mark.parametrize("generator", [None, torch.Generator()])
-def test_a_weighted_sampler_gives_all_replicas_the_same_sample_order(generator):
+def test_a_weighted_sampler_draws_the_same_sample_sequence_for_any_number_of_replicas(generator):
     def loader():
         return DataLoader(range(4), 2, sampler=WeightedRandomSampler([0, 1, 1, 8], 60, generator=generator))
 
@@ -123,14 +128,15 @@ class Buckets:
         return iter(batches[self.epoch :] + batches[: self.epoch])
 
 
-def test_the_batches_of_a_batch_sampler_are_used_unchanged():
+def test_a_batch_sampler_keeps_its_batches_and_cannot_be_combined_with_a_global_batch_size():
     steps = run(lambda: DataLoader(range(6), batch_sampler=Buckets()), [2, 1, 2])
     assert [batch[:-1] for step in steps for batch in step] == [[0, 1, 2], [3], [4, 5], [3], [4, 5]]
     with pytest.raises(UsageError, match="Buckets"):
         ElasticLoader(FakeManager(), DataLoader(range(6), batch_sampler=Buckets()), global_batch_size=6)
 
 
-def test_a_data_position_saved_by_an_earlier_release_resumes_with_the_same_samples():
+def test_the_shuffled_sample_order_stays_compatible_with_earlier_releases():
+    """The batches after five committed steps and the loader's description match hard-coded values."""
     manager, descriptions = FakeManager(), []
     manager.committed = 5
     manager.require_alike = lambda text: descriptions.append(text) or (lambda: None)

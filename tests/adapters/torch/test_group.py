@@ -1,7 +1,8 @@
-"""The public behavior of the torch process group: collectives, aborts, reconfiguration and shutdown.
+"""ProcGuard's Gloo and NCCL process groups: collectives, aborts, reconfiguration and shutdown.
 
-``configure`` connects the ranks of one quorum (the replicas that train together). A handle is the address of
-a rank.
+A quorum is the set of replicas that train together. ``configure`` connects the ranks of a quorum, given their
+handles (``host:port`` addresses). The ``ranks`` fixture creates one process group per rank in the test
+process.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def test_collectives_run_in_call_order(ranks: Ranks) -> None:
     assert ranks.outcomes(run, ranks.connected(3)) == [[3.0 * i for i in range(50)]] * 3
 
 
-def test_one_call_reduces_tensors_of_mixed_dtypes_and_strides(ranks: Ranks) -> None:
+def test_one_allreduce_averages_a_list_of_tensors_with_mixed_dtypes_and_strides(ranks: Ranks) -> None:
     def operands(rank: int) -> list[Any]:
         weight = torch.nn.Parameter(torch.full((2, 3), rank + 1.0))
         return [
@@ -63,7 +64,7 @@ def test_one_call_reduces_tensors_of_mixed_dtypes_and_strides(ranks: Ranks) -> N
     assert ranks.reduce(groups, mine, "avg") == [True, True]
     for weight, count, column, half, empty in mine:
         assert weight.requires_grad and torch.equal(weight.detach(), torch.full((2, 3), 1.5))
-        assert count.item() == 0  # 1 / 2, rounded down
+        assert count.item() == 0  # the integer average of 0 and 1 is rounded down
         assert torch.equal(column, torch.full((4,), 1.5))
         assert torch.equal(half, torch.full((3,), 1.5, dtype=torch.bfloat16))
         assert empty.numel() == 0
@@ -71,7 +72,7 @@ def test_one_call_reduces_tensors_of_mixed_dtypes_and_strides(ranks: Ranks) -> N
 
 
 @pytest.mark.parametrize(("op", "result"), [("sum", 3), ("avg", 1.5), ("max", 2), ("min", 1)])
-def test_each_reduce_op_gives_its_result(ranks: Ranks, op: str, result: float) -> None:
+def test_allreduce_computes_the_sum_average_maximum_or_minimum(ranks: Ranks, op: str, result: float) -> None:
     mine = [[torch.tensor([float(rank + 1)])] for rank in (0, 1)]
     ranks.reduce(ranks.connected(2), mine, op)
     assert [own[0].item() for own in mine] == [result, result]
@@ -88,7 +89,7 @@ def test_complex_tensors_are_averaged(ranks: Ranks, in_place: bool) -> None:
     assert mine[0].tolist() == mine[1].tolist() == [2 + 3j, 1j]
 
 
-def test_input_tensors_are_copied_when_allreduce_is_called(ranks: Ranks) -> None:
+def test_modifying_a_tensor_after_calling_allreduce_does_not_change_the_result(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = torch.ones(2)
     work = first.allreduce([mine])
@@ -97,7 +98,9 @@ def test_input_tensors_are_copied_when_allreduce_is_called(ranks: Ranks) -> None
     assert work.wait() and mine.tolist() == [2, 2]
 
 
-def test_one_replica_needs_no_peer(ranks: Ranks) -> None:
+def test_allreduce_with_one_replica_leaves_the_tensor_unchanged_and_raises_after_an_abort(
+    ranks: Ranks,
+) -> None:
     (group,) = ranks.add(1)
     group.configure([group.handle()], 0, 1, LONG)
     mine = torch.arange(4.0)
@@ -131,7 +134,9 @@ def test_allreduce_rejects_invalid_arguments(ranks: Ranks) -> None:
         (["a:99999"], "a:99999"),
     ],
 )
-def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], pattern: str) -> None:
+def test_configure_rejects_a_malformed_peer_address_and_quotes_it_in_the_error(
+    ranks: Ranks, handles: list[str], pattern: str
+) -> None:
     (group,) = ranks.add(1)
     with pytest.raises(UsageError, match=pattern):
         group.configure(handles, 0, 1, LONG)
@@ -146,7 +151,7 @@ def test_abort_unblocks_wait_and_leaves_the_tensor_unchanged(ranks: Ranks) -> No
     groups[0].abort(3)
     assert all(isinstance(wait.exception(DEADLINE_S), CollectiveAborted) for wait in waiting)
     assert isinstance(groups[0].errored(), CollectiveAborted)
-    for _ in range(3):  # the peer's contributions arrive after the operations were aborted
+    for _ in range(3):  # the peer calls allreduce only after the abort
         groups[1].allreduce([torch.full((4,), 7.0)])
     assert mine.tolist() == [1] * 4
     ranks.configure(groups, 4)
@@ -174,7 +179,7 @@ def test_configure_fails_if_a_peer_refuses_connections(ranks: Ranks) -> None:
         alive.configure(handles, 1, 1, LONG)
 
 
-def test_a_timeout_fails_all_collectives_of_the_quorum(ranks: Ranks) -> None:
+def test_a_timeout_in_one_allreduce_also_fails_the_other_pending_allreduce(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     mine = torch.ones(2)
     works = [groups[0].allreduce([mine]) for _ in range(2)]
@@ -198,7 +203,7 @@ def test_a_collective_fails_immediately_if_the_peer_has_shut_down(ranks: Ranks) 
         first.allreduce([torch.ones(2)]).wait()
 
 
-def test_a_future_cannot_be_canceled_and_holds_the_callers_tensors(ranks: Ranks) -> None:
+def test_an_allreduce_future_cannot_be_canceled_and_resolves_to_the_input_tensors(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = torch.ones(2)
     future = first.allreduce([mine]).get_future()
@@ -218,7 +223,9 @@ def test_shutdown_aborts_collectives_and_later_configure_calls_fail(ranks: Ranks
         first.configure([first.handle(), second.handle()], 0, 2, LONG)
 
 
-def test_a_forked_child_cannot_use_the_group(ranks: Ranks) -> None:
+def test_a_forked_child_gets_a_usage_error_from_allreduce_and_cannot_break_the_parents_group(
+    ranks: Ranks,
+) -> None:
     (group,) = ranks.connected(1)
     with warnings.catch_warnings():
         # Python warns about forking while threads are running.
@@ -238,7 +245,7 @@ def test_a_forked_child_cannot_use_the_group(ranks: Ranks) -> None:
     assert_works(ranks, [group])
 
 
-def test_the_handle_contains_the_advertised_host() -> None:
+def test_the_group_address_uses_the_configured_or_advertised_host_and_rejects_an_empty_host() -> None:
     group = ProcessGroupGloo(host="::1")
     assert group.handle().startswith("[::1]:")
     group.advertise("some.host")
@@ -249,7 +256,7 @@ def test_the_handle_contains_the_advertised_host() -> None:
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device here")
-def test_nccl_without_cuda_suggests_gloo() -> None:
+def test_creating_an_nccl_group_without_cuda_raises_an_error_that_suggests_gloo() -> None:
     with pytest.raises(UsageError, match="ProcessGroupGloo on CPUs"):
         ProcessGroupNCCL()
 
@@ -277,11 +284,8 @@ print(statement)
 """
 
 
-def test_a_process_exits_cleanly_with_an_operation_in_flight() -> None:
-    """If an operation is left in flight, torch's threads can crash the process or delay its exit.
-
-    The delay can reach ten minutes.
-    """
+def test_a_process_exits_with_code_0_while_an_allreduce_is_pending() -> None:
+    """Without cleanup, torch's threads could crash the process or delay its exit by up to ten minutes."""
     final_statements = ["groups[0].abort(1)", "pass", "groups[1].shutdown()"]
     ended = subprocess.run(
         [sys.executable, "-c", EXIT_DURING_ALLREDUCE, *final_statements],

@@ -1,4 +1,8 @@
-"""The PyTorch interface of a training loop: Manager futures, the optimizer wrapper and the sampler."""
+"""The PyTorch API for training loops: Manager futures, the optimizer wrapper and ``DistributedSampler``.
+
+The Manager coordinates each step among the replicas. A step commits if the replicas apply its update, and is
+discarded otherwise. The ``world`` fixture runs two replicas in the test process.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +31,10 @@ from procguard.adapters.torch import (  # noqa: E402
 )
 from tests.replicas import World  # noqa: E402
 
-# --- the Manager, on tensors ---
+# --- Manager collectives and futures ---
 
 
-def test_allreduce_returns_torch_futures(world: World) -> None:
+def test_allreduce_returns_a_torch_future_that_can_be_chained(world: World) -> None:
     def step(rank: int, replica: Replica) -> Any:
         replica.start_quorum()
         mine = torch.full((2,), float(rank))
@@ -58,7 +62,9 @@ def test_allreduce_accepts_torch_reduce_ops_and_parameters(world: World) -> None
     assert world.run_on_all(step) == [([1.0, 1.0], [1, 20], True)] * 2
 
 
-def test_a_failed_allreduce_is_reported_and_leaves_the_tensor_unchanged(world: World) -> None:
+def test_a_failed_allreduce_leaves_the_tensor_unchanged_and_discards_the_step_without_raising(
+    world: World,
+) -> None:
     world.gather()
     world.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
     survivor = world.replicas[0]
@@ -72,7 +78,10 @@ def test_a_failed_allreduce_is_reported_and_leaves_the_tensor_unchanged(world: W
     assert not survivor.should_commit()
 
 
-def test_wrap_future_accepts_torch_and_concurrent_futures(world: World) -> None:
+def test_wrap_future_keeps_the_future_type_and_replaces_an_exception_with_the_default_value(
+    world: World,
+) -> None:
+    """Covers torch and ``concurrent.futures`` futures. An exception also discards the step."""
     world.gather()
     world.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
     replica = world.replicas[0]
@@ -118,7 +127,8 @@ class ScriptedManager:
         self.parts[key] = load_state_dict, state_dict
 
 
-def test_the_optimizer_wrapper_begins_and_ends_the_managers_step() -> None:
+def test_zero_grad_starts_a_step_and_step_updates_the_weights_only_if_it_commits() -> None:
+    """The optimizer wrapper also rejects a closure passed to ``step()``."""
     manager, weight = ScriptedManager(False, True), torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0, momentum=0.5))
     values = []
@@ -133,7 +143,7 @@ def test_the_optimizer_wrapper_begins_and_ends_the_managers_step() -> None:
         optimizer.step(lambda: 0.0)
 
 
-def test_stepping_two_wrapped_optimizers_is_rejected_with_a_hint() -> None:
+def test_stepping_a_second_wrapped_optimizer_in_the_same_step_raises_a_usage_error() -> None:
     manager, weight = ScriptedManager(True), torch.nn.Parameter(torch.zeros(1))
     first, second = (Optimizer(manager, torch.optim.SGD([weight])) for _ in range(2))
     first.step()
@@ -141,7 +151,7 @@ def test_stepping_two_wrapped_optimizers_is_rejected_with_a_hint() -> None:
         second.step()
 
 
-def test_the_wrapper_behaves_like_a_torch_optimizer() -> None:
+def test_the_optimizer_wrapper_supports_lr_schedulers_param_groups_and_state_dicts() -> None:
     weight = torch.nn.Parameter(torch.zeros(1))
     inner = torch.optim.SGD([weight], lr=1.0)
     optimizer = OptimizerWrapper(ScriptedManager(True, True), inner)
@@ -160,6 +170,7 @@ def test_the_wrapper_behaves_like_a_torch_optimizer() -> None:
 
 
 def scheduled(manager: ScriptedManager, make: Any) -> Any:
+    """Return a wrapped SGD optimizer with the scheduler ``make(sgd)``."""
     weight = torch.nn.Parameter(torch.ones(1))
     sgd = torch.optim.SGD([weight], lr=1.0)
     weight.grad = torch.zeros(1)
@@ -200,7 +211,7 @@ def test_two_schedulers_of_one_manager_register_separate_state() -> None:
     assert len(manager.parts) == 2
 
 
-def test_a_scheduler_that_needs_a_metric_is_rejected_with_a_hint() -> None:
+def test_the_optimizer_wrapper_rejects_reduce_lr_on_plateau_and_objects_that_are_not_schedulers() -> None:
     with pytest.raises(UsageError, match=r"ReduceLROnPlateau\.step .*'metrics'.* when optimizer\.step\(\)"):
         scheduled(ScriptedManager(), torch.optim.lr_scheduler.ReduceLROnPlateau)
     with pytest.raises(UsageError, match="scheduler is a float without step"):
@@ -227,8 +238,7 @@ def test_sampler_shards_are_disjoint_and_cover_the_dataset(monkeypatch: pytest.M
             DistributedSampler(range(12), *arguments)
 
 
-def test_import_without_torch_suggests_installing_it(tmp_path: Path) -> None:
-    """Hiding the module simulates a machine on which it is not installed."""
+def test_importing_the_torch_adapter_without_torch_fails_with_a_pip_install_hint(tmp_path: Path) -> None:
     program = "import sys; sys.modules['torch'] = None; import procguard.adapters.torch"
     ended = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S, check=False

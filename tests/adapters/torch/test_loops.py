@@ -1,6 +1,7 @@
-"""Ordinary training loops whose replicas must not diverge, with all replicas in one process.
+"""Training loops that use the Manager and its DDP and optimizer wrappers directly, in the test process.
 
-A replica heals by loading the training state of a peer. A step commits if the replicas apply its update.
+A step commits if the replicas apply its update, and is discarded otherwise. A replica heals by loading the
+training state of a peer.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ BACKENDS = pytest.mark.parametrize(
 
 
 def replicas(count=2, group=ProcessGroupGloo, **rules):
+    """Return a context manager for ``count`` replicas that run in this process."""
     groups = [group(LONG) for _ in range(count)]
     return closing(World(groups, partial(HTTPTransport, LONG), RULES._replace(**rules)))
 
@@ -41,6 +43,7 @@ def wrap(replica, net):
 
 
 def alone(steps, rate=lambda step: 0.03):
+    """Return the state dict after plain PyTorch training. ``steps`` lists the samples of each step."""
     net = Net()
     sgd = torch.optim.SGD(net.parameters(), momentum=0.9)
     for step, samples in enumerate(steps):
@@ -53,7 +56,11 @@ def alone(steps, rate=lambda step: 0.03):
 
 @BACKENDS
 @pytest.mark.parametrize(("count", "extra_size"), [(2, 4), (2, 100_000), (4, 4), (4, 100_000)])
-def test_collectives_of_different_steps_are_not_combined(group, ones, count, extra_size):
+def test_an_allreduce_between_replicas_at_different_steps_fails_and_discards_the_step(
+    group, ones, count, extra_size
+):
+    """Half of the replicas are one step ahead. Tensors stay unchanged, and the error names both steps."""
+
     def loop(rank, replica):
         replica.start_quorum()
         replica.allreduce(ones(4)).wait()
@@ -73,7 +80,7 @@ def test_collectives_of_different_steps_are_not_combined(group, ones, count, ext
 
 
 @BACKENDS
-def test_repeatedly_mismatched_collectives_raise_a_usage_error(group, ones):
+def test_mismatched_allreduce_sizes_discard_two_steps_and_raise_a_usage_error_in_the_third(group, ones):
     def step(rank, replica):
         replica.start_quorum()
         replica.allreduce(ones(1 + rank)).wait()
@@ -89,7 +96,7 @@ def test_repeatedly_mismatched_collectives_raise_a_usage_error(group, ones):
 
 
 @BACKENDS
-def test_a_step_commits_with_a_peer_whose_process_group_does_not_compare_step_numbers(group, ones):
+def test_allreduce_succeeds_and_commits_if_one_replica_has_the_step_number_check_disabled(group, ones):
     def step(rank, replica):
         replica.start_quorum()
         replica.allreduce(values := ones(1), "sum").wait()
@@ -102,7 +109,9 @@ def test_a_step_commits_with_a_peer_whose_process_group_does_not_compare_step_nu
 
 
 @pytest.mark.parametrize("layers", [([0, 1], [1]), ([0, 0, 1], [0, 1])], ids=["dropped", "shared"])
-def test_reentrant_checkpoints_reduce_once_per_step(layers):
+def test_reentrant_activation_checkpointing_averages_gradients_correctly_with_one_allreduce(layers):
+    """The two replicas run different layers: one replica skips a layer or runs it twice."""
+
     def loss(net, rank):
         x = torch.full((1, 7), rank + 1.0, requires_grad=True)
         for layer in layers[rank]:
@@ -118,7 +127,7 @@ def test_reentrant_checkpoints_reduce_once_per_step(layers):
     ((loss(expected, 0) + loss(expected, 1)) / 2).backward()
     with replicas() as world:
         wrapped = [*map(wrap, world.replicas, nets)]
-        for _ in range(2):  # the first step is discarded because of a shared layer
+        for _ in range(2):  # if a layer runs twice, the first step is discarded
             world.gather()
             outcome = world.run_on_all(step)
     assert outcome == [(1, True)] * 2
@@ -127,9 +136,11 @@ def test_reentrant_checkpoints_reduce_once_per_step(layers):
 
 
 @pytest.mark.parametrize("when", ["before forward", "after backward"])
-def test_a_learning_rate_computed_from_the_step_survives_healing(when):
+def test_replicas_that_set_the_learning_rate_from_the_step_number_match_one_process_after_healing(when):
+    """A second replica joins at step 2. The final weights equal those of plain PyTorch training."""
+
     def rate(step):
-        return 0.01 * (step + 1)  # the optimizer's initial rate is rate(2), and replica 1 joins at step 2
+        return 0.01 * (step + 1)  # at step 2, this equals the optimizer's initial learning rate
 
     def step(rank, replica):
         model, optimizer = wrapped[rank]
@@ -156,10 +167,10 @@ def test_a_learning_rate_computed_from_the_step_survives_healing(when):
         torch.testing.assert_close(net.state_dict(), alone(steps, rate))
 
 
-def test_healing_reads_the_state_before_the_step_and_keeps_keys_listed_in_may_differ():
-    """The source replica reads its state before it starts to compute the step.
+def test_healing_copies_the_state_from_before_the_step_except_for_replica_local_keys():
+    """The peer's state is read before the peer starts to compute the step.
 
-    The healing replica keeps its own values for the keys in ``may_differ``.
+    The healing replica keeps its own values for the keys listed in the ``may_differ`` option.
     """
     computing = [threading.Event(), threading.Event()]
 
@@ -184,7 +195,9 @@ def test_healing_reads_the_state_before_the_step_and_keeps_keys_listed_in_may_di
 
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("with_loader", [False, True])
-def test_a_loop_that_calls_zero_grad_last_matches_one_process(compiled, with_loader):
+def test_a_loop_that_calls_zero_grad_after_step_gives_the_same_weights_as_plain_pytorch(
+    compiled, with_loader
+):
     net, batches = Net(), torch.utils.data.DataLoader(range(6), 2)
     with replicas(1) as world:
         model, optimizer = wrap(world.replicas[0], net)
@@ -197,7 +210,7 @@ def test_a_loop_that_calls_zero_grad_last_matches_one_process(compiled, with_loa
     torch.testing.assert_close(net.state_dict(), alone(batches))
 
 
-def test_gradients_computed_before_healing_do_not_commit():
+def test_a_step_is_discarded_if_a_replica_computed_its_gradients_before_healing():
     def step(rank, replica):
         model, optimizer = wrap(replica, nets[rank])
         loss_of(model, [rank]).backward()

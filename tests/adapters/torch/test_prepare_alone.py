@@ -1,6 +1,7 @@
-"""``prepare`` preserves the behavior of a script's loader, optimizer and scheduler, also after a resume.
+"""``prepare()`` keeps a script's data loader, optimizer and LR scheduler working, also after a resume.
 
-These tests run one replica in the test process.
+``prepare()`` wraps these objects for fault tolerance. The tests run at most one replica, in the test process.
+A step is discarded if it fails: its update is not applied, and its batch is repeated.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
 
 @pytest.fixture
 def start():
+    """Yield a function that calls ``prepare()`` with a small model and the given loader."""
     managers = []
 
     def start(loader, make_scheduler=lambda sgd: None, **options):
@@ -51,6 +53,7 @@ def step(run, batch, *, fails=False):
 
 
 def one_pass(run):
+    """Train for one epoch, and return the batches of the committed steps."""
     return [batch.tolist() for batch in run.loader if step(run, batch)]
 
 
@@ -68,7 +71,7 @@ def test_a_seeded_generator_gives_the_same_sample_order_as_without_procguard(sta
     assert [one_pass(run) for _ in run.loader.epochs(3)] == [[b.tolist() for b in plain] for _ in range(3)]
 
 
-def test_the_generator_of_a_custom_sampler_decides_its_order(start):
+def test_the_seed_of_a_weighted_samplers_generator_determines_the_sample_order(start):
     def order(seed):
         sampler = WeightedRandomSampler([1.0] * 12, 12, generator=torch.Generator().manual_seed(seed))
         return one_pass(start(DataLoader(range(12), 4, sampler=sampler)))
@@ -78,7 +81,9 @@ def test_the_generator_of_a_custom_sampler_decides_its_order(start):
 
 @pytest.mark.parametrize("first_seed", [None, 0], ids=["generator", "as earlier releases"])
 @pytest.mark.parametrize("built_in", [False, True])
-def test_a_resumed_job_keeps_its_original_sample_order(start, tmp_path, built_in, first_seed):
+def test_a_resumed_job_keeps_its_original_sample_order_even_if_the_loader_has_a_new_seed(
+    start, tmp_path, built_in, first_seed
+):
     whole = start(shuffled(1), seed=first_seed)
     expected = [one_pass(whole) for _ in range(2)]
     options = {"checkpoint_dir": tmp_path} if built_in else {}
@@ -93,6 +98,8 @@ def test_a_resumed_job_keeps_its_original_sample_order(start, tmp_path, built_in
 
 
 class Staged(Dataset):
+    """A dataset whose samples all equal its ``epoch`` attribute."""
+
     epoch = 0
 
     def __len__(self):
@@ -103,14 +110,14 @@ class Staged(Dataset):
 
 
 @pytest.mark.parametrize(("persistent", "seen"), [(False, [0, 1, 2]), (True, [0, 0, 0])])
-def test_loader_workers_see_changes_to_the_dataset_unless_they_are_persistent(start, persistent, seen):
+def test_dataset_changes_between_epochs_reach_only_non_persistent_loader_workers(start, persistent, seen):
     run = start(DataLoader(Staged(), 4, num_workers=1, persistent_workers=persistent))
     passes = [one_pass(run) for run.loader.dataset.epoch in run.loader.epochs(3)]
     assert passes == [[[each] * 4] * 2 for each in seen]
 
 
 @pytest.mark.parametrize("loop", ["epochs", "range"])
-def test_peeking_at_the_loader_consumes_no_batch(start, loop):
+def test_fetching_a_batch_without_training_on_it_does_not_advance_the_loader(start, loop):
     run, passes = start(DataLoader(range(4), 2)), []
     for _ in run.loader:
         break
@@ -126,7 +133,7 @@ def test_peeking_at_the_loader_consumes_no_batch(start, loop):
     assert [batch.tolist() for batch in run.loader] == [[0, 1], [2, 3]]
 
 
-def test_a_loop_can_take_each_batch_from_a_new_iterator(start):
+def test_calling_next_iter_loader_in_each_step_yields_consecutive_batches(start):
     run, batches = start(DataLoader(range(6), 2)), []
     for _ in run.manager.steps(4):
         batches.append(next(iter(run.loader)))
@@ -134,7 +141,7 @@ def test_a_loop_can_take_each_batch_from_a_new_iterator(start):
     assert torch.cat(batches).tolist() == [0, 1, 2, 3, 4, 5, 0, 1]
 
 
-def test_the_loaders_length_depends_on_the_expected_number_of_replicas(start, monkeypatch):
+def test_the_loader_length_accounts_for_accumulation_global_batch_size_and_replica_count(start, monkeypatch):
     assert len(start(DataLoader(range(13), 2), batches_per_step=2).loader) == 8
     assert len(start(DataLoader(range(13), 2), global_batch_size=6).loader) == 3
     run = start(DataLoader(range(13), 2))
@@ -144,7 +151,11 @@ def test_the_loaders_length_depends_on_the_expected_number_of_replicas(start, mo
 
 @pytest.mark.parametrize("loop", ["range", "set_epoch", "while", "own counter"])
 @pytest.mark.parametrize("is_late", [False, True], ids=["scheduler first", "scheduler last"])
-def test_a_resumed_loop_ends_where_an_uninterrupted_one_does(start, tmp_path, loop, is_late):
+def test_a_resumed_loop_ends_with_the_same_step_weights_and_lr_as_an_uninterrupted_loop(
+    start, tmp_path, loop, is_late
+):
+    """Covers four ways to write the epoch loop, and a scheduler created before or after ``prepare()``."""
+
     def schedule(sgd):
         return lr_scheduler.CosineAnnealingLR(sgd, 6)
 
@@ -198,7 +209,8 @@ def test_scheduler_interval_sets_how_often_the_scheduler_advances(start, interva
     assert rate(run) == 0.1 * 0.5**decays
 
 
-def test_a_per_epoch_scheduler_that_advances_per_step_is_reported(start, caplog):
+def test_a_per_epoch_lr_schedule_that_is_stepped_per_batch_logs_one_warning(start, caplog):
+    """The learning rate decays too fast, so the warning suggests ``scheduler_interval='epoch'``."""
     one_pass(
         start(
             DataLoader(range(48), 2), lambda sgd: lr_scheduler.StepLR(sgd, 1, 0.7), scheduler_interval="step"
@@ -235,14 +247,15 @@ def test_a_scheduler_that_is_created_during_training_is_checkpointed(start, tmp_
     assert [train(5), train(6)] == pytest.approx([0.1 / 4, 0.1 / 5])
 
 
-def test_a_scheduler_whose_state_cannot_be_sent_is_rejected_at_the_first_step(start):
+def test_a_scheduler_with_unserializable_state_raises_a_usage_error_in_the_first_step(start):
     run = start(None, lambda sgd: lr_scheduler.StepLR(sgd, 1))
     run.scheduler.helper = object()
     with pytest.raises(UsageError, match="StepLR"):
         step(run, torch.arange(2))
 
 
-def test_a_copy_of_the_model_has_the_same_state_and_does_not_start_a_step(start):
+def test_a_copy_of_the_prepared_model_has_the_same_weights_and_is_detached_from_the_job(start):
+    """Backward on a deep-copied or unpickled model starts no step and gives the original no gradients."""
     run, file = start(None), io.BytesIO()
     torch.save(run.model, file)
     for other in (copy.deepcopy(run.model), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
@@ -252,7 +265,9 @@ def test_a_copy_of_the_model_has_the_same_state_and_does_not_start_a_step(start)
     assert not run.manager.steps_begun()
 
 
-def test_several_optimizers_roll_back_together_and_resume(tmp_path):
+def test_several_optimizers_match_plain_pytorch_after_discarded_steps_and_a_resume(tmp_path):
+    """An error between two optimizers' updates must also roll back the update that was already applied."""
+
     def train(steps, failures=(), uses_prepare=True):
         actor, critic, target = Net(1), Net(2), Net(3)
         optimizers = [torch.optim.Adam(each.parameters(), 0.01) for each in (critic, actor)]
@@ -276,7 +291,7 @@ def test_several_optimizers_roll_back_together_and_resume(tmp_path):
     torch.testing.assert_close(train(6, failures=[4]), train(6, uses_prepare=False), rtol=0, atol=0)
 
 
-def test_each_optimizer_can_loop_over_the_micro_batches():
+def test_two_optimizers_can_each_iterate_over_the_same_micro_batches_in_one_step():
     nets = [Net(1), Net(2)]
     sgds = [torch.optim.SGD(each.parameters(), 0.1) for each in nets]
     manager, models, optimizers, loader = prepare(nets, sgds, DataLoader(range(8), 2), global_batch_size=4)
@@ -293,21 +308,22 @@ def test_each_optimizer_can_loop_over_the_micro_batches():
     assert seen == [0, 1, 2, 3] * 2 + [4, 5, 6, 7] * 2
 
 
-def test_loops_over_epochs_or_steps_that_never_train_are_rejected(start):
+def test_iterating_over_epochs_or_steps_without_training_raises_instead_of_looping_forever(start):
     run = start(DataLoader(range(4), 2))
     for iterations in (run.loader.epochs(2), run.manager.steps(2)):
         with pytest.raises(UsageError, match="indefinitely"):
             list(iterations)
 
 
-def test_job_rank_counts_the_ranks_of_all_replicas(monkeypatch):
+def test_job_rank_is_the_replica_index_times_the_world_size_plus_the_rank(monkeypatch):
     for name, value in {"REPLICA_GROUP_ID": "2", "WORLD_SIZE": "4", "RANK": "1"}.items():
         monkeypatch.setenv(name, value)
     assert job_rank() == 9
 
 
 @pytest.mark.parametrize(("loop", "most"), [("constant", 1), ("scheduler", 1), ("by hand", 3)])
-def test_the_search_for_schedulers_is_not_repeated_in_each_step(start, monkeypatch, loop, most):
+def test_automatic_scheduler_discovery_runs_at_most_three_times_in_40_steps(start, monkeypatch, loop, most):
+    """ProcGuard finds LR schedulers by searching for objects that refer to the optimizer, which is slow."""
     searches, search = [], discovered_state._referrers
     monkeypatch.setattr(discovered_state, "_referrers", lambda each: searches.append(1) or search(each))
     run = start(None, lambda sgd: lr_scheduler.StepLR(sgd, 2) if loop == "scheduler" else None)
@@ -322,12 +338,13 @@ def test_the_search_for_schedulers_is_not_repeated_in_each_step(start, monkeypat
 
 @pytest.mark.parametrize("stop_after", [3, 4, None], ids=["boundary", "within", "finished"])
 @pytest.mark.parametrize("loop", ["epochs", "range"])
-def test_a_resume_does_not_repeat_the_initialization_or_the_code_around_epochs(
+def test_weight_initialization_and_per_epoch_code_do_not_take_effect_twice_after_a_resume(
     start, tmp_path, loop, stop_after
 ):
-    """The script initializes a weight, decays the learning rate before each epoch, and sums weights after it.
+    """A resumed run gives the same results as an uninterrupted run.
 
-    A resumed run must give the same results as an uninterrupted run.
+    The script initializes a weight, decays the learning rate before each epoch, and adds the weight to a
+    running total after each epoch.
     """
 
     def train(epochs, stop_after=None, **options):
@@ -339,7 +356,7 @@ def test_a_resume_does_not_repeat_the_initialization_or_the_code_around_epochs(
             for batch in run.loader:
                 step(run, batch)
                 if run.manager.current_step() == stop_after:
-                    run.manager.request_stop()  # takes effect after the next step
+                    run.manager.request_stop()  # the stop takes effect after the next step
             total["weights"] += run.model.head.weight.detach()
         run.manager.shutdown()
         return run.model.state_dict(), rate(run), total
@@ -349,7 +366,7 @@ def test_a_resume_does_not_repeat_the_initialization_or_the_code_around_epochs(
     torch.testing.assert_close(train(5, checkpoint_dir=tmp_path), train(5), rtol=0, atol=0)
 
 
-def test_a_hyperparameter_that_is_set_after_a_resume_applies(start, tmp_path):
+def test_a_learning_rate_that_the_script_sets_after_resuming_overrides_the_saved_one(start, tmp_path):
     first = start(DataLoader(range(8), 4), checkpoint_dir=tmp_path)
     for batch in first.loader:
         step(first, batch)
@@ -368,7 +385,7 @@ def test_the_sample_order_of_a_distributed_sampler_is_preserved(start):
         assert [index for batch in one_pass(run) for index in batch] == list(sampler)
 
 
-def test_the_loaders_index_repeats_after_a_discarded_step_and_continues_after_a_resume(start):
+def test_loader_enumerate_starts_at_the_resumed_batch_and_repeats_the_index_of_a_discarded_step(start):
     run = start(DataLoader(range(8), 2))
     run.manager.load_state_dict({"step": 5, "batches_committed": 5})
     failures = [0, 1, 0]
@@ -376,20 +393,24 @@ def test_the_loaders_index_repeats_after_a_discarded_step_and_continues_after_a_
     assert seen == [(2, True), (3, False), (3, True), (4, True)]
 
 
-def test_an_epoch_that_is_left_early_is_reported_once(start, caplog):
+def test_epochs_yields_an_unfinished_epoch_again_and_warns_once(start, caplog):
+    """The body of the ``loader.epochs()`` loop trains on only one of the epoch's three batches."""
     run = start(DataLoader(range(6), 2))
     assert [(epoch, step(run, run.loader.take())) for epoch in run.loader.epochs(1)] == [(0, True)] * 3
     assert caplog.text.count("yields it again") == 1
 
 
-def test_an_optimizer_whose_state_must_be_consolidated_is_rejected():
+def test_a_zero_redundancy_optimizer_is_rejected_with_a_hint_to_use_fully_shard():
+    """A stub with a ``consolidate_state_dict`` attribute stands in for ``ZeroRedundancyOptimizer``."""
     net = Net()
     sharded = type("Zero", (torch.optim.SGD,), {"consolidate_state_dict": None})(net.parameters())
     with pytest.raises(UsageError, match="fully_shard"):
         prepare(net, sharded, None)
 
 
-def test_the_indices_of_a_very_long_sampler_are_drawn_lazily(start):
+def test_a_random_sampler_with_ten_billion_samples_is_drawn_lazily_and_can_resume(start):
+    """A ``WeightedRandomSampler`` of the same length is rejected."""
+
     def batches(size, first=0):
         run = start(DataLoader(range(40), size, sampler=RandomSampler(range(40), True, 10**10)))
         run.manager.load_state_dict({"step": first, "batches_committed": first})

@@ -1,4 +1,9 @@
-"""Every committed step equals the step that one plain PyTorch process takes on the same samples."""
+"""Training jobs with one process per rank: their numerical results and their errors for invalid setups.
+
+A replica is a copy of the model on one or more ranks. A step commits if the replicas apply its update, and is
+discarded otherwise. "One process" is the reference: plain PyTorch training on the same samples. ``prepare()``
+wraps a script's model, optimizer and loader for fault tolerance.
+"""
 
 from __future__ import annotations
 
@@ -49,11 +54,12 @@ def assert_weights(actual, expected, tolerance=1e-5):
 
 
 def in_order(steps):
+    """Return the reference weights after ``steps`` steps of six consecutive samples each."""
     return reference.train([list(range(6 * step, 6 * step + 6)) for step in range(steps)])[0]
 
 
 @pytest.mark.parametrize(tuple(TABLE), rows())
-def test_weights_match_one_process_after_a_kill_and_a_rejoin(
+def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     job, mode, ranks, asynchronous, order, accumulation, checkpointing
 ):
     options = dict(zip(TABLE, (mode, ranks, asynchronous, order, accumulation, checkpointing), strict=True))
@@ -86,14 +92,15 @@ def test_weights_match_one_process_after_a_kill_and_a_rejoin(
     ("mode", "ranks", "shares", "tokens", "asynchronous"),
     [
         ("plain", 1, 5, False, True),
-        ("plain", 1, 1, True, False),  # one replica has no samples
+        # With one micro-batch per step, one of the two replicas gets no samples
+        ("plain", 1, 1, True, False),
         ("fsdp", 2, 3, True, False),
         pytest.param("plain", 2, 3, True, True, marks=pytest.mark.chaos),
         pytest.param("ddp", 2, 3, False, False, marks=pytest.mark.chaos),
         pytest.param("tp", 2, 3, True, False, marks=pytest.mark.chaos),
     ],
 )
-def test_failures_do_not_change_the_result_with_a_fixed_global_batch(
+def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_and_a_rejoin(
     job, mode, ranks, shares, tokens, asynchronous
 ):
     options = {"mode": mode, "shares": shares, "tokens": tokens, "asynchronous": asynchronous}
@@ -123,7 +130,8 @@ def test_failures_do_not_change_the_result_with_a_fixed_global_batch(
         pytest.param("tp", 2, marks=pytest.mark.chaos),
     ],
 )
-def test_parquet_shards_are_committed_exactly_once(job, mode, ranks):
+def test_parquet_shards_train_on_each_sample_once_although_a_replica_is_killed_and_rejoins(job, mode, ranks):
+    """The final weights also match one process."""
     pytest.importorskip("datasets")
     from pyarrow import parquet, table
 
@@ -173,22 +181,23 @@ def test_a_replica_with_nonfinite_gradients_is_left_out_of_the_average(job, mode
     assert "Replica 1 has non-finite gradients in step 2" in job.logs()
 
 
-def test_a_fixed_global_batch_is_retried_after_nonfinite_gradients(job):
+def test_with_a_fixed_global_batch_size_a_step_with_nan_gradients_is_retried_on_the_same_samples(job):
     for result in job.run("nonfinite", 2, mode="plain", poisoned=[1], global_batch_size=6):
         assert commits_of(result) == [True, False, True, True, True]
         assert_weights(result["weights"], in_order(4))
 
 
-def test_on_nonfinite_warn_logs_nonfinite_gradients_and_commits_the_step(job):
+def test_nan_gradients_are_logged_but_still_applied_if_on_nonfinite_is_set_to_warn(job):
     for result in job.run("nonfinite", 2, mode="plain", poisoned=[1], steps=2, on_nonfinite="warn"):
         assert commits_of(result) == [True, True] and torch.tensor(result["weights"]).isnan().any()
     assert "Replica 1 has non-finite gradients in step 1" in job.logs()
 
 
-def test_overflows_reach_the_grad_scaler_until_one_replica_keeps_causing_them(job):
-    """An overflow normally commits, so that the GradScaler lowers its scale.
+def test_gradient_overflows_lower_the_grad_scalers_scale_unless_one_replica_keeps_overflowing(job):
+    """A step with an overflow normally commits, so that the GradScaler skips the update and halves its scale.
 
-    If the same replica overflows in many consecutive steps, a step is discarded instead.
+    If the same replica overflows in many consecutive steps, one step is discarded and the scale stops
+    falling.
     """
     first, second = job.run("nonfinite", 2, mode="plain", poisoned=[1, *range(3, 11)], steps=11, scaled=True)
     halvings = [16 - int(math.log2(each["scale"])) for each in first["attempts"]]
@@ -201,12 +210,12 @@ def test_nonfinite_inputs_discard_the_step_and_do_not_corrupt_batch_norm_statist
     assert job.run("nonfinite_batch_norm") == [[[True, False, False, True], True, [1.0, 0.0]]]
 
 
-def test_a_batch_that_always_fails_is_named_in_the_error(job):
+def test_a_batch_that_always_gives_nan_gradients_raises_an_error_that_lists_its_sample_indices(job):
     message = job.run("bad_sample", skips=False)[0]["rejected"]
     assert all(part in message for part in ("8", "11", "non-finite", "skip_bad_batches"))
 
 
-def test_a_batch_that_always_fails_can_be_skipped(job):
+def test_skip_bad_batches_skips_a_batch_that_always_gives_nan_gradients(job):
     assert job.run("bad_sample", skips=True) == [[*range(8), *range(12, 24)]]
 
 
@@ -219,13 +228,13 @@ def test_a_job_resumed_from_a_sharded_checkpoint_matches_one_process(job, with_l
 
 
 @pytest.mark.parametrize("when", ["forward", "backward"])
-def test_an_error_on_one_rank_of_the_only_replica_costs_one_step(job, when):
+def test_an_out_of_memory_error_on_one_rank_discards_one_step_and_weights_match_one_process(job, when):
     for weights, steps_begun in job.run("error_on_one_rank", ranks=2, when=when):
         assert_weights(weights, in_order(4))
         assert steps_begun == 5
 
 
-def test_a_parameter_that_no_rank_used_is_not_decayed(job):
+def test_weight_decay_skips_a_parameter_that_has_no_gradient_on_any_rank(job):
     assert job.run("sometimes_unused", replicas=2, ranks=2) == [[-0.5, 0.25, 1.0]] * 4
 
 
@@ -246,23 +255,24 @@ def test_an_extra_backward_on_one_replica_discards_the_step_on_all_replicas(job)
         assert_weights(weights, in_order(2))
 
 
-def test_prepare_initializes_torch_distributed_in_each_attempt(job):
+def test_prepare_initializes_the_default_process_group_again_after_a_restart_with_the_same_store(job):
+    """As under torchrun, the ``TCPStore`` still holds the keys of the previous attempt."""
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     for attempt in range(2):
         assert job.run("uninitialized", ranks=2, port=store.port, attempt=attempt) == [[-0.5, 1.0, 1.0]] * 2
 
 
-def test_the_manager_transfers_and_reduces_unevenly_sharded_dtensors(job):
+def test_unevenly_sharded_dtensors_are_loaded_from_a_peer_and_averaged_across_replicas(job):
     assert job.run("raw_dtensors", 2, 2, dims=[0, 0]) == [[list(range(15)), list(range(1, 16))]] * 4
 
 
-def test_loading_a_peers_state_names_a_tensor_that_is_sharded_differently(job):
+def test_loading_a_peers_dtensor_with_different_sharding_raises_an_error_that_names_it(job):
     job.start("raw_dtensors", 0, 2, dims=[0, 1])
     for result in job.results(job.start("raw_dtensors", 1, 2, dims=[0, 1])):
         assert all(part in result["rejected"] for part in ("table", "Shard(dim=0)", "Shard(dim=1)"))
 
 
-def test_prepare_names_a_parameter_that_replicas_shard_differently(job):
+def test_prepare_raises_an_error_that_names_a_parameter_that_replicas_shard_differently(job):
     job.start("misprepared", 0, 2, error_case="replicas differ")
     for result in job.results(job.start("misprepared", 1, 2, error_case="replicas differ")):
         assert "blocks.0.down.weight" in result["rejected"] and "Shard(dim=1)" in result["rejected"]
@@ -278,6 +288,11 @@ def test_prepare_names_a_parameter_that_replicas_shard_differently(job):
     ],
 )
 def test_prepare_rejects_setups_that_would_change_the_training_result(job, error_case, named):
+    """Each of these errors raises a ``UsageError`` that names its cause.
+
+    The root module is not sharded, ranks have different models, the optimizer was created before sharding, or
+    the scheduler is stepped twice.
+    """
     if error_case == "scheduler stepped twice":
         require_fsdp2()
     for result in job.run("misprepared", ranks=2, error_case=error_case):
@@ -285,7 +300,11 @@ def test_prepare_rejects_setups_that_would_change_the_training_result(job, error
 
 
 @pytest.mark.parametrize("variant", ["ddp", "fsdp", "by hand"])
-def test_the_ddp_wrapper_trains_correctly_if_a_replicas_ranks_average_their_gradients(job, variant):
+def test_the_ddp_wrapper_matches_one_process_if_the_ranks_within_a_replica_average_gradients(job, variant):
+    """ProcGuard's DDP wrapper averages only across replicas.
+
+    Within the replica, the script averages with torch's DDP, with FSDP, or with an explicit ``all_reduce``.
+    """
     for weights in job.run("rank_by_rank", ranks=2, variant=variant):
         assert_weights(weights, in_order(2))
 
@@ -306,6 +325,6 @@ def test_the_ddp_wrapper_rejects_unsupported_multi_rank_setups_and_suggests_prep
         assert named in result["rejected"] and "prepare()" in result["rejected"]
 
 
-def test_ranks_gather_values_of_different_sizes(job):
+def test_all_gather_values_gives_every_rank_the_python_values_of_all_ranks_even_if_sizes_differ(job):
     expected = [["é" * 300 * rank, rank == 0, [0.1, float("inf")], None] for rank in range(2)]
     assert job.run("gathered_values", ranks=2) == [expected] * 2

@@ -1,6 +1,8 @@
-"""Ordinary training scripts, run with ProcGuard while a replica is killed.
+"""Ordinary training scripts (see ``scripts.py``), each run under ProcGuard with two replicas.
 
-Each script either gives the same result as without ProcGuard or raises an error that names the cause.
+A kill means that one replica gets SIGKILL during training, restarts, and loads the state of the other
+replica. Replicas diverge if their training states differ. ``prepare()`` wraps a script's model, optimizer and
+loader for fault tolerance.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ chaos = pytest.mark.chaos
 
 
 def with_kill(job, script, ranks=1, **options):
-    """Return the results of all ranks, after replica 1 has killed itself and was restarted."""
+    """Start two replicas, and restart replica 1 after it kills itself.
+
+    Return the processes of the survivor and of the restarted replica.
+    """
     survivor, victim = (job.start(f"scripts.{script}", each, ranks, **options) for each in (0, 1))
     job.wait(victim[:1])
     assert victim[0].code == -9, job.logs()
@@ -26,6 +31,7 @@ def with_kill(job, script, ranks=1, **options):
 
 
 def assert_matches(job, script, ranks=1, **options):
+    """Check that a run with a kill gives the same weights and loss scale as a run without ProcGuard."""
     survivor, restarted = with_kill(job, script, ranks, **options)
     results = job.results(survivor + restarted)
     expected = getattr(scripts, script)(ported=False, **{k: v for k, v in options.items() if k == "mode"})
@@ -46,12 +52,15 @@ def assert_matches(job, script, ranks=1, **options):
         pytest.param("plain", 2, {"loop": "range", "checkpoint_dir": "checkpoints"}, marks=chaos),
     ],
 )
-def test_the_scheduler_grad_scaler_averaged_weights_and_epoch_survive_a_kill(job, mode, ranks, options):
+def test_training_with_a_scheduler_grad_scaler_and_swa_matches_plain_pytorch_after_a_kill(
+    job, mode, ranks, options
+):
     results = assert_matches(job, "classifier", ranks, mode=mode, **options)
     assert [each["is_main"] for each in results] == [True] + [False] * (2 * ranks - 1)
 
 
-def test_a_loop_that_adds_a_scheduler_and_parameter_group_after_prepare_survives_a_kill(job):
+def test_a_script_that_adds_a_scheduler_and_param_group_late_matches_plain_pytorch_after_a_kill(job):
+    """The script creates the scheduler and the parameter group after it calls ``prepare()``."""
     assert_matches(job, "language_model")
 
 
@@ -63,7 +72,9 @@ def test_a_loop_that_adds_a_scheduler_and_parameter_group_after_prepare_survives
         pytest.param("plain", 2, {}, marks=chaos),
     ],
 )
-def test_a_gan_survives_a_kill_between_its_two_updates(job, mode, ranks, options):
+def test_a_gan_matches_plain_pytorch_after_a_kill_between_the_critic_and_generator_updates(
+    job, mode, ranks, options
+):
     assert_matches(job, "gan", ranks, mode=mode, **options)
 
 
@@ -75,12 +86,13 @@ def test_peers_keep_training_during_a_joining_replicas_setup_and_first_forward_p
     assert joiner["weights"] == peer["weights"] and not joiner["stale"] and not joiner["diverged"]
 
 
-def test_a_restarted_loop_over_range_ends_at_the_same_step_as_its_peers(job):
+def test_a_restarted_replica_that_counts_epochs_with_range_stops_at_the_same_step_as_its_peer(job):
     survivor, restarted = with_kill(job, "surplus_passes")
     assert job.results(survivor + restarted) == [scripts.STEPS] * 2
 
 
-def test_all_replicas_raise_and_name_the_state_key_if_one_replica_keeps_diverging(job):
+def test_both_replicas_raise_an_error_that_names_the_state_key_if_one_keeps_diverging(job):
+    """After a kill, the script's own epoch counter restarts at 0 and gives the wrong learning rate."""
     survivor, restarted = with_kill(job, "faulty", fault="own epoch counter")
     peer, result = job.results(survivor + restarted)
     assert peer == result
@@ -98,14 +110,18 @@ def test_all_replicas_raise_if_their_final_weights_differ(job, fault):
     ("fault", "reported"),
     [("rounding", "rounding errors"), ("own state", "'default.seen'"), ("best weights", None)],
 )
-def test_harmless_state_differences_between_replicas_are_not_fatal(job, fault, reported):
+def test_harmless_state_differences_between_replicas_do_not_raise_a_divergence_error(job, fault, reported):
+    """Rounding errors and a per-replica counter are only logged.
+
+    One replica may also change its weights after the last step.
+    """
     survivor, restarted = with_kill(job, "faulty", fault=fault)
     assert [each["error"] for each in job.results(survivor + restarted)] == [None, None]
     if reported is not None:
         assert reported in restarted[0].log.read_text()
 
 
-def test_a_plateau_scheduler_uses_the_same_metric_value_on_all_replicas(job):
+def test_reduce_lr_on_plateau_keeps_replicas_in_sync_even_if_they_pass_different_metrics(job):
     survivor, restarted = with_kill(job, "faulty", fault="own metric")
     first, second = job.results(survivor + restarted)
     assert first["weights"] == second["weights"] and first["rate"] == 0.05 / 2 ** (scripts.EPOCHS - 1)
@@ -113,20 +129,25 @@ def test_a_plateau_scheduler_uses_the_same_metric_value_on_all_replicas(job):
 
 
 @pytest.mark.parametrize(("seeded_by", "warnings"), [("RANK", 1), ("dropout only", 1), ("job_rank", 0)])
-def test_replicas_that_train_on_identical_batches_warn_once(job, seeded_by, warnings):
+def test_each_replica_warns_once_if_seeding_gives_all_replicas_identical_batches(job, seeded_by, warnings):
+    """There is no warning if each replica seeds its data with its job-wide rank."""
     job.run("scripts.own_batches", 2, seeded_by=seeded_by)
     assert job.logs().count("identical batches") == 2 * warnings
 
 
 @pytest.mark.parametrize("widths", [[3, 3], [3, 4]])
-def test_models_trained_in_alternating_steps_do_not_mix_their_gradients(job, widths):
+def test_two_models_trained_in_alternating_steps_do_not_mix_their_gradients_after_a_kill(job, widths):
+    """The models have opposite targets, and each must converge to its own target on both replicas."""
     survivor, restarted = with_kill(job, "models_in_turns", widths=widths)
     first, second = job.results(survivor + restarted)
     assert first == second == pytest.approx([1, -1], abs=1e-3)
 
 
-def test_a_gan_that_counts_with_enumerate_is_warned_and_then_rejected(job):
-    """The index of ``enumerate(loader)`` restarts at 0 after a kill, so the replicas diverge."""
+def test_a_gan_that_schedules_updates_with_builtin_enumerate_warns_and_then_raises_after_a_kill(job):
+    """The index of ``enumerate(loader)`` restarts at 0 on the restarted replica, so the replicas diverge.
+
+    The error suggests ``loader.enumerate()``.
+    """
     survivor, restarted = with_kill(job, "gan", index="own")
     until(lambda: any(each.code == 0 for each in survivor + restarted), "a replica has exited")
     (result,) = job.results([each for each in survivor + restarted if each.code == 0][:1])
@@ -141,7 +162,10 @@ def test_a_gan_that_counts_with_enumerate_is_warned_and_then_rejected(job):
         (False, 1, 1, {"min_replica_size": 2, "checkpoint_dir": "checkpoints"}),
     ],
 )
-def test_replicas_stop_early_together(job, is_shared, first, ranks, options):
+def test_early_stopping_on_one_replica_stops_both_at_the_same_epoch_with_equal_weights(
+    job, is_shared, first, ranks, options
+):
+    """This holds whether or not the script averages its stopping metric across the replicas."""
     results = job.run("scripts.early_stop", 2, ranks, is_shared=is_shared, first=first, **options)
     assert results[0]["weights"] == results[-1]["weights"] and results[-1]["epoch"] == 3
     assert sum(each["is_main"] for each in results) == 1 and ("ends too" in job.logs()) != is_shared

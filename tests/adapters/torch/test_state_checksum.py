@@ -1,4 +1,7 @@
-"""The device checksum equals the host checksum of the same memory. The CPU stands in for the device."""
+"""Tensor checksums computed with torch operations (for GPUs) equal those computed from raw host memory.
+
+The test runs both implementations on CPU tensors.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,11 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from procguard.client.checkpoint.tensor_sums import device_sums  # noqa: E402
 
 
-def test_device_and_host_checksums_are_equal() -> None:
+def test_device_and_host_checksums_are_equal_for_various_dtypes_strides_and_offsets() -> None:
     whole = torch.randn(70_001)
     tensors = [
         whole,
-        whole[1:],  # begins in the middle of a word
+        whole[1:],  # a view that is not 8-byte aligned
         whole[:70_000].view(700, 100).T,
         whole.bfloat16(),
         whole.bfloat16()[3:],

@@ -1,4 +1,8 @@
-"""Rendezvous of the ranks of a quorum, and synchronization of the keys that torch sets in their stores."""
+"""How the ranks of a torch process group connect without a ``TCPStore``.
+
+Each rank has a local store, and ``sync_stores`` copies the keys between the stores over a ring of sockets. A
+quorum is the set of replicas that train together. The process group is reconfigured for each new quorum.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,14 @@ from tests.adapters.ranks import DEADLINE_S, LONG, assert_works, until  # noqa: 
 
 @pytest.fixture
 def rings() -> Iterator[ring_ranks.Ranks]:
+    """Yield a factory for ring process groups, which communicate over plain sockets."""
     with ring_ranks.Ranks() as ranks:
         yield ranks
 
 
 @pytest.fixture
 def ranks() -> Iterator[torch_ranks.Ranks]:
+    """Yield a factory for torch process groups."""
     with torch_ranks.Ranks() as ranks:
         yield ranks
 
@@ -70,7 +76,9 @@ def test_store_synchronization_fails_if_a_peer_shuts_down(rings: ring_ranks.Rank
     assert isinstance(sharing.exception(DEADLINE_S), CollectiveError)
 
 
-def test_sync_for_an_old_quorum_does_not_disturb_the_current_one(rings: ring_ranks.Ranks) -> None:
+def test_syncing_stores_for_an_outdated_quorum_raises_and_leaves_the_current_group_working(
+    rings: ring_ranks.Ranks,
+) -> None:
     groups = rings.connected(2, quorum_id=2)
     place = Place(1, 0, tuple(group.handle() for group in groups))
     with pytest.raises(CollectiveAborted):
@@ -101,7 +109,7 @@ def test_reconfiguring_needs_no_dns_lookups_and_leaks_no_sockets(
     until(lambda: len(ring_ranks.sockets()) <= count)
 
 
-def test_the_timeout_error_on_every_rank_names_the_missing_rank(
+def test_if_one_rank_never_connects_all_others_time_out_with_an_error_that_names_it(
     ranks: torch_ranks.Ranks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch_group, "ABORT_GRACE_S", DEADLINE_S)  # a rank may start late under load
@@ -118,7 +126,9 @@ def test_the_timeout_error_on_every_rank_names_the_missing_rank(
         assert str(error).endswith(f"waiting for replica rank 3 ({handles[3]})")
 
 
-def test_unknown_clients_on_the_port_are_harmless(ranks: torch_ranks.Ranks) -> None:
+def test_ranks_connect_and_reduce_although_unrelated_clients_send_garbage_to_their_ports(
+    ranks: torch_ranks.Ranks,
+) -> None:
     groups = ranks.add(2)
     clients = [
         ring_ranks.connect_to(group.handle(), text)

@@ -1,4 +1,8 @@
-"""Streaming data: each sample is committed exactly once, whatever happens to the replicas."""
+"""Loading a sharded ``IterableDataset`` (a stream) with ``ElasticLoader``, on simulated replicas.
+
+``ElasticLoader`` divides the data among the live replicas. A step commits if the replicas apply its update.
+Each sample must be part of exactly one committed step per epoch.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +66,11 @@ def assert_exactly_once(steps, lengths, epochs):
         assert max(step)[0] <= min(following)[0], "an epoch began before the previous one ended"
 
 
-def test_plans_use_each_sample_once_in_1000_schedules():
-    """A ``StepPlan`` assigns the shard reads of one step. Each schedule is a random sequence of steps."""
+def test_shard_read_plans_use_each_sample_once_per_epoch_in_1000_random_runs():
+    """A ``StepPlan`` decides which shards a step reads.
+
+    Shard lengths, batch sizes and failed steps are random.
+    """
     for seed in range(1000):
         random = Random(seed)
         lengths = [random.choice([0, 1, 5, 12]) for _ in range(random.randrange(8))] + [random.randint(1, 9)]
@@ -91,6 +98,8 @@ def test_plans_use_each_sample_once_in_1000_schedules():
 
 
 def job_of(dataset, batch_size=2, workers=0, **options):
+    """Return a simulated job in which each replica reads ``dataset`` through an ``ElasticLoader``."""
+
     def loader(manager):
         source = DataLoader(dataset, batch_size, collate_fn=list, num_workers=workers)
         return ElasticLoader(manager, source, group_rank=0, group_world_size=1, **options)
@@ -99,7 +108,7 @@ def job_of(dataset, batch_size=2, workers=0, **options):
 
 
 @pytest.mark.parametrize("schedules", [40, pytest.param(1000, marks=pytest.mark.chaos)])
-def test_loaders_commit_each_sample_once(schedules):
+def test_each_sample_is_committed_once_per_epoch_under_random_failures(schedules):
     """Covers kills, restarts, idle replicas, failed collectives, and steps that only some replicas commit."""
     for seed in range(schedules):
         random = Random(seed)
@@ -119,7 +128,7 @@ def test_loaders_commit_each_sample_once(schedules):
             assert [alone.step([0]) for _ in steps] == steps, seed
 
 
-def test_a_survivor_resumes_shards_without_replaying_them():
+def test_a_surviving_replica_continues_a_failed_peers_shard_without_rereading_it_from_the_start():
     job = job_of(Numbers([1000] * 2), 10, global_batch_size=20)
     for _ in range(50):
         job.step([0, 1])
@@ -128,7 +137,8 @@ def test_a_survivor_resumes_shards_without_replaying_them():
     assert Numbers.reads - before <= 64
 
 
-def test_workers_and_shuffling_keep_the_order_reproducible():
+def test_the_shuffled_order_does_not_depend_on_the_number_of_loader_workers_or_replicas():
+    """The order does change from one epoch to the next."""
     options = {"global_batch_size": 6, "shuffle_buffer": 5}
     inline, parallel = (job_of(Numbers([9, 14, 11, 2]), workers=n, **options) for n in (0, 2))
     steps = [inline.step([0]) for _ in range(12)]
@@ -138,7 +148,8 @@ def test_workers_and_shuffling_keep_the_order_reproducible():
     assert first != second
 
 
-def test_resuming_a_stream_requires_the_saved_loader_state():
+def test_a_stream_resumes_from_the_saved_loader_state_and_rejects_missing_or_mismatched_state():
+    """A state with another shard count is a mismatch. Loading an empty state restarts the stream."""
     job = job_of(Numbers([9, 9]))
     job.step([0])
     saved = json.loads(json.dumps(job.replica(0).loader.state_dict()))
@@ -155,7 +166,7 @@ def test_resuming_a_stream_requires_the_saved_loader_state():
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_reading_resumes_after_an_error_or_a_worker_crash(tmp_path, workers):
+def test_no_sample_is_lost_or_repeated_after_a_read_error_or_a_loader_worker_crash(tmp_path, workers):
     class Flaky(Numbers):
         def __iter__(self):
             for sample in super().__iter__():
@@ -177,7 +188,7 @@ def test_reading_resumes_after_an_error_or_a_worker_crash(tmp_path, workers):
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork")
-def test_a_trainer_started_by_multiprocessing_exits_with_open_workers():
+def test_a_multiprocessing_child_exits_cleanly_while_its_loader_workers_are_still_running():
     def train():
         jobs.append(job_of(Numbers([100]), workers=1))
         jobs[0].step([0])
@@ -191,6 +202,8 @@ def test_a_trainer_started_by_multiprocessing_exits_with_open_workers():
 
 
 class Countdown:
+    """An iterator that saves and restores its own position."""
+
     def __init__(self, left):
         self.left = left
 
@@ -228,6 +241,8 @@ def test_a_stateful_data_loader_yields_each_sample_of_chained_datasets_once():
 
 
 class UpdatedLate(Numbers):
+    """A dataset that advances its position only after each yield, so its saved state lags by one sample."""
+
     def __iter__(self):
         while self.position < self.lengths[self.index]:
             yield torch.tensor([self.position])
@@ -235,6 +250,8 @@ class UpdatedLate(Numbers):
 
 
 class Unsendable(Numbers):
+    """A dataset whose state cannot be serialized."""
+
     def state_dict(self):
         return {"file": object()}
 
@@ -250,14 +267,17 @@ class Unsendable(Numbers):
         (range(3), {"shuffle_buffer": 8}, "shuffle=True"),
     ],
 )
-def test_a_stream_that_cannot_resume_is_rejected(dataset, options, named):
+def test_an_unresumable_or_empty_stream_or_an_invalid_stream_option_raises_a_usage_error(
+    dataset, options, named
+):
     with pytest.raises(UsageError, match=named):
         job_of(dataset, **options).replica(0)
 
 
 @pytest.mark.parametrize("fixed", [None, 4])
 @pytest.mark.parametrize("dataset", [Numbers([12]), epoch_of([12], 0)])
-def test_a_batch_that_keeps_failing_is_named_in_the_error_or_skipped(dataset, fixed):
+def test_a_batch_that_keeps_failing_raises_an_error_unless_skip_bad_batches_is_set(dataset, fixed):
+    """The error lists the batch's samples. With ``skip_bad_batches``, training continues after them."""
     for skips in (False, True):
         job = job_of(dataset, global_batch_size=fixed, skip_bad_batches=skips)
         job.step([0, 1])
