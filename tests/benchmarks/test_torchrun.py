@@ -1,4 +1,4 @@
-"""A small run of the torchrun node loss benchmark."""
+"""Smoke test of the benchmark that kills one node of a torchrun job and times the recovery."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import pytest
 from tests.benchmarks.running import cases, report_of
 
 
-@pytest.mark.chaos  # each of its processes imports torch
-def test_a_node_loss_reports_notification_and_rendezvous_times() -> None:
+@pytest.mark.chaos  # slow: every process of this benchmark imports torch
+def test_a_small_run_reports_the_times_from_a_node_kill_to_its_detection_and_to_the_next_rendezvous() -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
     report = report_of("torchrun", "--rounds=1")
     assert cases(report) == {("SIGKILL: told", 2, "ms"), ("SIGKILL: formed", 2, "ms")}

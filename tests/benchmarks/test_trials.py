@@ -1,4 +1,4 @@
-"""Scheduling of fault-injection trials, in virtual time."""
+"""How the benchmarks schedule their fault injection trials, tested with a fake clock."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ class Clock:
 
 @pytest.mark.parametrize(("overlap", "expected"), [(False, [60, 120]), (True, [60, 61])])
 def test_trials_run_concurrently_only_if_overlap_is_set(monkeypatch, overlap, expected) -> None:
+    """Two 60 s trials finish after 60 s and 120 s in sequence, but after about 60 s with ``overlap``."""
     clock, finished = Clock(), []
     monkeypatch.setattr(trials, "time", clock)
 

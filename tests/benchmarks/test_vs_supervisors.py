@@ -1,6 +1,6 @@
-"""A small run of the benchmark that compares the guard, ProcGuard's process supervisor, with other ones.
+"""Smoke test of the benchmark that compares ProcGuard's process supervisor with other supervisors.
 
-If no other supervisor is installed, only the guard is measured.
+If no other supervisor is installed, only ProcGuard's is measured.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ WHERE = ("", ", neighbour prints 100 lines/s")
 
 
 @pytest.mark.chaos
-def test_a_small_run_reports_the_measurements_of_the_guard() -> None:
+def test_a_small_run_reports_failure_detection_time_restart_time_and_idle_cost_for_procguard() -> None:
+    """Also checks that no duplicate worker runs after the supervisor itself is killed and restarted."""
     report = report_of("vs_supervisors", "--kills=1", "--idle=2", "--window=0.1", "--settle=1")
     assert cases(report) >= {
         *((f"{what}{where}: ProcGuard", 1, "ms") for what in WHAT for where in WHERE),

@@ -1,4 +1,4 @@
-"""A small run of the benchmark of HTTP commands and remote agents (launchers)."""
+"""Smoke test of the benchmark of the HTTP server in ProcGuard's process supervisor."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.benchmarks.running import cases, report_of
 
 
 @pytest.mark.chaos
-def test_a_small_run_reports_every_web_case() -> None:
+def test_a_small_run_reports_command_latency_failure_detection_time_and_cpu_and_memory_usage() -> None:
     report = report_of("web", "--commands=2", "--kills=2", "--launchers=3", "--window=0.1")
     assert cases(report) == {
         ("floor: a request", 1, "ms"),

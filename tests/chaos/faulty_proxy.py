@@ -77,7 +77,8 @@ class FaultyProxy:
 
     async def _end(self) -> None:
         self._server.close()
-        for _ in range(3):  # a newly accepted connection gets its task in the next iteration
+        # Repeat, because the task of a newly accepted connection starts one loop iteration later
+        for _ in range(3):
             self._cut()
             others = asyncio.all_tasks() - {asyncio.current_task()}
             for task in others:

@@ -21,8 +21,10 @@ IMPORTED = {
 
 
 def main(arguments: list[str]) -> None:
-    faulthandler.cancel_dump_traceback_later()  # the dump would corrupt the log, which is parsed by line
-    from tests.chaos import framework_replica  # reads this child's environment on import
+    # A traceback dump would corrupt the log, which is parsed line by line
+    faulthandler.cancel_dump_traceback_later()
+    # Imported after the fork, because the module reads environment variables on import
+    from tests.chaos import framework_replica
 
     framework_replica.main(*arguments)
 

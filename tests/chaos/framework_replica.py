@@ -72,7 +72,7 @@ class Recurrent(nn.Module):
 
 def report_attempt(manager: Any, indices: Any) -> None:
     quorum = manager._round.quorum.quorum_id.packed
-    # a healing replica contributes no samples
+    # A replica that is healing (loading state from a peer) contributes no samples.
     samples = [] if manager.batch_number() is None else indices.tolist()
     emit("try", step=manager.current_step(), quorum=quorum, samples=samples)
 

@@ -1,12 +1,12 @@
-"""Kill and restart a guard at a seeded moment during a recovery.
+"""Kill and restart the guard (process supervisor) at a seeded random time while it recovers workers.
 
     python -m tests.chaos.guard_moments --moments 50
     python -m tests.chaos.guard_moments --seed 17 --chain-s 0.51 --no-stop-all --reassign
 
 Stopping, starting and readiness are all slowed down, so that the kill can hit each stage of the recovery
-sequence ("chain"). Every worker holds a file lock on each of its tasks, which detects two live workers with
-the same task. At the end, every task must be on exactly one live worker, and a graceful stop must leave no
-process behind.
+sequence, whose duration is ``--chain-s``. Every worker holds a file lock on each of its tasks, which detects
+two live workers with the same task. At the end, every task must be on exactly one live worker, and a graceful
+stop must leave no process behind.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Schedule(NamedTuple):
 
     victims: tuple[str, ...]
     delays_s: tuple[float, ...]
-    """The delay before each guard kill, measured first from the worker kills and then from each restart."""
+    """The delay before each guard kill. The first starts at the worker kills, the rest at a guard restart."""
 
 
 def schedule_of(seed: int, chain_s: float, moments: int = 50) -> Schedule:

@@ -1,7 +1,10 @@
-"""Inject seeded faults into a guard ("manager"), a remote agent ("launcher") or the network between them.
+"""Inject seeded faults into the guard, a remote agent or the network between them.
 
-    python -m tests.chaos.launcher_moments --moments 50    # of each kind
+    python -m tests.chaos.launcher_moments --moments 50    # 50 faults of each kind
     python -m tests.chaos.launcher_moments --kind network --seed 17
+
+The guard (``--kind manager``) is the process supervisor. The remote agent (``--kind launcher``) runs a worker
+on the guard's behalf.
 
 Around each fault, the worker receives a command or crashes. Afterward it must be in the last requested state.
 A file lock detects two live copies of the worker. The worker counts the signals that it receives. A signal
@@ -244,7 +247,7 @@ class Deployment:
         return next(iter(running), None)
 
     def until(self, condition: Callable[[], object], what: str) -> None:
-        """Call ``Guard.until``, and add the remote agent's log to a failure."""
+        """Wait for ``condition``. On a timeout, include the remote agent's log in the error."""
         try:
             self.guard.until(condition, what)
         except AssertionError as error:

@@ -1,4 +1,4 @@
-"""Kill and restart a guard at a seeded moment during a config reload.
+"""Kill and restart the guard (process supervisor) at a seeded random time during a config reload.
 
     python -m tests.chaos.reload_moments --moments 50
     python -m tests.chaos.reload_moments --seed 17 --reload-s 0.51
@@ -41,7 +41,7 @@ class Schedule(NamedTuple):
     """The fault schedule for one seed."""
 
     delays_s: tuple[float, ...]
-    """The delay before each guard kill, measured first from the reload request and then from each restart."""
+    """The delay before each guard kill. The first starts at the reload, the rest at a guard restart."""
     edited: bool
     """Whether the configuration file changes again before the next guard starts."""
 

@@ -1,8 +1,9 @@
-"""Train three replicas through twenty faults (SIGKILL, SIGSTOP or SIGTERM), restarting those that exit.
+"""Train three data-parallel replicas while injecting twenty faults (SIGKILL, SIGSTOP or SIGTERM).
 
-This covers a plain loop, Lightning and Transformers. Survivors must continue, weights must match after each
-step, and the replicas must report no divergence. Each sample must be used once per epoch, the loss must fall
-as it does without faults, and checkpoints must load.
+Replicas that exit are restarted. The test runs with a plain training loop, Lightning and Transformers. The
+other replicas must keep training, the replicas' weights must match after each step, and no replica may report
+divergence. Each sample must be used once per epoch, the loss must fall as it does without faults, and the
+checkpoints must load.
 """
 
 from __future__ import annotations
@@ -158,7 +159,9 @@ def steps(history: EventsByReplica) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("framework", ["loop", "lightning", "transformers"])
-def test_training_is_correct_under_repeated_faults(framework: str, tmp_path: Path) -> None:
+def test_repeated_faults_do_not_affect_weight_consistency_sample_coverage_checkpoints_or_loss(
+    framework: str, tmp_path: Path
+) -> None:
     package = "torch" if framework == "loop" else framework
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
@@ -180,14 +183,15 @@ def inject_faults(job: Job, random: Random) -> None:
         job.start(name)
     job.until_present(job.running)
     for _ in range(FAULTS):
-        job.until_together(random.choice([2, 3]))  # with two, the third may still be restarting
+        # If only two replicas are awaited, the third may still be restarting
+        job.until_together(random.choice([2, 3]))
         job.listen(random.uniform(0, 3))
         victim, fault = random.choice(job.present()), random.choice(FAULT_SIGNALS)
         others = {name: job.running[name] for name in job.present() if name != victim}
         job.inject(victim, fault)
         for name in others:
             job.last_step_at.pop(name, None)
-        job.until_present(others)  # the survivors continue regardless of the victim
+        job.until_present(others)  # the other replicas must keep training
         assert all(job.running[name] is replica and replica.code is None for name, replica in others.items())
     job.until_present(job.running)
     end = job.last_step() + STEPS_AFTERWARDS
@@ -230,14 +234,14 @@ def check_samples(history: EventsByReplica) -> None:
 
 
 def check_checkpoints(framework: str, directory: Path, history: EventsByReplica) -> None:
-    """Check that the due checkpoints exist and load, and that the last one has the replicas' weights."""
+    """Check that the scheduled checkpoints exist and load, and that the last has the replicas' weights."""
     from tests.chaos.framework_replica import CHECKPOINT_EVERY_STEPS
 
     found = checkpoints(framework, directory / "faulty")
     due = range(
         CHECKPOINT_EVERY_STEPS, max(event["step"] for event in steps(history)), CHECKPOINT_EVERY_STEPS
     )
-    if framework != "loop":  # the plain loop does not guarantee every checkpoint
+    if framework != "loop":  # the plain loop may miss a checkpoint when a fault occurs
         assert {*due} <= {*found}
     last = max(found)
     with (
@@ -281,7 +285,7 @@ def losses(history: EventsByReplica) -> dict[int, float]:
 
 
 def check_losses(framework: str, directory: Path, history: EventsByReplica) -> None:
-    """Check that the loss is no worse than in three equally long fault-free runs, within their spread."""
+    """Check that the mean loss is no worse than in three equally long fault-free runs, allowing for noise."""
     disturbed, undisturbed = losses(history), []
     as_many = max(event["batches"] for event in steps(history)) // REPLICAS
     for seed in UNDISTURBED_SEEDS:

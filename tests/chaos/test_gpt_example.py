@@ -1,4 +1,8 @@
-"""The HSDP example with distilgpt2, as two replicas of two ranks. Downloads the model."""
+"""Fault tolerance of the example that trains GPT-2 with HSDP (hybrid sharded data parallel).
+
+Each replica has two ranks. A restarted replica heals, which means that it loads the current state from a
+peer. The tests download distilgpt2 or its tokenizer.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,8 @@ EXAMPLE = [REPOSITORY / "examples" / "train_gpt_hsdp.py", "--length=16"]
 
 
 class Launcher:
+    """A launcher process (torchrun or ``procguard-run``) whose output goes to a log file."""
+
     def __init__(self, log, arguments, **variables):
         self._log = log
         with log.open("w") as file:
@@ -61,6 +67,7 @@ class Launcher:
 
 @contextmanager
 def job(directory, count, *options):
+    """Start ``count`` replicas of the example, each under its own torchrun."""
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         torchrun = ["torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1"]
         command = [*torchrun, *EXAMPLE, "--steps=14", f"--min-replicas={count}", *options]
@@ -75,7 +82,8 @@ def job(directory, count, *options):
                 replica.kill()
 
 
-def test_job_resumes_after_all_replicas_are_killed_and_heals_after_one_rank_is_killed(tmp_path):
+def test_a_killed_job_resumes_from_its_checkpoint_and_a_replica_heals_after_one_rank_is_killed(tmp_path):
+    """Both replicas must finish with identical weights, and the survivor may lose at most one step."""
     with job(tmp_path, 1, "--save-every=4"):
         deadline = time.monotonic() + DEADLINE_S
         while not (tmp_path / "checkpoints" / "step-000000004.dcp").exists():
@@ -111,7 +119,8 @@ def worker_of(launcher, replica, rank):
 
 
 @pytest.mark.filterwarnings("ignore")  # warnings from Transformers
-def test_a_job_under_procguard_run_survives_a_kill_of_each_rank(tmp_path):
+def test_replicas_heal_and_finish_with_identical_weights_when_each_rank_is_killed_in_turn(tmp_path):
+    """The two replicas run under ``procguard-run``, ProcGuard's replacement for torchrun."""
     save_small_model(tmp_path / "model")
     options = ["--replicas=2", "--nproc-per-node=2", "--warm-restart", f"--master-port={free_ports()}"]
     launcher = Launcher(

@@ -1,7 +1,8 @@
-"""Kill the guard during recoveries, using the scenario in ``guard_moments``.
+"""Kill and restart the guard, ProcGuard's process supervisor, while it recovers from worker crashes.
 
-The default suite kills the guard at a few points in a recovery. ``-m chaos`` tries fifty points for each set
-of options.
+A task is a named unit of work that the guard assigns to a worker. Afterward, every task must be on exactly
+one live worker. The seed determines when the guard is killed. The default suite tries a few kill times, and
+``-m chaos`` tries fifty for each combination of recovery options.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def test_no_task_is_lost_or_duplicated_when_the_guard_is_killed_during_a_recover
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS))
 @pytest.mark.parametrize("rules", ALL_RULES, ids=str)
-def test_no_task_is_lost_or_duplicated_at_any_guard_kill_time(
+def test_no_task_is_lost_or_duplicated_for_guard_kill_times_that_span_the_whole_recovery(
     tmp_path: Path, rules: Rules, seed: int, duration_of: RecoveryDuration
 ) -> None:
     run_seed(tmp_path, rules, seed, duration_of(rules))

@@ -1,7 +1,10 @@
-"""Inject faults into the guard, the remote agent (launcher) or the network between them.
+"""Control of a remote worker while the guard, the remote agent or the network between them fails.
 
-The scenario is in ``launcher_moments``. The default suite runs one seed. ``-m chaos`` runs fifty faults of
-each kind.
+The guard is ProcGuard's process supervisor. The remote agent runs a worker on the guard's behalf. Around each
+fault, the worker receives a command (start, stop, restart or signal) or crashes. It must end up in the last
+requested state and never run twice concurrently, and the guard must receive all of its output.
+
+The default suite runs one seed. ``-m chaos`` runs fifty faults of each kind.
 """
 
 from __future__ import annotations
@@ -15,12 +18,16 @@ from tests.chaos.launcher_moments import FAULTS_PER_SEED, Kind, run_seed
 MOMENTS = 50
 
 
-def test_no_command_or_output_is_lost_when_the_remote_agent_is_killed(tmp_path: Path) -> None:
+def test_no_command_or_worker_output_is_lost_when_the_remote_agent_is_killed_and_restarted(
+    tmp_path: Path,
+) -> None:
     run_seed(tmp_path, Kind.LAUNCHER, seed=1000)
 
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS // FAULTS_PER_SEED))
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.value)
-def test_no_command_or_output_is_lost_under_any_fault(tmp_path: Path, kind: Kind, seed: int) -> None:
+def test_no_command_or_worker_output_is_lost_when_the_guard_agent_or_network_fails(
+    tmp_path: Path, kind: Kind, seed: int
+) -> None:
     run_seed(tmp_path, kind, seed)

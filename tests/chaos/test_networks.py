@@ -1,6 +1,8 @@
-"""Trainers on separate hosts under packet loss, delay, partitions and an MTU black hole.
+"""Training under network faults, with three trainers on separate simulated hosts (network namespaces).
 
-The tests are skipped, with the reason, if this machine cannot create the hosts.
+Each trainer is one data-parallel replica, and sends heartbeats to the lighthouse (the coordination server). A
+trainer is evicted when the lighthouse marks it as failed. The tests are skipped if this machine cannot create
+network namespaces.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ HOSTS = ("a", "b", "c")
 STEPS = 15
 LOSSY = LinkConditions(loss=0.01, delay_s=0.02, jitter_s=0.02)
 HOLE = LinkConditions(hole_bytes=200)
-"""Heartbeats and acknowledgments fit through. Quorum messages do not."""
+"""An MTU black hole. Heartbeats and acknowledgments are small enough to pass, but quorum messages are not."""
 HOLE_S = 2.5
 
 pytestmark = pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason())
@@ -52,6 +54,7 @@ def job(network: Network, hosts_job: Job) -> Iterator[Job]:
 
 @pytest.fixture
 def trio(job: Job) -> list[Trainer]:
+    """Return the three trainers, once all of them are training."""
     return job.ensure_training(*HOSTS)
 
 
@@ -59,7 +62,9 @@ def committed(trainer: Trainer) -> int:
     return len(trainer.events_of("step", committed=True))
 
 
-def test_trainers_use_the_simulated_network(network: Network, job: Job, trio: list[Trainer]) -> None:
+def test_training_traffic_passes_through_the_simulated_network_and_all_trainers_are_registered(
+    network: Network, job: Job, trio: list[Trainer]
+) -> None:
     before = network.passed
     job.await_training(*trio)
     assert network.passed > before
@@ -83,9 +88,10 @@ def test_packet_loss_and_delay_cause_no_step_to_fail(network: Network, job: Job,
 @pytest.mark.parametrize(
     ("origin", "target"), [("c", LIGHTHOUSE), (LIGHTHOUSE, "c")], ids=["outbound", "inbound"]
 )
-def test_a_host_partitioned_in_one_direction_is_evicted_and_rejoins(
+def test_a_trainer_cut_off_from_the_lighthouse_in_one_direction_is_evicted_and_later_rejoins(
     network: Network, job: Job, trio: list[Trainer], origin: str, target: str
 ) -> None:
+    """The other trainers keep training. The evicted one rejoins once the link is restored."""
     *survivors, victim = trio
     victim.faulted_incarnations.append(victim.incarnation)
     network.between(origin, target, CUT)
@@ -98,7 +104,10 @@ def test_a_host_partitioned_in_one_direction_is_evicted_and_rejoins(
     assert victim.incarnation not in victim.faulted_incarnations
 
 
-def test_an_mtu_black_hole_causes_no_eviction(network: Network, job: Job, trio: list[Trainer]) -> None:
+def test_no_trainer_is_evicted_when_large_packets_are_dropped_but_heartbeats_get_through(
+    network: Network, job: Job, trio: list[Trainer]
+) -> None:
+    """This simulates an MTU black hole between one trainer and the lighthouse."""
     before = [trainer.incarnation for trainer in trio]
     dropped = network.dropped
     network.between("c", LIGHTHOUSE, HOLE)
@@ -112,11 +121,14 @@ def test_an_mtu_black_hole_causes_no_eviction(network: Network, job: Job, trio: 
     assert [trainer.incarnation for trainer in trio] == before
 
 
-def test_a_brief_full_partition_causes_no_eviction(network: Network, job: Job, trio: list[Trainer]) -> None:
-    """The partition is shorter than the lease, and lost packets are retransmitted."""
+def test_a_brief_outage_of_the_whole_network_causes_no_eviction_and_no_failed_step(
+    network: Network, job: Job, trio: list[Trainer]
+) -> None:
+    """The outage lasts 0.3 s, and TCP retransmits the lost packets afterward."""
     before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
     network.everywhere(CUT)
-    begun_at_s = job.snapshot().uptime_s  # a local query, which the partition does not affect
+    # The test runs on the lighthouse's host, so it can query the lighthouse during the outage.
+    begun_at_s = job.snapshot().uptime_s
     job.until(lambda: job.snapshot().uptime_s > begun_at_s + 0.3, "0.3 s have passed")
     network.everywhere(HEALTHY)
     job.await_training(*trio)

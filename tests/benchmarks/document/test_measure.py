@@ -6,7 +6,9 @@ from benchmarks.document import measure
 from benchmarks.document.suite import Benchmark
 
 
-def test_report_records_its_command_and_git_commit_and_survives_a_failed_rerun(tmp_path, monkeypatch) -> None:
+def test_a_saved_report_records_its_command_and_git_commit_and_is_kept_if_a_rerun_fails(
+    tmp_path, monkeypatch
+) -> None:
     monkeypatch.setattr(measure, "REPORTS", tmp_path)
     monkeypatch.setattr(measure, "CPU_SAMPLE_S", 0.01)
     assert measure.measure_all([Benchmark("state_check", 0, ("--mib=1 --checks=2",))]) == []

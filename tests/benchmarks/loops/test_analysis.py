@@ -1,7 +1,8 @@
-"""Finding true and false failure notifications, and diverged weights, in synthetic trainer event logs.
+"""The benchmarks' analysis of training event logs, tested with synthetic logs.
 
-A notification is false if no injected kill explains it. An incarnation is one run of a replica, from its
-start until it exits.
+When a benchmark kills a replica, the other replicas should receive a failure notification about it. A
+notification is a false positive if no injected kill explains it. The analysis also finds the steps at which
+the replicas' weights diverged.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from benchmarks.loops.analysis import (
 from benchmarks.loops.journal import Event
 
 FIRST, SECOND = [1, 1], [1, 4]
-"""Two incarnations of replica 0."""
+"""Two incarnations of replica 0. An incarnation is one run of a replica, from its start until it exits."""
 
 
 def notification(at: float, replica: int, incarnation: list[int]) -> Event:
@@ -39,7 +40,7 @@ def step(at: float, number: int, **facts: Any) -> Event:
 START: Event = {"at": 0.0, "event": "start", "pid": 1}
 
 
-def test_notifications_are_matched_to_the_kill_that_caused_them() -> None:
+def test_each_kill_is_matched_to_the_notification_that_each_surviving_replica_received_about_it() -> None:
     first, second = Kill(10.0, 0), Kill(20.0, 0)
     one, two = notification(10.5, 0, FIRST), notification(20.25, 0, SECOND)
     journals = {(0, 0): [], (1, 0): [one, two], (2, 0): [two]}
@@ -47,7 +48,8 @@ def test_notifications_are_matched_to_the_kill_that_caused_them() -> None:
     assert notices_of(second, [first, second], journals) == [two, two]
 
 
-def test_a_notification_about_an_incarnation_that_was_not_killed_is_false() -> None:
+def test_a_notification_about_a_process_that_was_not_killed_is_a_false_positive() -> None:
+    """This includes earlier and later processes of the replica that was killed."""
     kill = Kill(10.0, 0)
     right, before, after = (
         notification(10.5, 0, FIRST),
@@ -63,22 +65,22 @@ def test_a_notification_about_an_incarnation_that_was_not_killed_is_false() -> N
     assert false_notices([], {(1, 0): [right]}) == [right]
 
 
-def test_a_restarted_replica_may_be_notified_of_an_earlier_kill() -> None:
+def test_a_notification_to_a_restarted_replica_about_its_own_earlier_kill_is_not_a_false_positive() -> None:
     kill = Kill(10.0, 0)
     journals = {(0, 0): [notification(15.0, 0, FIRST)], (1, 0): [notification(10.5, 0, FIRST)]}
     assert false_notices([kill], journals) == []
 
 
-def test_steps_with_different_weights_are_reported() -> None:
+def test_a_step_at_which_two_replicas_have_different_weights_is_reported_as_diverged() -> None:
     same = [START, step(1.0, 1), step(2.0, 2)]
     assert differing_steps({(0, 0): same, (1, 0): same}) == []
     assert differing_steps({(0, 0): same, (1, 0): [START, step(1.0, 1), step(2.0, 2, weights="v")]}) == [2]
 
 
-def test_weights_at_the_last_step_of_a_killed_process_are_not_compared() -> None:
+def test_different_weights_at_the_last_step_of_a_killed_process_do_not_count_as_divergence() -> None:
     ended = [START, step(1.0, 1), step(2.0, 2, weights="v"), START, step(4.0, 3)]
     assert differing_steps({(0, 0): ended, (1, 0): [START, step(1.0, 1), step(3.0, 2), step(4.0, 3)]}) == []
 
 
-def test_weights_of_different_ranks_are_not_compared() -> None:
+def test_different_weights_on_different_ranks_of_one_replica_do_not_count_as_divergence() -> None:
     assert differing_steps({(0, 0): [START, step(1.0, 1)], (0, 1): [START, step(1.0, 1, weights="v")]}) == []
