@@ -1,7 +1,8 @@
-"""Checkpoint writer election as each replica sees it, and random state during evaluation.
+"""Helpers for framework trainers: electing the checkpoint writer, and seeding during evaluation.
 
-The writer is the one replica that writes checkpoints. It is the first replica of the quorum that is still
-alive. The tests take the view of replica c, which comes after replicas a and b.
+The writer is the one replica that writes checkpoints: the first live replica of the quorum (the replicas that
+train together). The election tests run as replica c in the quorum a, b, c. A failure notification reports
+that another replica has exited.
 """
 
 from __future__ import annotations
@@ -73,6 +74,8 @@ class FakeTime:
 
 
 class Pauses:
+    """A fake Manager that records whether the progress timeout is paused."""
+
     def __init__(self) -> None:
         self.is_paused = False
 
@@ -84,6 +87,7 @@ class Pauses:
 
 
 def drawn() -> tuple[float, float, float]:
+    """Draw one random number each from Python, NumPy and torch."""
     return random.random(), float(np.random.random()), torch.rand(()).item()
 
 
@@ -93,7 +97,7 @@ def seed(number: int) -> None:
     torch.manual_seed(number)
 
 
-def test_evaluation_uses_a_common_seed_and_restores_the_random_state() -> None:
+def test_evaluation_uses_the_same_seed_on_all_replicas_and_restores_the_training_rng_state() -> None:
     manager, found = Pauses(), []
     for replica in (1, 2):
         seed(replica)
@@ -109,7 +113,7 @@ def test_evaluation_uses_a_common_seed_and_restores_the_random_state() -> None:
         assert ours != theirs
 
 
-def test_the_first_surviving_replica_is_the_writer() -> None:
+def test_a_replica_becomes_the_writer_only_after_all_replicas_before_it_have_exited() -> None:
     member = FakeManager()
     election = WriterElection(member)  # type: ignore[arg-type]
     member.notifications.append(notice("a", cause=KILLED))
@@ -119,7 +123,9 @@ def test_the_first_surviving_replica_is_the_writer() -> None:
 
 
 @pytest.mark.parametrize("is_written", [True, False])
-def test_the_next_replica_writes_a_checkpoint_that_a_departed_writer_did_not_write(is_written: bool) -> None:
+def test_after_the_writer_exits_gracefully_the_next_replica_writes_only_a_missing_checkpoint(
+    is_written: bool,
+) -> None:
     """A graceful exit does not prove that the writer saved the checkpoint: its disk may have been full."""
     member = FakeManager()
     election = WriterElection(member, lambda: is_written)  # type: ignore[arg-type]
@@ -127,7 +133,8 @@ def test_the_next_replica_writes_a_checkpoint_that_a_departed_writer_did_not_wri
     assert election.must_write() is not is_written
 
 
-def test_saving_after_training_is_left_to_the_first_replica_that_finished() -> None:
+def test_a_replica_leaves_saving_the_final_model_to_an_earlier_replica_that_exited_gracefully() -> None:
+    """Replica c saves the final model only if it already had to write a checkpoint in place of replica b."""
     member = FakeManager()
     election = WriterElection(member)  # type: ignore[arg-type]
     member.notifications += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
@@ -136,7 +143,8 @@ def test_saving_after_training_is_left_to_the_first_replica_that_finished() -> N
     assert election.is_first_alive(), "b left without writing"
 
 
-def test_a_restarted_replica_is_not_the_writer_of_earlier_checkpoints() -> None:
+def test_a_restarted_replica_does_not_become_the_writer_of_a_checkpoint_that_was_already_due() -> None:
+    """Replica a is killed and rejoins. Replica c writes the pending checkpoint, but not later ones."""
     member = FakeManager()
     election = WriterElection(member)  # type: ignore[arg-type]
     member.notifications += [notice("a", cause=KILLED), notice("b", cause=KILLED)]
@@ -164,9 +172,10 @@ def test_a_writer_missing_from_the_quorum_is_replaced_only_if_failure_notificati
         ([], False, 60),
     ],
 )
-def test_a_replica_waits_until_the_writers_ahead_of_it_exit_or_time_out(
+def test_await_writer_returns_when_all_earlier_replicas_have_exited_or_the_timeout_expires(
     notices: list[Notice], must_write: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """This replica must then write the checkpoint in the first case, but not after a timeout."""
     member = FakeManager()
     monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member, *notices))
     election = WriterElection(member)  # type: ignore[arg-type]
@@ -176,10 +185,13 @@ def test_a_replica_waits_until_the_writers_ahead_of_it_exit_or_time_out(
 
 
 @pytest.mark.parametrize(("why", "waits_s"), [("written", 0), ("not notified", 0), ("stops", 5)])
-def test_the_wait_for_the_writer_is_shortened_by_a_stop_a_written_checkpoint_or_disabled_notifications(
+def test_await_writer_returns_early_if_there_is_no_reason_to_wait_for_the_full_timeout(
     why: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A stopping replica still waits briefly, because its peers may be stopping too."""
+    """It returns immediately if the checkpoint exists or failure notifications are disabled.
+
+    After a stop request, it waits only 5 of the 60 seconds, in case the other replicas are stopping too.
+    """
     member = FakeManager()
     member.stops, member.is_notified = why == "stops", why != "not notified"
     monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member))

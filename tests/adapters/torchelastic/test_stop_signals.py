@@ -1,4 +1,4 @@
-"""Stop signals reach this process's callback, and a forked child does not inherit the wakeup descriptor."""
+"""``on_stop_signal`` runs a callback on a signal such as SIGTERM, by means of ``signal.set_wakeup_fd``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from procguard.adapters.torchelastic.stop_signals import on_stop_signal
 DEADLINE_S = 60
 
 
-def test_a_signal_runs_the_callback_and_a_fork_resets_the_wakeup_fd() -> None:
+def test_sigterm_runs_the_callback_and_a_forked_child_does_not_inherit_the_wakeup_fd() -> None:
     called = threading.Event()
     on_stop_signal(called.set)
     pid = os.fork()
@@ -19,6 +19,6 @@ def test_a_signal_runs_the_callback_and_a_fork_resets_the_wakeup_fd() -> None:
         os._exit(0 if signal.set_wakeup_fd(-1) == -1 else 1)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     wakeup_fd = signal.set_wakeup_fd(-1)
-    os.write(wakeup_fd, bytes([signal.SIGTERM]))  # as Python does when a signal arrives
+    os.write(wakeup_fd, bytes([signal.SIGTERM]))  # simulates the arrival of SIGTERM
     assert called.wait(DEADLINE_S)
     assert code == 0, "the child inherited the wakeup descriptor"

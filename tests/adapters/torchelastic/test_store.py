@@ -1,4 +1,8 @@
-"""The store passed to torch's elastic agent works with torch's helpers, even if a node fails."""
+"""The ``torch.distributed.Store`` that ProcGuard's rendezvous backend gives to torchrun's elastic agent.
+
+The store forwards its operations to the lighthouse (the rendezvous server), which these tests replace with a
+fake.
+"""
 
 from __future__ import annotations
 
@@ -73,25 +77,33 @@ def store(rendezvous: Any) -> RoundStore:
     return RoundStore(rendezvous, world_size=3)
 
 
-def test_torchs_synchronize_works_with_the_store(store: RoundStore) -> None:
+def test_torchelastics_synchronize_helper_writes_and_reads_back_data_through_the_store(
+    store: RoundStore,
+) -> None:
     assert torch_store.synchronize(store, b"mine", 0, 1, "key/") == [b"mine"]
     assert store.timeout == timedelta(seconds=300)
 
 
-def test_a_missing_key_raises_dist_store_error(store: RoundStore) -> None:
+def test_waiting_for_a_missing_key_times_out_with_dist_store_error(store: RoundStore) -> None:
     with pytest.raises(DistStoreError, match="no value within 1 s"):
         store.wait(["x"], timedelta(seconds=1))
 
 
-def test_the_exit_barrier_waits_on_the_lighthouse(store: RoundStore, rendezvous: FakeRendezvous) -> None:
+def test_the_exit_barrier_waits_without_a_timeout_and_raises_system_exit_if_another_node_fails(
+    store: RoundStore, rendezvous: FakeRendezvous
+) -> None:
     with pytest.raises(SystemExit, match="node-b"):
         torch_store.barrier(store, world_size=3, key_prefix=EXIT_BARRIER, barrier_timeout=7)
     assert (rendezvous.finishes, rendezvous.waited_s) == ([True], [float("inf")])
 
 
-def test_the_agent_continues_if_a_node_fails_during_rank_assignment(
+def test_the_store_returns_placeholder_ranks_if_a_node_fails_during_rank_assignment(
     store: RoundStore, rendezvous: FakeRendezvous
 ) -> None:
+    """The placeholders keep torchrun's agent from crashing.
+
+    Reading any other key raises ``DistStoreError``.
+    """
     role = {"role": "trainer", "rank": 1, "local_world_size": 4}
     store.set(f"{ROLE_INFO_PREFIX}1", json.dumps(role))
     rendezvous.is_over = True

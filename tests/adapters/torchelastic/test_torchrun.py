@@ -1,4 +1,7 @@
-"""torchrun as users start it, with the lighthouse as its rendezvous."""
+"""Unmodified torchrun with ProcGuard's rendezvous backend (``--rdzv-backend=procguard``).
+
+The ``address`` fixture is the address of a running lighthouse, the server that runs the rendezvous.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,8 @@ class Agent(Running):
     def __init__(self, address: str, environ: dict[str, str], run: str, nodes: str, *script: str) -> None:
         directory = Path(environ["PYTHONPATH"].rpartition(os.pathsep)[2])
         flags = [f"--rdzv-endpoint={address}", f"--rdzv-id={run}", f"--nnodes={nodes}", "--max-restarts=1"]
-        flags.append("--rdzv-conf=last_call_timeout=600")  # waits for both nodes, even under load
+        # The rendezvous waits for both nodes, even under load
+        flags.append("--rdzv-conf=last_call_timeout=600")
         super().__init__(
             "torch.distributed.run",
             "--rdzv-backend=procguard",
@@ -104,7 +108,7 @@ class Agent(Running):
                     child.kill()
 
     def __exit__(self, *exception: object) -> None:
-        self.kill_all()  # torchrun's workers outlive it
+        self.kill_all()  # killing only torchrun would leave its workers running
         super().__exit__(*exception)
 
 
@@ -127,7 +131,9 @@ def test_the_job_continues_after_a_node_fails_and_admits_a_replacement(
         assert other.restarts == "0"
 
 
-def test_a_failure_increments_the_restart_count_on_all_nodes(address: str, environ: dict[str, str]) -> None:
+def test_a_worker_failure_restarts_all_nodes_and_increments_their_restart_count(
+    address: str, environ: dict[str, str]
+) -> None:
     nodes = [Agent(address, environ, "failure", "2", "train.py") for _ in range(2)]
     with nodes[0], nodes[1]:
         for restarts in ("0", "1"):
@@ -137,8 +143,9 @@ def test_a_failure_increments_the_restart_count_on_all_nodes(address: str, envir
 
 
 @pytest.mark.chaos
-def test_finished_node_fails_if_the_other_node_is_lost(address: str, environ: dict[str, str]) -> None:
-    """A node whose workers have finished exits with an error if the other node dies while still training."""
+def test_a_finished_node_exits_with_an_error_if_the_other_node_is_killed_while_still_training(
+    address: str, environ: dict[str, str]
+) -> None:
     Path(environ["MEETING"]).with_name("train_save.py").write_text(
         "import os, time; rank = os.environ['RANK']; print('up 2', rank, 2, rank, 0)\n"
         "time.sleep(600 * (rank == '0'))"
@@ -160,7 +167,7 @@ def test_a_run_without_an_rdzv_id_is_rejected(address: str) -> None:
         create(RendezvousParameters("procguard", address, "none", 1, 1))
 
 
-def test_the_failure_that_ends_a_run_names_its_node() -> None:
+def test_a_fatal_worker_failure_closes_the_rendezvous_with_the_node_name_rank_and_exit_code() -> None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
     from procguard.adapters.torchelastic.backend import LighthouseBackend
@@ -176,8 +183,10 @@ def test_the_failure_that_ends_a_run_names_its_node() -> None:
     )
 
 
-def test_importing_torch_does_not_load_the_backend(environ: dict[str, str]) -> None:
-    """torch calls ``entry`` on every import, and would treat an error as a missing backend."""
+def test_importing_torch_registers_the_rendezvous_backend_without_importing_its_implementation(
+    environ: dict[str, str],
+) -> None:
+    """torch calls ProcGuard's entry point on every import, and would treat an error as a missing backend."""
     program = """if True:
         import sys
         from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry

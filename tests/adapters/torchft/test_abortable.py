@@ -1,7 +1,8 @@
-"""Aborting a torchft process group, with a fake backend whose operations the test completes.
+"""``AbortableGroup`` patches a torchft process group so that its collectives can be aborted.
 
-The backend is the PyTorch process group that torchft's process group wraps. torchft creates a new backend for
-each quorum (the set of replicas that train together).
+The backend is the PyTorch process group inside torchft's process group. torchft creates a new backend for
+each quorum (the set of replicas that train together), and an abort applies to one quorum. The tests use fake
+process groups and decide when each collective completes.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class Group:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        return lambda *arguments: None  # the collectives that no test here uses
+        return lambda *arguments: None  # a no-op for the collectives that these tests do not use
 
 
 def opts(uuid: int, store: Any = lambda address: address) -> SimpleNamespace:
@@ -115,6 +116,7 @@ def group() -> Group:
 
 @pytest.fixture
 def aborting(group: Group) -> AbortableGroup:
+    """Make ``group`` abortable, and configure it for quorum 1."""
     aborting = AbortableGroup(group, Group)
     group.reconfigure(opts(1))
     return aborting
@@ -137,7 +139,7 @@ def test_a_completed_collective_updates_the_callers_tensors(group: Group, aborti
     assert work.result()[0] is gradient
 
 
-def test_a_collective_uses_copies_of_the_tensors_until_it_completes(
+def test_a_pending_collective_writes_to_copies_and_leaves_the_callers_tensors_unchanged(
     group: Group, aborting: AbortableGroup
 ) -> None:
     gradient = torch.ones(3)
@@ -146,7 +148,9 @@ def test_a_collective_uses_copies_of_the_tensors_until_it_completes(
     assert gradient.tolist() == [1, 1, 1]
 
 
-def test_a_collective_updates_nested_output_lists(group: Group, aborting: AbortableGroup) -> None:
+def test_a_completed_allgather_updates_the_callers_nested_output_lists(
+    group: Group, aborting: AbortableGroup
+) -> None:
     gathered = [[torch.zeros(2), torch.zeros(2)]]
     work: Any = group.allgather(gathered, [torch.ones(2)], None)
     group.inner[0].complete(3.0)
@@ -154,13 +158,15 @@ def test_a_collective_updates_nested_output_lists(group: Group, aborting: Aborta
     assert [tensor.tolist() for tensor in gathered[0]] == [[3, 3], [3, 3]]
 
 
-def test_a_collective_without_tensors_completes(group: Group, aborting: AbortableGroup) -> None:
+def test_a_barrier_completes_although_it_has_no_tensors(group: Group, aborting: AbortableGroup) -> None:
     work: Any = group.barrier()
     group.inner[0].complete(0.0)
     assert work.wait()
 
 
-def test_wait_raises_the_backends_error(group: Group, aborting: AbortableGroup) -> None:
+def test_wait_raises_the_backends_error_and_leaves_the_tensor_unchanged(
+    group: Group, aborting: AbortableGroup
+) -> None:
     gradient = torch.ones(3)
     work: Any = group.allreduce([gradient], None)
     group.inner[0].fail(RuntimeError("connection reset by peer"))
@@ -169,7 +175,9 @@ def test_wait_raises_the_backends_error(group: Group, aborting: AbortableGroup) 
     assert gradient.tolist() == [1, 1, 1]
 
 
-def test_wait_times_out(group: Group, aborting: AbortableGroup) -> None:
+def test_wait_raises_timeout_error_if_the_collective_does_not_complete_in_time(
+    group: Group, aborting: AbortableGroup
+) -> None:
     work: Any = group.allreduce([torch.ones(3)], None)
     with pytest.raises(TimeoutError, match=r"did not complete within 0:00:00\.010000"):
         work.wait(timedelta(milliseconds=10))
@@ -188,12 +196,12 @@ def test_abort_unblocks_wait_and_leaves_the_gradient_unchanged(
     with pytest.raises(RuntimeError, match=r"a member of quorum 0\.1 has failed"):
         chained.wait()
     assert group.aborts == 1
-    group.inner[0].complete(9.0)  # the peer resumes after the abort
+    group.inner[0].complete(9.0)  # the backend completes the collective after the abort
     assert gradient.tolist() == [1, 1, 1]
     assert isinstance(work.exception(), QuorumBroken)
 
 
-def test_the_backend_is_kept_until_abandoned_collectives_finish(
+def test_an_aborted_backend_is_garbage_collected_only_after_its_pending_collective_finishes(
     group: Group, aborting: AbortableGroup
 ) -> None:
     gone = threading.Event()
@@ -205,7 +213,9 @@ def test_the_backend_is_kept_until_abandoned_collectives_finish(
     assert gone.wait(DEADLINE_S)
 
 
-def test_an_aborted_quorum_rejects_new_collectives(group: Group, aborting: AbortableGroup) -> None:
+def test_new_collectives_raise_after_an_abort_until_the_group_is_reconfigured(
+    group: Group, aborting: AbortableGroup
+) -> None:
     aborting.abort(1)
     with pytest.raises(QuorumBroken):
         group.allreduce([torch.ones(3)], None)
@@ -215,7 +225,9 @@ def test_an_aborted_quorum_rejects_new_collectives(group: Group, aborting: Abort
     assert work.wait()
 
 
-def test_abort_does_not_affect_other_quorums(group: Group, aborting: AbortableGroup) -> None:
+def test_aborting_an_earlier_quorum_does_not_affect_the_collectives_of_the_current_quorum(
+    group: Group, aborting: AbortableGroup
+) -> None:
     group.reconfigure(opts(2))
     work: Any = group.allreduce([torch.ones(3)], None)
     aborting.abort(1)
@@ -224,13 +236,15 @@ def test_abort_does_not_affect_other_quorums(group: Group, aborting: AbortableGr
     assert work.wait()
 
 
-def test_an_aborted_quorum_cannot_be_configured(group: Group, aborting: AbortableGroup) -> None:
+def test_reconfigure_raises_for_a_quorum_that_was_already_aborted(
+    group: Group, aborting: AbortableGroup
+) -> None:
     aborting.abort(2)
     with pytest.raises(QuorumBroken, match=r"quorum 0\.2"):
         group.reconfigure(opts(2))
 
 
-def test_abort_unblocks_connecting_and_discards_the_late_backend(
+def test_abort_unblocks_reconfigure_while_the_backend_is_connecting_and_leaves_no_backend(
     group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     group.connects.clear()
@@ -244,7 +258,7 @@ def test_abort_unblocks_connecting_and_discards_the_late_backend(
     assert group._pg is None
 
 
-def test_abort_unblocks_connecting_to_an_unresponsive_store(
+def test_abort_unblocks_reconfigure_while_it_connects_to_an_unresponsive_store(
     group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     asked, answer = threading.Event(), threading.Event()
@@ -262,7 +276,9 @@ def test_abort_unblocks_connecting_to_an_unresponsive_store(
     answer.set()
 
 
-def test_connection_errors_propagate_unchanged(group: Group, aborting: AbortableGroup) -> None:
+def test_reconfigure_propagates_a_store_connection_error_unchanged(
+    group: Group, aborting: AbortableGroup
+) -> None:
     def connect(address: str) -> str:
         raise ConnectionRefusedError(address)
 
@@ -271,7 +287,7 @@ def test_connection_errors_propagate_unchanged(group: Group, aborting: Abortable
     assert create_store_client(lambda address: address, "elsewhere") == "elsewhere"
 
 
-def test_abort_reaches_the_group_inside_a_wrapper(group: Group) -> None:
+def test_aborting_a_process_group_wrapper_aborts_the_inner_group_and_not_the_wrapper(group: Group) -> None:
     outer: Any = Group()
     outer._pg = group
     outer.reconfigure = group.reconfigure
@@ -285,12 +301,12 @@ def test_abort_reaches_the_group_inside_a_wrapper(group: Group) -> None:
     assert (group.aborts, outer.aborts, outer._pg) == (1, 0, group)
 
 
-def test_a_collective_that_fails_to_start_does_not_retain_the_backend(
+def test_a_collective_that_fails_to_start_does_not_keep_the_backend_from_being_garbage_collected(
     group: Group, aborting: AbortableGroup
 ) -> None:
     gone = threading.Event()
     weakref.finalize(group._pg, gone.set)
-    group._pg = None  # as if torchft had aborted the group itself
+    group._pg = None  # simulates torchft aborting the process group on its own
     with pytest.raises(AssertionError):
         group.allreduce([torch.ones(3)], None)
     aborting.abort(1)
@@ -306,7 +322,8 @@ class Communicator:
         self.aborts += 1
 
 
-def test_abort_targets_the_communicator_instead_of_its_group() -> None:
+def test_aborting_a_torchcomms_group_aborts_only_its_communicator_and_sets_errored() -> None:
+    """The group's own ``abort()`` would finalize the communicator, which could then not be reconfigured."""
     group: Any = Group()
     group._comm = Communicator()
     outer: Any = Group()
@@ -320,7 +337,7 @@ def test_abort_targets_the_communicator_instead_of_its_group() -> None:
     assert isinstance(outer.errored(), QuorumBroken), "the aborted step must not commit"
     outer.reconfigure(opts(2))
     assert outer.errored() is None
-    group._comm = object()  # an older communicator without ``abort``
+    group._comm = object()  # simulates an older communicator that has no ``abort`` method
     aborting.abort(2)
     assert (group.aborts, outer.aborts) == (0, 0)
 
@@ -334,15 +351,20 @@ class Worker:
         self.is_killed = True
 
 
-def test_abort_kills_the_subprocess_of_a_baby_group_and_unblocks_waiters(pool: ThreadPoolExecutor) -> None:
-    """The abort must work while the pipe's other end is open, as during startup or in a forked child."""
+def test_aborting_a_subprocess_based_group_kills_the_subprocess_and_unblocks_waiting_threads(
+    pool: ThreadPoolExecutor,
+) -> None:
+    """torchft's ``ProcessGroupBaby`` runs collectives in a subprocess and talks to it over a pipe.
+
+    The abort must work even if another process, such as a forked child, keeps the other end of the pipe open.
+    """
     group: Any = Group()
     (ours, theirs), (future_end, _) = Pipe(), Pipe()
     group._p, group._pipe, group._future_pipe = Worker(), None, None
     group._futures_lock, group._futures = threading.Lock(), {}
     aborting = AbortableGroup(group, int)
     group.reconfigure(opts(1))
-    aborting.abort(1)  # the group has no pipe to its subprocess yet
+    aborting.abort(1)  # an abort must also work before the pipe to the subprocess exists
     group.reconfigure(opts(2))
     group._pipe, group._future_pipe = SimpleNamespace(_pipe=ours), SimpleNamespace(_pipe=future_end)
     future: torch.futures.Future[Any] = torch.futures.Future()
@@ -358,8 +380,10 @@ def test_abort_kills_the_subprocess_of_a_baby_group_and_unblocks_waiters(pool: T
     assert not theirs.closed
 
 
-def test_a_backend_created_during_an_abort_is_aborted(pool: ThreadPoolExecutor) -> None:
-    """With NCCL, there may be no group to abort yet when the failure notification arrives."""
+def test_a_backend_that_finishes_connecting_after_an_abort_is_aborted_and_reconfigure_raises(
+    pool: ThreadPoolExecutor,
+) -> None:
+    """With NCCL, a peer can fail while the backend is being created, when there is nothing to abort yet."""
     group: Any = Group()
     aborting = AbortableGroup(group, int)
     group.connects.clear()
@@ -382,7 +406,7 @@ class Native:
         self.aborts.append("aborted")
 
 
-def test_a_native_group_is_aborted_without_being_patched() -> None:
+def test_a_native_pytorch_group_is_not_patched_and_is_aborted_through_its_own_abort_method() -> None:
     aborting = make_abortable(Native(), Group)
     aborting.abort(1)
     assert (Native.aborts, aborting.begun) == (["aborted"], 0)

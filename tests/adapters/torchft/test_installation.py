@@ -1,8 +1,7 @@
-"""Replacing torchft's classes with ProcGuard's: the replaced names, the environment and the errors.
+"""``install()`` replaces torchft's coordination classes with ProcGuard's implementations.
 
-These tests use fake torchft modules. ``tests/test_torchft.py`` runs the real package.
-
-"The command" is the command-line entry point that replaces the classes and then runs a training script.
+The launcher, ``python -m procguard.adapters.torchft``, calls ``install()`` and then runs a training script.
+No test here imports the real torchft, which ``tests/test_torchft.py`` covers.
 """
 
 from __future__ import annotations
@@ -87,7 +86,9 @@ def fake_torchft(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 
 @needs_torch
-def test_classes_are_replaced_wherever_torchft_has_them(fake_torchft: dict[str, Any]) -> None:
+def test_install_replaces_the_server_and_client_classes_in_every_torchft_module_that_has_them(
+    fake_torchft: dict[str, Any],
+) -> None:
     installation.install()
     assert fake_torchft["torchft._torchft"].ManagerServer is adapter.ManagerServer
     assert fake_torchft["torchft.manager"].ManagerClient is adapter.ManagerClient
@@ -96,9 +97,13 @@ def test_classes_are_replaced_wherever_torchft_has_them(fake_torchft: dict[str, 
 
 
 @needs_torch
-def test_a_manager_attaches_to_its_client_and_detaches_on_shutdown(
+def test_a_patched_manager_registers_its_rank_and_process_group_and_shuts_down_its_client(
     fake_torchft: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """torchft's ``Manager`` registers with its ``ManagerClient`` on construction.
+
+    A second ``install()`` does not patch the ``Manager`` again.
+    """
     installation.install()
     begin = fake_torchft["torchft.manager"].Manager.__init__
     installation.install()
@@ -116,7 +121,7 @@ def test_a_manager_attaches_to_its_client_and_detaches_on_shutdown(
     assert manager.is_shut and calls[-1] == "left"
 
 
-def test_procguard_environment_variables_are_defaults_for_those_of_torchft() -> None:
+def test_unset_torchft_environment_variables_are_filled_in_from_their_procguard_equivalents() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE": "host:1",
         "PROCGUARD_TIMEOUT_SEC": "1.5",
@@ -138,19 +143,23 @@ def test_procguard_environment_variables_are_defaults_for_those_of_torchft() -> 
         installation._set_env_defaults({"PROCGUARD_TIMEOUT_SEC": "soon"})
 
 
-def test_install_without_torchft_suggests_installing_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_raises_an_error_with_a_pip_hint_if_torchft_cannot_be_imported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "torchft._torchft", None)
     with pytest.raises(UsageError, match=r"torchft cannot be imported .*; pip install torchft-nightly"):
         installation.install()
 
 
-def test_an_incompatible_torchft_is_rejected_with_the_missing_name(fake_torchft: dict[str, Any]) -> None:
+def test_install_raises_an_error_that_names_a_required_function_that_torchft_lacks(
+    fake_torchft: dict[str, Any],
+) -> None:
     del fake_torchft["torchft.process_group"].create_store_client
     with pytest.raises(UsageError, match=r"torchft\.process_group\.create_store_client"):
         installation.install()
 
 
-def test_the_command_runs_the_script_as_python_would(
+def test_the_launcher_calls_install_and_then_runs_a_script_or_module_as_python_would(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(command, "install", lambda: print("installed"))
@@ -164,9 +173,10 @@ def test_the_command_runs_the_script_as_python_would(
     assert "The Zen of Python" in capsys.readouterr().out
 
 
-def test_the_command_reports_usage_errors(
+def test_the_launcher_exits_with_a_message_if_arguments_the_script_or_torchft_are_missing(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """With ``--help``, the launcher prints its usage."""
     with pytest.raises(SystemExit, match=r"usage: torchrun .* -m procguard"):
         command.main([])
     with pytest.raises(SystemExit, match=r"nowhere\.py"):
@@ -178,7 +188,7 @@ def test_the_command_reports_usage_errors(
     assert "usage:" in capsys.readouterr().out
 
 
-def test_every_public_class_documents_its_arguments() -> None:
+def test_every_exported_class_has_an_args_docstring_and_unknown_names_raise_attribute_error() -> None:
     for name in set(adapter.__all__) - {"install"}:
         assert "Args:" in str(getattr(adapter, name).__doc__), name
     with pytest.raises(AttributeError, match="has no attribute 'Lighthouse'"):

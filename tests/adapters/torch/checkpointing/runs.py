@@ -1,4 +1,4 @@
-"""Runs ``trainer`` as forked ranks, and compares checkpoints with plain PyTorch through stock DCP."""
+"""Runs ``trainer.py`` in one process per rank, and compares its checkpoints with plain PyTorch training."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def until(condition, details=lambda: ""):
 
 
 def assert_equals_reference(place, steps, prefix=None):
-    """Load a checkpoint with ``dcp.load`` into a new model and optimizer."""
+    """Check that a checkpoint, read with ``dcp.load``, equals plain PyTorch training for ``steps`` steps."""
 
     def named(model):
         return model if prefix is None else torch.nn.ModuleDict({prefix: model})
@@ -48,13 +48,15 @@ def assert_equals_reference(place, steps, prefix=None):
 
 
 class Runs:
+    """Runs of the training script that share a checkpoint directory and an event journal."""
+
     def __init__(self, forkserver, directory):
         self._forkserver, self.directory = forkserver, directory
         self.checkpoints = CheckpointDirectory(directory / "checkpoints")
         self._children = []
 
     def start(self, *words, ranks=2, keepers=None, environ=None, **options):
-        """Start one replica. ``keepers`` has the keeper of each rank's node."""
+        """Start one replica. ``keepers`` lists the snapshot keeper of each rank's node."""
         if "--fsdp" in words:
             require_fsdp2()
         with closing(ReservedPort()) as held:
@@ -83,6 +85,7 @@ class Runs:
         return [event for event in map(json.loads, lines) if event["event"] == name]
 
     def starts(self):
+        """Return the step at which each replica started or resumed, in launch order."""
         return [event["step"] for event in self.events("start") if event["rank"] == 0]
 
     def assert_trained(self, steps):

@@ -1,7 +1,8 @@
-"""Checkpoints of one process: what is restored, what is rejected, and what happens when resources fail.
+"""Checkpointing in a single training process: what is restored, what is rejected, and resource failures.
 
-A checkpoint is stored on disk. A snapshot is a copy of the training state in memory buffers. The keeper holds
-a node's snapshots while the trainers restart. DCP is ``torch.distributed.checkpoint``.
+A checkpoint is stored on disk. A snapshot is a copy of the training state in memory buffers. The snapshot
+keeper holds a node's snapshots while the training processes restart. Checkpointing is enabled by
+``prepare()``, which wraps the model, optimizer and loader, or by a ``Checkpointer``.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ class Crash(Exception):
 
 
 class Box:
+    """A stateful object whose state dict is an arbitrary value."""
+
     def __init__(self, value=None):
         self.value = value
 
@@ -58,13 +61,14 @@ class Box:
 
 @pytest.fixture
 def node(monkeypatch):
+    """Yield a snapshot keeper that training in this process connects to."""
     with closing(keeper.SnapshotKeeper()) as node:
         monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])
         yield node
 
 
 def train(path, steps, *, dropout=0.0, width=7, after_step=lambda manager: None, **options):
-    """Return the model and the step from which it resumed."""
+    """Train up to step ``steps``. Return the model and the step from which training resumed."""
     model, data = trainer.setup(dropout, width)
     optimizer, scheduler = trainer.optimizers(model)
     batches = DataLoader(data, trainer.GLOBAL_BATCH)
@@ -100,7 +104,7 @@ def assert_same(model, other):
     torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=0, atol=0)
 
 
-def test_stock_dcp_reads_a_checkpoint(tmp_path):
+def test_a_checkpoint_can_be_read_with_plain_torch_distributed_checkpoint(tmp_path):
     train(tmp_path, 5)
     place = CheckpointDirectory(tmp_path).dir_of(5)
     assert_equals_reference(place, 5)
@@ -118,14 +122,14 @@ def test_a_resumed_run_with_dropout_equals_an_uninterrupted_one_bit_for_bit(tmp_
     assert_same(model, expected)
 
 
-def test_a_checkpoint_of_format_1_still_opens(tmp_path):
+def test_training_resumes_from_an_archived_checkpoint_in_format_version_1(tmp_path):
     shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
     _, first = train(tmp_path, 12)
     assert first == 5
     assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(12), 12)
 
 
-def test_a_finished_job_trains_nothing_and_changes_nothing(tmp_path):
+def test_rerunning_a_finished_job_leaves_the_weights_and_the_checkpoint_files_unchanged(tmp_path):
     expected, _ = train(tmp_path, 5)
     before = contents(tmp_path)
     for limit in (5, 3):
@@ -133,7 +137,7 @@ def test_a_finished_job_trains_nothing_and_changes_nothing(tmp_path):
     assert contents(tmp_path) == before
 
 
-def test_only_the_newest_checkpoints_are_kept_and_other_files_stay(tmp_path):
+def test_keep_checkpoints_deletes_older_checkpoints_but_not_unrelated_directories(tmp_path):
     (tmp_path / "step-000000001").mkdir()
     for steps in range(1, 5):
         train(tmp_path, steps, keep_checkpoints=2)
@@ -162,7 +166,7 @@ def flip(path, offset):
     ],
     ids=["tensor bit", "index bit", "format bit", "truncated", "no data", "no manifest"],
 )
-def test_a_damaged_checkpoint_falls_back_to_the_one_before(tmp_path, damage, caplog):
+def test_training_resumes_from_the_previous_checkpoint_if_the_newest_is_damaged(tmp_path, damage, caplog):
     train(tmp_path, 4)
     train(tmp_path, 8)
     checkpoints = CheckpointDirectory(tmp_path)
@@ -174,7 +178,7 @@ def test_a_damaged_checkpoint_falls_back_to_the_one_before(tmp_path, damage, cap
     assert len(list(tmp_path.glob("*.damaged-*"))) == 1
 
 
-def test_a_job_does_not_start_over_if_all_checkpoints_are_damaged(tmp_path):
+def test_resuming_raises_instead_of_training_from_scratch_if_all_checkpoints_are_damaged(tmp_path):
     train(tmp_path, 4)
     (CheckpointDirectory(tmp_path).dir_of(4) / "__0_0.distcp").write_bytes(b"")
     before = contents(tmp_path)
@@ -183,7 +187,7 @@ def test_a_job_does_not_start_over_if_all_checkpoints_are_damaged(tmp_path):
     assert contents(tmp_path) == before
 
 
-def test_a_newer_format_is_rejected_and_not_treated_as_damage(tmp_path):
+def test_a_checkpoint_in_a_newer_format_raises_instead_of_falling_back_to_an_older_checkpoint(tmp_path):
     train(tmp_path, 2)
     train(tmp_path, 4)
     manifest = b'{"format": 2}'
@@ -195,7 +199,7 @@ def test_a_newer_format_is_rejected_and_not_treated_as_damage(tmp_path):
     assert contents(tmp_path) == before
 
 
-def test_checkpoints_of_another_model_are_rejected_and_left_unchanged(tmp_path):
+def test_a_checkpoint_with_different_parameter_shapes_is_rejected_and_left_unchanged(tmp_path):
     train(tmp_path, 2)
     before = contents(tmp_path)
     with pytest.raises(UsageError, match=r"0\.weight") as error:
@@ -205,7 +209,7 @@ def test_checkpoints_of_another_model_are_rejected_and_left_unchanged(tmp_path):
 
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.RMSprop])
-def test_checkpoints_of_another_optimizer_are_rejected(tmp_path, kind):
+def test_a_checkpoint_from_a_different_optimizer_class_is_rejected(tmp_path, kind):
     train(tmp_path, 2)
     model, _ = trainer.setup()
     with pytest.raises(UsageError, match="optimizer"):
@@ -230,7 +234,7 @@ def test_checkpoints_of_another_optimizer_are_rejected(tmp_path, kind):
     ],
     ids=str,
 )
-def test_the_error_names_an_invalid_option(tmp_path, options):
+def test_an_invalid_checkpoint_option_raises_a_usage_error_that_names_the_option(tmp_path, options):
     model, _ = trainer.setup()
     with pytest.raises(UsageError, match=next(iter(options))):
         prepare(model, trainer.optimizers(model)[0], None, **{"checkpoint_dir": tmp_path} | options)
@@ -238,19 +242,22 @@ def test_the_error_names_an_invalid_option(tmp_path, options):
 
 @pytest.mark.parametrize("variable", ["NUM_REPLICA_GROUPS", "REPLICA_GROUP_ID", "REPLICA_ID"])
 def test_a_job_with_several_replicas_requires_a_lighthouse_address(tmp_path, monkeypatch, variable):
+    """The lighthouse is the server that coordinates replicas. Without its address, ``prepare()`` raises."""
     monkeypatch.setenv(variable, "2")
     with pytest.raises(UsageError, match="no lighthouse address"):
         train(tmp_path, 1)
 
 
-def test_a_stop_saves_and_exits_without_running_the_code_after_the_loop(tmp_path):
+def test_request_stop_saves_a_checkpoint_and_exits_with_code_143(tmp_path):
     with pytest.raises(SystemExit) as stopped:
         train(tmp_path, 100, after_step=lambda manager: manager.request_stop())
     assert stopped.value.code == 143
     assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(2), 2)
 
 
-def test_a_stop_without_a_loader_saves_the_rng_state_before_the_next_step_uses_it(tmp_path):
+def test_random_numbers_continue_unchanged_across_a_stop_and_a_resume_without_a_data_loader(tmp_path):
+    """The checkpoint must hold the RNG state from before the next step draws its inputs."""
+
     def draws(stop_at):
         torch.manual_seed(0)
         model = nn.Linear(2, 1)
@@ -275,13 +282,13 @@ def test_a_stop_without_a_loader_saves_the_rng_state_before_the_next_step_uses_i
     torch.testing.assert_close(drawn, {step: torch.rand(2) for step in range(6)})
 
 
-def test_the_path_of_a_single_checkpoint_is_rejected_as_checkpoint_dir(tmp_path):
+def test_a_checkpoint_dir_that_points_at_one_checkpoint_instead_of_its_parent_is_rejected(tmp_path):
     train(tmp_path, 2)
     with pytest.raises(UsageError, match="is a single checkpoint"):
         train(CheckpointDirectory(tmp_path).dir_of(2), 4)
 
 
-def test_leaving_the_loop_before_end_step_is_reported(tmp_path, caplog):
+def test_the_checkpointer_warns_on_exit_if_an_optimizer_step_was_not_followed_by_end_step(tmp_path, caplog):
     model, _ = trainer.setup()
     optimizer = trainer.optimizers(model)[0]
     with Checkpointer(tmp_path, model, optimizer):
@@ -316,7 +323,7 @@ def test_every_supported_value_type_is_restored_from_a_checkpoint(tmp_path):
     dcp_to_torch_save(CheckpointDirectory(tmp_path).dir_of(1), tmp_path / "whole.pt")
 
 
-def test_a_value_that_cannot_be_saved_is_named_in_the_first_step(tmp_path):
+def test_an_unserializable_state_value_raises_an_error_that_names_its_key(tmp_path):
     with pytest.raises(UnsupportedState, match=r"state\.user\.when"):
         train(tmp_path, 3, state_dict=lambda: {"when": timedelta(1)}, load_state_dict=print)
 
@@ -348,6 +355,7 @@ class Numbers(IterableDataset):
 
 
 def batches_seen(path, steps, data, batch_size=4):
+    """Train up to step ``steps``. Return the samples of this run and the final loss scale."""
     model, seen = nn.Linear(1, 1), []
     optimizer, scaler = (
         torch.optim.SGD(model.parameters(), 1e-6),
@@ -367,19 +375,19 @@ def batches_seen(path, steps, data, batch_size=4):
     return seen, scaler.get_scale()
 
 
-def test_a_streaming_dataset_and_a_scaler_registered_after_prepare_resume(tmp_path):
+def test_a_resume_restores_the_iterable_dataset_position_and_a_grad_scaler_registered_after_prepare(tmp_path):
     expected, scale = batches_seen(None, 13, Numbers())
     first, _ = batches_seen(tmp_path, 3, Numbers())
     assert batches_seen(tmp_path, 13, Numbers()) == (expected[len(first) :], scale)
 
 
-def test_the_data_continues_at_the_same_sample_with_another_batch_size(tmp_path):
+def test_resuming_with_a_different_batch_size_continues_at_the_next_unseen_sample(tmp_path):
     data = torch.arange(40.0).unsqueeze(1)
     batches_seen(tmp_path, 3, data)
     assert batches_seen(tmp_path, 5, data, batch_size=2)[0] == [12, 13, 14, 15]
 
 
-def test_resuming_with_another_batch_size_does_not_continue_a_finished_epoch(tmp_path):
+def test_a_finished_epoch_stays_finished_after_resuming_with_a_different_batch_size(tmp_path):
     def steps_trained(batch_size):
         model, data = trainer.setup()
         manager, model, optimizer, loader = prepare(
@@ -398,7 +406,7 @@ def test_resuming_with_another_batch_size_does_not_continue_a_finished_epoch(tmp
 
 
 def unfreezing(path, steps, api, adds):
-    """Train the last layer. Unfreeze the first layer at the first step for which ``adds(step)`` is true."""
+    """Train the last layer. Unfreeze the first layer at the first step that satisfies the predicate."""
     model, data = trainer.setup()
     body = list(model[0].requires_grad_(False).parameters())
     optimizer, first, is_added = torch.optim.AdamW(model[3].parameters(), lr=0.01), 0, False
@@ -440,8 +448,14 @@ def test_resuming_is_rejected_if_the_script_no_longer_creates_a_parameter_group(
         Checkpointer(tmp_path, model, torch.optim.AdamW(model[3].parameters()))
 
 
-def test_tensors_that_the_forward_pass_modifies_are_copied_at_the_step_boundary(tmp_path, node, monkeypatch):
-    """The copy thread runs only after the next forward pass, which changes a buffer and a parameter."""
+def test_a_snapshot_is_not_affected_by_in_place_changes_during_the_next_forward_pass(
+    tmp_path, node, monkeypatch
+):
+    """The background copy is delayed until after the next forward pass.
+
+    That pass modifies BatchNorm statistics and the weight of an ``Embedding`` with ``max_norm``. The restored
+    model must have the values from the end of the previous step.
+    """
 
     def build():
         torch.manual_seed(0)
@@ -463,7 +477,7 @@ def test_tensors_that_the_forward_pass_modifies_are_copied_at_the_step_boundary(
             if step == 6:
                 raise Crash
             optimizer.step()
-            model[0].weight.detach().mul_(2)  # exceeds max_norm
+            model[0].weight.detach().mul_(2)  # makes the next forward pass renormalize the embedding
             checkpointer.end_step()
     model, optimizer = build()
     with Checkpointer(tmp_path, model, optimizer) as checkpointer:
@@ -471,7 +485,9 @@ def test_tensors_that_the_forward_pass_modifies_are_copied_at_the_step_boundary(
     torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)
 
 
-def test_a_snapshot_that_crashes_every_restart_is_skipped(tmp_path, node, caplog):
+def test_a_snapshot_whose_loading_crashes_twice_is_skipped_in_favor_of_the_previous_snapshot(
+    tmp_path, node, caplog
+):
     is_poisoned = Box(False)
 
     def poison_step_6(manager):
@@ -491,7 +507,9 @@ def test_a_snapshot_that_crashes_every_restart_is_skipped(tmp_path, node, caplog
     assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(12), 12)
 
 
-def test_snapshots_survive_the_deletion_of_temporary_files(tmp_path, node, monkeypatch):
+def test_training_resumes_from_a_snapshot_after_the_keepers_socket_directory_is_deleted(
+    tmp_path, node, monkeypatch
+):
     with pytest.raises(Crash):
         train(tmp_path, 8, after_step=crash_at(5), snapshot_every=1)
     shutil.rmtree(Path(node.environment[keeper.SOCKET_ENV_VAR]).parent)
@@ -499,7 +517,7 @@ def test_snapshots_survive_the_deletion_of_temporary_files(tmp_path, node, monke
     assert train(tmp_path, 8)[1] == 4
 
 
-def test_the_keeper_writes_the_newest_snapshot_when_it_closes(tmp_path, node):
+def test_closing_the_snapshot_keeper_writes_the_newest_snapshot_to_disk_as_a_checkpoint(tmp_path, node):
     with pytest.raises(Crash):
         train(tmp_path, 12, snapshot_every=1, after_step=crash_at(7))
     assert CheckpointDirectory(tmp_path).steps() == []
@@ -508,7 +526,7 @@ def test_the_keeper_writes_the_newest_snapshot_when_it_closes(tmp_path, node):
 
 
 @pytest.mark.parametrize("fitting", [0, 1])
-def test_snapshot_buffers_that_do_not_fit_in_memory_are_not_used(
+def test_with_too_little_memory_fewer_snapshot_buffers_are_used_and_checkpoints_are_still_written(
     tmp_path, node, monkeypatch, caplog, fitting
 ):
     spare = iter([1 << 30] * fitting)
@@ -527,7 +545,8 @@ def test_snapshot_buffers_that_do_not_fit_in_memory_are_not_used(
         assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(step), step)
 
 
-def test_a_full_disk_shows_in_the_status_and_fails_only_the_final_checkpoint(tmp_path, monkeypatch):
+def test_on_a_full_disk_training_continues_and_only_the_final_checkpoint_raises(tmp_path, monkeypatch):
+    """Failed periodic checkpoints appear in ``checkpoint_status()``. Existing checkpoints stay intact."""
     train(tmp_path, 2)
     before, errors = contents(tmp_path), []
 
@@ -549,7 +568,9 @@ def test_a_full_disk_shows_in_the_status_and_fails_only_the_final_checkpoint(tmp
 
 
 @pytest.mark.parametrize("buffers", [0, 2])
-def test_a_hung_disk_does_not_stop_training(tmp_path, node, monkeypatch, buffers):
+def test_a_hung_checkpoint_write_is_reported_in_the_status_and_does_not_block_training(
+    tmp_path, node, monkeypatch, buffers
+):
     responds, write = threading.Event(), directory._SyncedFile.write
     monkeypatch.setattr(directory._SyncedFile, "write", lambda *each: responds.wait() and write(*each))
     monkeypatch.setattr(snapshotter, "STALL_S", 0.05)
@@ -577,7 +598,7 @@ def test_a_hung_disk_does_not_stop_training(tmp_path, node, monkeypatch, buffers
         assert_equals_reference(checkpoints.dir_of(step), step)
 
 
-def test_a_lone_replica_can_skip_a_batch_that_keeps_failing():
+def test_skip_bad_batches_skips_a_nan_batch_in_a_job_with_one_replica():
     model, data = nn.Linear(1, 1), torch.tensor([[1.0], [float("nan")], [2.0]])
     manager, model, optimizer, loader = prepare(
         model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(data), skip_bad_batches=True
@@ -591,8 +612,12 @@ def test_a_lone_replica_can_skip_a_batch_that_keeps_failing():
     assert model.weight.isfinite().all()
 
 
-def test_lone_membership_has_every_membership_attribute_that_the_step_package_uses():
-    """``LoneMembership`` replaces the lighthouse connection in a job that has only one replica."""
+def test_the_single_replica_membership_stub_has_every_attribute_that_the_step_code_uses():
+    """``LoneMembership`` replaces the client of the coordination server in a job with one replica.
+
+    The test searches the source of ``procguard.client.step`` for the attributes that it accesses on that
+    client.
+    """
     sources = "".join(path.read_text() for path in Path(step_package.__file__).parent.glob("*.py"))
     used = set(re.findall(r"\b_membership\.(\w+)", sources))
     lone = LoneMembership("job", "0", RankGroup(0, 1))

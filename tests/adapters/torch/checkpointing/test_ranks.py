@@ -1,6 +1,9 @@
-"""Replicas that are killed, stopped or resized reach the same weights as one plain PyTorch process.
+"""Checkpointing and resuming of training jobs that run as separate processes, one per rank.
 
-A checkpoint is stored on disk. A snapshot is a copy of the training state in the memory of a node.
+A checkpoint is stored on disk. A snapshot is a copy of the training state in the memory of a node, where a
+snapshot keeper holds it across restarts. The lighthouse is the server that coordinates replicas, and
+``procguard-run`` is ProcGuard's replacement for torchrun. Most tests also compare the result with plain
+PyTorch training.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, 
 
 
 @MODES
-def test_a_stopped_job_continues_with_other_numbers_of_ranks(runs, mode):
+def test_a_job_stopped_by_sigusr1_resumes_from_its_checkpoint_with_a_different_world_size(runs, mode):
     runs.run(*mode, "--faults", "3:1:SIGUSR1", code=143)
     assert runs.events("finished") == []
     (stopped,) = runs.checkpoints.steps()
@@ -76,6 +79,7 @@ def test_a_stopped_job_continues_with_other_numbers_of_ranks(runs, mode):
 
 
 def plain_losses(steps, bias=0):
+    """Yield the loss of each step of plain PyTorch training."""
     model, data = trainer.setup(width=12)
     model[0].bias.detach().add_(bias)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
@@ -91,22 +95,22 @@ def losses(runs, rank):
     return [event["loss"] for event in runs.events("step") if event["rank"] == rank]
 
 
-def test_a_checkpoint_moves_between_tensor_parallel_and_sharded_layouts(runs):
+def test_losses_match_plain_pytorch_when_resuming_across_tp_fsdp_hsdp_and_unsharded_layouts(runs):
     require_fsdp2()
     for index, (layout, ranks) in enumerate([("tp+fsdp", 4), ("hsdp", 4), ("tp", 2), ("plain", 1)], 1):
         runs.run(f"--layout={layout}", f"--steps={2 * index}", ranks=ranks)
     assert losses(runs, 0) == list(plain_losses(8))
 
 
-def test_pipeline_stages_resume_their_own_values_and_reject_another_number_of_ranks(runs):
-    """Each stage loads its own weights. Resuming with a different number of ranks is an error."""
+def test_each_pipeline_stage_restores_its_own_weights_and_a_different_world_size_is_rejected(runs):
+    """The stages have the same state dict keys and shapes, but different values."""
     for steps in (2, 4):
         runs.run("--layout=stages", f"--steps={steps}")
     assert losses(runs, 1) == list(plain_losses(4, bias=1))
     runs.run("--layout=stages", ranks=1, code=2)
 
 
-def test_a_job_resumes_with_two_replicas_and_then_with_one(runs):
+def test_a_job_resumes_from_checkpoints_when_scaled_from_one_replica_to_two_and_back(runs):
     runs.run("--fsdp", "--steps", "4")
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 2}
@@ -121,7 +125,7 @@ def test_a_job_resumes_with_two_replicas_and_then_with_one(runs):
     runs.assert_trained(12)
 
 
-def test_status_shows_the_newest_snapshot_and_checkpoint(runs, node):
+def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, node):
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
         runs.start("--steps=100000", "--pause=0.05", keepers=[node()] * 2, environ=job, checkpoint_every=5)
@@ -132,7 +136,7 @@ def test_status_shows_the_newest_snapshot_and_checkpoint(runs, node):
         )
 
 
-def test_a_job_that_loses_its_lighthouse_saves_its_newest_snapshot(runs, node):
+def test_a_hung_job_writes_its_newest_snapshot_as_a_checkpoint_when_the_lighthouse_exits(runs, node):
     with lighthouse() as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
         runs.start("--steps=100000", "--faults=5:*:hang", keepers=[node()] * 2, environ=job, snapshot_every=1)
@@ -141,7 +145,7 @@ def test_a_job_that_loses_its_lighthouse_saves_its_newest_snapshot(runs, node):
     runs.assert_trained(4)
 
 
-def test_replicated_tensors_are_held_once_per_node_and_written_once(runs, node):
+def test_replicated_tensors_are_stored_once_per_node_in_snapshots_and_once_in_a_checkpoint(runs, node):
     first, second = node(), node()
     runs.wait(
         runs.start("--faults", "5:0:SIGKILL", ranks=3, keepers=[first, first, second], snapshot_every=1)
@@ -162,7 +166,9 @@ def test_replicated_tensors_are_held_once_per_node_and_written_once(runs, node):
 
 
 @pytest.mark.parametrize(("mode", "least", "most"), [((), 6, 7), (("--fsdp",), 4, 4)], ids=["plain", "fsdp"])
-def test_after_a_node_is_lost_only_a_sharded_model_must_resume_from_disk(runs, node, mode, least, most):
+def test_after_losing_a_node_a_replicated_model_resumes_from_a_snapshot_and_fsdp_from_disk(
+    runs, node, mode, least, most
+):
     runs.run(*mode, "--steps", "4")
     survivor, lost = node(), node()
     runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=[survivor, lost], snapshot_every=1))
@@ -172,7 +178,7 @@ def test_after_a_node_is_lost_only_a_sharded_model_must_resume_from_disk(runs, n
     runs.assert_trained(12)
 
 
-def test_nodes_that_swap_their_ranks_resume_from_their_snapshots(runs, node):
+def test_an_fsdp_job_resumes_from_snapshots_after_its_two_nodes_swap_ranks(runs, node):
     keepers = [node(), node()]
     runs.wait(runs.start("--fsdp", "--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
     runs.run("--fsdp", keepers=keepers[::-1], snapshot_every=1)
@@ -180,7 +186,7 @@ def test_nodes_that_swap_their_ranks_resume_from_their_snapshots(runs, node):
     runs.assert_trained(12)
 
 
-def test_a_checkpoint_directory_in_use_is_rejected_on_all_ranks_and_left_unchanged(runs):
+def test_a_second_job_exits_with_an_error_and_changes_nothing_if_the_checkpoint_dir_is_in_use(runs):
     runs.start("--faults", "2:0:hang", ranks=1)
     until(lambda: runs.events("hang"), runs.logs)
     before = sorted(runs.checkpoints.path.rglob("*"))
@@ -200,7 +206,7 @@ def test_a_damaged_shard_makes_all_ranks_load_an_older_checkpoint(runs):
     runs.assert_trained(12)
 
 
-def test_loader_workers_survive_a_sigterm_to_all_processes(runs):
+def test_sigterm_to_the_trainer_and_its_loader_workers_still_saves_a_checkpoint_and_exits_with_143(runs):
     psutil = pytest.importorskip("psutil")
     (child,) = runs.start("--workers", "2", "--steps", "100000", ranks=1)
     until(lambda: len(runs.events("step")) > 3, runs.logs)
@@ -212,6 +218,7 @@ def test_loader_workers_survive_a_sigterm_to_all_processes(runs):
 
 
 def launch(runs, *words, shutdown_timeout=1):
+    """Start the training script on two ranks under ``procguard-run``."""
     command = [sys.executable, "-m", "procguard.agent", "--nproc-per-node=2", "--max-restarts=1"]
     script = [trainer.__file__, runs.directory, "--options", '{"snapshot_every": 1}', *words]
     with open(runs.directory / "launcher.log", "a") as log:
@@ -236,7 +243,7 @@ manager.shutdown()
 """
 
 
-def test_a_replica_that_stopped_on_request_is_not_restarted(tmp_path):
+def test_procguard_run_does_not_restart_a_replica_that_called_request_stop(tmp_path):
     (tmp_path / "train.py").write_text(DRAINED)
     command = [sys.executable, "-m", "procguard.agent", "--replicas=2", "--standalone", "train.py"]
     with open(tmp_path / "log", "w") as log:
@@ -246,11 +253,8 @@ def test_a_replica_that_stopped_on_request_is_not_restarted(tmp_path):
     assert "Replica 1 was stopped on request" in output and "Restarting" not in output
 
 
-def test_procguard_run_restarts_from_memory_and_saves_hung_workers_on_sigterm(runs):
-    """After a kill, the workers resume from a snapshot.
-
-    When the workers later hang and SIGTERM arrives, their newest snapshot is written as a checkpoint.
-    """
+def test_procguard_run_resumes_from_a_snapshot_after_a_kill_and_saves_a_checkpoint_on_sigterm(runs):
+    """The workers are hung when SIGTERM arrives, so their newest snapshot is written as the checkpoint."""
     with launch(runs, "--faults", "4:0:SIGKILL", "8:*:hang") as launcher:
         try:
             until(lambda: len(runs.events("hang")) == 2, runs.logs)
@@ -262,7 +266,9 @@ def test_procguard_run_restarts_from_memory_and_saves_hung_workers_on_sigterm(ru
 
 
 @pytest.mark.parametrize("receiver", ["worker", "launcher"])
-def test_procguard_run_exits_with_143_after_sigusr1(runs, receiver):
+def test_sigusr1_to_a_worker_or_procguard_run_saves_a_checkpoint_and_exits_143_without_a_restart(
+    runs, receiver
+):
     words = ["--faults", "4:1:SIGUSR1"] if receiver == "worker" else ["--steps=100000", "--pause=0.1"]
     with launch(runs, *words, shutdown_timeout=DEADLINE_S) as launcher:
         if receiver == "launcher":

@@ -48,6 +48,7 @@ def reference(steps, dropout=0.0):
 
 
 def note(options, **fields):
+    """Append an event to the journal that the tests read."""
     fields |= {"rank": int(os.environ.get("RANK", "0")), "replica": os.environ.get("REPLICA_GROUP_ID", "0")}
     with open(options.directory / "journal", "a") as file:
         file.write(json.dumps(fields) + "\n")
@@ -120,7 +121,10 @@ def with_checkpointer(options, model, data, arguments):
 
 
 def with_layout(options):
-    """Train on the same batch on all ranks, and record the losses."""
+    """Train with the parallel layout ``options.layout``, on the same batch on all ranks.
+
+    Record the losses.
+    """
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
@@ -178,7 +182,7 @@ def main(words):
 if __name__ == "__main__" and sys.argv[1:]:
     main(sys.argv[1:])
 elif __name__ == "__main__":
-    import torch._dynamo  # the first optimizer imports it
+    import torch._dynamo  # preloaded, because creating the first optimizer would import it
     import torch.distributed.fsdp
     import torch.distributed.tensor.parallel
 
