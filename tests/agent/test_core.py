@@ -1,8 +1,8 @@
-"""The agent's state machine: when workers start, which failures count, and how a run ends.
+"""The state machine of the agent, ProcGuard's torchrun replacement: events go in, and actions come out.
 
 A round is one start of the workers on the nodes that a rendezvous selected. A round is canceled when the
-workers must restart because of another node, for example one that joined or failed. A node is unfit if it
-should not run workers any more. Adopted workers were started by an earlier agent.
+workers must stop because of another node, for example one that joined or failed. A run consists of all rounds
+until the agent exits.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ def effects_of(core: AgentCore, *events: Event) -> list[Effect]:
 
 
 def running() -> AgentCore:
+    """Return a state machine whose two workers have been started."""
     core = AgentCore()
     assert effects_of(core, Ready()) == [Join()]
     assert effects_of(core, Joined(round_of())) == [StartWorkers(round_of())]
@@ -78,7 +79,7 @@ def test_a_run_succeeds_when_the_workers_of_all_nodes_have_succeeded() -> None:
     assert core.state is WorkerState.SUCCEEDED
 
 
-def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() -> None:
+def test_a_worker_failure_is_reported_once_and_all_workers_are_then_stopped_and_restarted() -> None:
     core = running()
     count, stop = effects_of(core, WorkerExited(1, ERROR_EXIT))
     assert isinstance(count, ReportFailure)
@@ -90,7 +91,7 @@ def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() ->
     assert effects_of(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
 
 
-def test_a_failure_ends_the_run_if_no_restarts_are_left() -> None:
+def test_a_worker_failure_fails_the_run_if_no_restarts_are_left() -> None:
     core = running()
     effects_of(core, WorkerExited(1, ERROR_EXIT), WorkersStopped())
     outcome = outcome_of(effects_of(core, FailureReported(False)))
@@ -107,7 +108,7 @@ def test_a_non_retryable_exit_code_fails_the_run_without_a_restart(code: int) ->
     assert outcome_of(effects_of(core, WorkersStopped())).ending is OutcomeKind.FAILED
 
 
-def test_the_unfit_node_exit_code_makes_the_node_leave_the_rendezvous() -> None:
+def test_a_worker_exit_code_that_marks_the_node_as_faulty_makes_the_agent_leave_and_not_restart() -> None:
     core = running()
     leave, stop = effects_of(core, WorkerExited(0, Exit(ExitKind.ERROR, UNFIT_NODE)))
     assert leave == Leave()
@@ -125,13 +126,13 @@ def test_a_canceled_round_restarts_all_workers_without_counting_a_failure() -> N
     assert effects_of(core, WorkersStopped()) == [Join()]
 
 
-def test_the_log_line_for_a_canceled_round_does_not_announce_a_restart() -> None:
+def test_a_canceled_round_logs_that_workers_are_stopping_without_mentioning_a_restart() -> None:
     assert running().step(RoundCanceled("workers failed on b"))[0] == Log(
         "Stopping all workers: workers failed on b"
     )
 
 
-def test_finished_workers_restart_if_the_round_is_canceled() -> None:
+def test_workers_that_already_succeeded_are_restarted_if_another_node_fails_in_the_same_round() -> None:
     core = running()
     effects_of(core, WorkerExited(0, CLEAN_EXIT), WorkerExited(1, CLEAN_EXIT))
     assert effects_of(core, RoundCanceled("workers failed on b")) == [Join()]
@@ -139,7 +140,7 @@ def test_finished_workers_restart_if_the_round_is_canceled() -> None:
     assert effects_of(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
 
 
-def test_a_hang_counts_as_a_failure_and_an_unkillable_worker_ends_the_run() -> None:
+def test_a_hung_worker_is_reported_as_a_failure_and_fails_the_run_if_it_cannot_be_killed() -> None:
     core = running()
     count, _ = effects_of(core, WorkerHangs(0, "no progress"))
     assert isinstance(count, ReportFailure)
@@ -175,6 +176,7 @@ def test_a_signal_during_a_restart_ends_the_run_without_restarting() -> None:
 
 @pytest.mark.parametrize("late", [Joined(round_of()), NotJoined("closed")])
 def test_a_signal_during_rendezvous_ends_the_run_immediately(late: Event) -> None:
+    """A rendezvous result that arrives after the signal is ignored."""
     core = AgentCore()
     effects_of(core, Ready())
     assert outcome_of(effects_of(core, Signaled(signal.SIGTERM))).signal == signal.SIGTERM
@@ -198,7 +200,8 @@ def test_a_failed_rendezvous_ends_the_run() -> None:
     )
 
 
-def test_adopted_workers_keep_running() -> None:
+def test_an_agent_that_adopts_running_workers_monitors_them_without_restarting_them() -> None:
+    """The workers were started by an earlier agent process on the same node."""
     core = AgentCore()
     assert effects_of(core, Adopted(round_of(3, workers=3), frozenset({0, 2}))) == []
     assert effects_of(core, WorkerExited(2, CLEAN_EXIT), WorkerExited(0, CLEAN_EXIT)) == [AwaitOthers()]

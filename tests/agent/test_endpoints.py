@@ -1,6 +1,7 @@
-"""Resolving rendezvous endpoints: default ports, remote hosts and lighthouse addresses.
+"""How ``procguard-run``, the torchrun replacement, interprets torchrun's rendezvous options.
 
-These cases cannot be tested by comparing ``procguard-run`` with torchrun.
+The lighthouse is the rendezvous server. It is either embedded (started by one of the job's nodes) or external
+(already running).
 """
 
 from __future__ import annotations
@@ -26,15 +27,16 @@ JOB = RendezvousOptions("job", (2, 2), 1, 0)
         ({"endpoint": "a:7", "node_rank": 1, "backend": "procguard"}, Plan(Mode.EXTERNAL)),
     ],
 )
-def test_rendezvous_options_resolve_to_the_expected_plan(options, plan):
+def test_backend_endpoint_and_node_rank_options_determine_the_rendezvous_mode_host_and_port(options, plan):
+    """The mode specifies whether the lighthouse is external or embedded, and which node starts it."""
     assert resolve(JOB._replace(**options)) == plan
 
 
-def test_with_authentication_keys_the_endpoint_must_be_an_existing_lighthouse():
+def test_with_credentials_configured_the_endpoint_is_treated_as_an_external_lighthouse():
     assert resolve(JOB._replace(endpoint="a:7", node_rank=0), has_credentials=True).mode is Mode.EXTERNAL
 
 
-def test_port_0_is_rejected_for_several_nodes():
+def test_master_port_0_is_rejected_for_a_multi_node_job():
     with pytest.raises(UsageError, match="--master-port: port 0"):
         resolve(JOB._replace(master_port=0))
 
@@ -45,6 +47,7 @@ def test_endpoints_are_split_into_host_and_port_as_in_torch(text):
     assert split(text, 5) == utils.parse_rendezvous_endpoint(text, 5)
 
 
-def test_fallback_lighthouse_ports_of_different_master_ports_do_not_overlap():
+def test_jobs_with_different_master_ports_get_disjoint_fallback_ports_for_their_lighthouses():
+    """An embedded lighthouse binds two consecutive fallback ports if its preferred ports are in use."""
     used = [lighthouse_ports(port)[1] + extra for port in range(29500, 30000) for extra in (0, 1)]
     assert len(set(used)) == len(used)

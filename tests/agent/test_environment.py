@@ -1,4 +1,4 @@
-"""The environment variables that give each worker its rank among the workers of all nodes."""
+"""The environment variables that ``procguard-run``, the torchrun replacement, sets for each worker."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ SECOND = Round(7, 1, 1, NODES, "10.0.0.1", 29500)
 
 
 def environment(local_rank: int = 1, virtual: bool = False, **inherited: str) -> dict[str, str]:
+    """Return the environment of a worker on the second of two nodes, which have 3 and 2 workers."""
     spec = WorkerSpec("trainer", 2, entrypoint="python", max_restarts=4, virtual_local_rank=virtual)
     return worker_environment(spec, SECOND, assign_ranks(SECOND, 2)[local_rank], "job", inherited)
 
 
-def test_global_ranks_are_consecutive_across_nodes_of_different_sizes() -> None:
+def test_rank_and_world_size_variables_are_correct_for_nodes_with_different_worker_counts() -> None:
     found = environment()
     assert (found["RANK"], found["LOCAL_RANK"], found["GROUP_RANK"]) == ("4", "1", "1")
     assert (found["WORLD_SIZE"], found["LOCAL_WORLD_SIZE"], found["GROUP_WORLD_SIZE"]) == ("5", "2", "2")
@@ -33,12 +34,14 @@ def test_omp_num_threads_defaults_to_1_only_if_unset() -> None:
 
 
 @pytest.mark.parametrize(("listed", "seen"), [({}, "1"), ({"CUDA_VISIBLE_DEVICES": "4, 6"}, "6")])
-def test_a_virtual_local_rank_sees_its_own_device_only(listed: dict[str, str], seen: str) -> None:
-    """With ``--virtual-local-rank``, each worker gets ``LOCAL_RANK=0`` and one visible GPU."""
+def test_virtual_local_rank_gives_each_worker_local_rank_0_and_only_its_own_gpu(
+    listed: dict[str, str], seen: str
+) -> None:
+    """``--virtual-local-rank`` picks the worker's GPU from the inherited ``CUDA_VISIBLE_DEVICES``, if set."""
     found = environment(virtual=True, **listed)
     assert (found["LOCAL_RANK"], found["CUDA_VISIBLE_DEVICES"], found["RANK"]) == ("0", seen, "4")
 
 
-def test_fewer_visible_gpus_than_workers_is_a_usage_error() -> None:
+def test_virtual_local_rank_raises_a_usage_error_if_there_are_fewer_visible_gpus_than_workers() -> None:
     with pytest.raises(UsageError, match=r"no device for local rank 1.*CUDA_VISIBLE_DEVICES=3"):
         environment(virtual=True, CUDA_VISIBLE_DEVICES="3")

@@ -1,4 +1,4 @@
-"""The failure report names the earliest failure as the root cause, regardless of exit order."""
+"""The failure report and the exit code of the agent (the torchrun replacement) after its workers fail."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def failure(rank: int, at: float, exitcode: int = 1, **more: object) -> ProcessF
     return ProcessFailure(**{**vars(plain), **more})  # type: ignore[arg-type]
 
 
-def test_the_report_begins_with_the_first_failure() -> None:
+def test_the_report_lists_worker_failures_by_time_and_begins_with_the_earliest() -> None:
     first = failure(2, 5.0, message="ValueError: x", traceback="Traceback\n  line\nValueError: x\n")
     text = report("train.py", [failure(0, 6.0), first, failure(1, 7.0)], [3], restarts=2)
     assert (
@@ -27,7 +27,7 @@ def test_the_report_begins_with_the_first_failure() -> None:
     assert "by the agent: rank 3" in text
 
 
-def test_the_report_names_the_file_that_holds_the_traceback() -> None:
+def test_the_report_points_to_the_workers_stderr_file_or_else_to_the_console_output() -> None:
     text = report("train.py", [failure(0, 1.0, stderr_file="/logs/0/stderr.log")], [], restarts=0)
     assert "stderr:     /logs/0/stderr.log" in text
     assert "see the output above" not in text
@@ -47,13 +47,14 @@ def test_the_report_truncates_a_long_list_of_secondary_failures() -> None:
     assert "and 991 more" in text
 
 
-def test_the_agent_exit_code_follows_the_first_failure() -> None:
+def test_the_agent_exits_with_the_exit_code_of_the_earliest_worker_failure() -> None:
+    """A signal gives 128 plus its number. A worker that the agent itself terminated gives 1."""
     assert launcher_exit_code(root_cause([failure(0, 2.0, 5), failure(1, 1.0, 7)])) == 7
     assert launcher_exit_code(failure(0, 1.0, -9)) == 137
     assert launcher_exit_code(failure(0, 1.0, -15, ended_by_agent=True)) == 1
 
 
-def test_exit_codes_follow_the_subprocess_convention() -> None:
+def test_a_workers_exit_code_is_the_negative_signal_number_if_killed_and_1_if_unknown() -> None:
     assert exit_code_of(Exit(ExitKind.ERROR, 3)) == 3
     assert exit_code_of(Exit(ExitKind.SIGNAL, signal="SIGSEGV")) == -11
     assert exit_code_of(Exit(ExitKind.SIGNAL, signal="signal 40")) == -40

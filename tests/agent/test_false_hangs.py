@@ -1,7 +1,8 @@
-"""``procguard-run`` does not mistake a healthy job for a hung one, and still detects a later hang.
+"""Hang detection in ``procguard-run``, the torchrun replacement: no false alarms and no missed hangs.
 
-The hook is the code that ``procguard-run`` loads into each Python worker to report progress and stacks. A
-pause is a ``pause_progress()`` block, which suspends the progress timeout.
+A worker is hung if it makes no progress for ``--progress-timeout`` seconds. The hook is the code that
+``procguard-run`` loads into each Python worker to report progress and stack traces. A ``pause_progress()``
+block suspends the timeout.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def train(seconds):
 """
 
 
-def test_hang_detection_still_works_after_its_temporary_files_are_deleted(run):
+def test_deleting_the_launchers_temporary_files_causes_no_false_hang_and_a_real_hang_is_detected(run):
     program = FAKE_COLLECTIVES + (
         "train(0.5)\n"
         "for path in glob.glob('procguard_*'): shutil.rmtree(path)\n"
@@ -39,14 +40,14 @@ def test_hang_detection_still_works_after_its_temporary_files_are_deleted(run):
     assert "it is in <module> (train.py:12)" in errors
 
 
-def test_the_hook_survives_exec(run):
+def test_a_hang_is_detected_after_the_worker_replaces_itself_with_os_execv(run):
     program = "import os, sys\nif len(sys.argv) < 2: os.execv(sys.executable, ['python', *sys.argv, 'x'])\n"
     program = program.replace("'python'", "sys.executable") + FAKE_COLLECTIVES + "train(0.5)\ntime.sleep(100)"
     _, errors = run(program, "--progress-timeout=1").communicate()
     assert "hung: no collective progress" in errors
 
 
-def test_a_pause_ends_when_the_worker_calls_exec(run):
+def test_a_hang_is_detected_after_the_worker_calls_os_execv_inside_pause_progress(run):
     program = (
         "import os, sys\nfrom procguard.client import *\nreport_progress(1)\nwith pause_progress():\n"
         "    os.execv(sys.executable, [sys.executable, '-c', 'import time; time.sleep(100)'])"
@@ -55,15 +56,19 @@ def test_a_pause_ends_when_the_worker_calls_exec(run):
     assert "hung: no step" in errors
 
 
-def test_a_lost_hook_is_reported_and_is_not_a_hang(run):
-    """The worker closes the hook's file descriptors, so the agent stops receiving progress reports."""
+def test_a_worker_that_closes_the_hooks_file_descriptors_is_not_treated_as_hung(run):
+    """``procguard-run`` stops receiving progress reports, logs a warning, and lets the worker finish."""
     running = run(FAKE_COLLECTIVES + "train(0.5)\nos.closerange(3, 100)\ntrain(3)", "--progress-timeout=1")
     _, errors = running.communicate()
     assert running.returncode == 0, errors
     assert "no longer run the hook" in errors
 
 
-def test_importing_the_progress_functions_does_not_disable_hang_detection(run):
+def test_a_script_that_only_uses_pause_progress_is_still_monitored_through_its_collectives(run):
+    """The script imports ``report_progress`` but never calls it.
+
+    Sleeping inside ``pause_progress()`` is not a hang, but sleeping after the block is.
+    """
     program = FAKE_COLLECTIVES + (
         "from procguard.client import pause_progress, report_progress\ntrain(0.3)\n"
         "with pause_progress(): time.sleep(2)\nprint('survived', flush=True)\ntime.sleep(100)"
@@ -73,7 +78,7 @@ def test_importing_the_progress_functions_does_not_disable_hang_detection(run):
     assert "hung: no collective progress" in errors
 
 
-def test_a_suspension_of_the_whole_job_is_not_a_hang(run, tmp_path):
+def test_suspending_the_launcher_and_its_workers_for_longer_than_the_timeout_is_not_a_hang(run, tmp_path):
     program = (
         "import pathlib, time\nfrom procguard.client import report_progress\nreport_progress(1)\n"
         "pathlib.Path('started').touch()\nfor _ in range(5): time.sleep(0.1)"
@@ -91,7 +96,7 @@ def test_a_suspension_of_the_whole_job_is_not_a_hang(run, tmp_path):
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
-def test_send_recv_compilation_and_work_after_destroy_process_group_are_not_hangs(run):
+def test_send_recv_calls_a_slow_torch_compile_and_work_after_destroy_process_group_are_not_hangs(run):
     program = """\
 import time, torch, torch._dynamo, torch.distributed as dist
 dist.init_process_group("gloo")
@@ -117,7 +122,8 @@ time.sleep(3)
         (None, True),
     ],
 )
-def test_a_pause_or_progress_on_another_node_prevents_the_timeout(report, is_hung):
+def test_an_idle_node_does_not_time_out_while_another_node_is_paused_or_making_progress(report, is_hung):
+    """If the other node is only waiting or reports nothing, the idle node times out as usual."""
     now, notes = 0.0, {}
     watches = [StepWatch(20.0, 0, lambda: now) for _ in range(2)]
 

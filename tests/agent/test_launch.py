@@ -1,4 +1,4 @@
-"""``elastic_launch`` with a function as the worker: arguments, return values and failures."""
+"""ProcGuard's versions of torch's ``elastic_launch`` and ``LocalElasticAgent``: results and errors."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def config(tmp_path: Path, **more: object) -> LaunchConfig:
     return LaunchConfig(1, 1, 2, DefaultLogsSpecs(str(tmp_path)), max_restarts=0, **more)  # type: ignore[arg-type]
 
 
-def test_the_return_values_of_a_function_are_keyed_by_rank(tmp_path: Path) -> None:
+def test_elastic_launch_returns_each_workers_return_value_keyed_by_rank(tmp_path: Path) -> None:
     values = elastic_launch(config(tmp_path), add)(10, "w${local_rank}")
     assert values == {0: (10, "w0"), 1: (11, "w1")}
 
 
-def test_a_command_returns_none_for_each_rank(tmp_path: Path) -> None:
+def test_elastic_launch_returns_none_for_each_rank_if_the_entrypoint_is_an_executable(tmp_path: Path) -> None:
     assert elastic_launch(config(tmp_path), sys.executable)("-c", "pass") == {0: None, 1: None}
 
 
@@ -61,7 +61,9 @@ def test_an_unpicklable_function_is_a_usage_error(tmp_path: Path) -> None:
         elastic_launch(config(tmp_path), lambda: 1)()
 
 
-def test_the_local_agent_reports_the_worker_group_state(tmp_path: Path) -> None:
+def test_after_a_worker_fails_the_local_agent_reports_its_rank_and_a_failed_worker_group(
+    tmp_path: Path,
+) -> None:
     spec = WorkerSpec("trainer", 2, fn=fail, args=("0",), max_restarts=0)
     agent = LocalElasticAgent(spec, DefaultLogsSpecs(str(tmp_path)))
     result = agent.run()
@@ -84,9 +86,10 @@ def test_the_local_agent_reports_the_worker_group_state(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_running_out_of_memory_at_launch_marks_the_node_as_unfit(
+def test_running_out_of_memory_while_starting_workers_raises_node_unfit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, replacement: object
 ) -> None:
+    """``NodeUnfit`` is the exception for a failure that is caused by the machine rather than the script."""
     monkeypatch.setattr(target, replacement)
     with pytest.raises(NodeUnfit, match="Cannot allocate memory"):
         elastic_launch(config(tmp_path), sys.executable)("-c", "pass")

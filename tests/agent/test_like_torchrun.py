@@ -1,4 +1,4 @@
-"""A script produces the same output and errors under ``procguard-run`` as under torchrun."""
+"""Scripts written for torchrun work unchanged under its replacement, ``procguard-run``."""
 
 from __future__ import annotations
 
@@ -31,9 +31,13 @@ def run(launcher: str, directory: Path, *words: str, **variables: str) -> subpro
 
 
 @pytest.mark.parametrize("launchers", [LAUNCHERS[1:], pytest.param(LAUNCHERS, marks=pytest.mark.chaos)])
-def test_a_ddp_script_gives_the_same_output_and_error_as_under_torchrun(
+def test_a_failing_ddp_script_gives_the_same_output_and_error_file_as_under_torchrun(
     launchers: tuple[str, ...], tmp_path: Path
 ) -> None:
+    """By default only ``procguard-run`` runs, against fixed expectations.
+
+    The slow case also runs torchrun.
+    """
     found = []
     for launcher in launchers:
         path = tmp_path / f"{launcher}.json"
@@ -49,7 +53,9 @@ def test_a_ddp_script_gives_the_same_output_and_error_as_under_torchrun(
     assert found[0] == found[-1]
 
 
-def test_the_torch_file_timer_client_can_report_a_hang(tmp_path: Path) -> None:
+def test_a_worker_is_killed_and_reported_as_hung_when_its_torchelastic_file_timer_expires(
+    tmp_path: Path,
+) -> None:
     variables = {"TORCHELASTIC_ENABLE_FILE_TIMER": "1"}
     finished = run("procguard.agent", tmp_path, "hang.py", **variables)
     assert finished.returncode == 137

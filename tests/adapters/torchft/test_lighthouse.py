@@ -1,4 +1,8 @@
-"""torchft's ``LighthouseServer`` and ``LighthouseClient`` as their callers see them, over real sockets."""
+"""ProcGuard's replacements for torchft's ``LighthouseServer`` and ``LighthouseClient``, over real sockets.
+
+The lighthouse forms quorums. A quorum is the set of replicas (its members) that train together. A replica
+requests one with ``client.quorum()``.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,9 @@ def names(quorum: Quorum) -> list[str]:
     return [member.replica_id for member in quorum.participants]
 
 
-def test_a_quorum_contains_all_fields_that_a_member_sent(client: LighthouseClient) -> None:
+def test_the_returned_quorum_contains_every_field_that_the_replica_sent_in_its_request(
+    client: LighthouseClient,
+) -> None:
     before = time.time()
     quorum = client.quorum(
         "a",
@@ -65,33 +71,40 @@ def test_a_quorum_contains_all_fields_that_a_member_sent(client: LighthouseClien
     assert before - 1 <= quorum.created.seconds + quorum.created.nanos / 1e9 <= time.time() + 1
 
 
-def test_omitted_member_fields_are_empty(client: LighthouseClient) -> None:
+def test_fields_omitted_from_a_quorum_request_are_returned_as_empty_defaults(
+    client: LighthouseClient,
+) -> None:
     assert client.quorum(replica_id="a", timeout=LONG).participants == [
         QuorumMember("a", "", "", 0, 0, False, None)
     ]
 
 
-def test_non_string_data_keys_become_strings(client: LighthouseClient) -> None:
+def test_non_string_keys_in_the_data_of_a_quorum_request_are_returned_as_strings(
+    client: LighthouseClient,
+) -> None:
     assert client.quorum("a", LONG, data={1: 2}).participants[0].data == {"1": 2}
 
 
-def test_the_id_of_a_quorum_stays_until_its_members_change(
+def test_the_quorum_id_stays_the_same_until_another_replica_joins(
     client: LighthouseClient, pool: ThreadPoolExecutor
 ) -> None:
     first = client.quorum("a", LONG)
     assert client.quorum("a", LONG).quorum_id == first.quorum_id
-    client.heartbeat("b")  # quorums now wait for b as long as it is alive
+    client.heartbeat("b")  # after this heartbeat, the lighthouse waits for replica "b" to join
     both = answered(lambda: client.quorum("a", LONG), pool.submit(client.quorum, "b", LONG))
     assert both.quorum_id > first.quorum_id
     assert names(both) == ["a", "b"]
 
 
-def test_a_quorum_call_with_too_few_replicas_times_out_and_gives_the_reason(pool: ThreadPoolExecutor) -> None:
+def test_a_quorum_request_times_out_with_an_error_that_says_too_few_replicas_are_ready(
+    pool: ThreadPoolExecutor,
+) -> None:
     server = LighthouseServer("127.0.0.1:0", 2, join_timeout_ms=50)
     try:
         client = LighthouseClient(server.address(), LONG)
         with pytest.raises(TimeoutError, match="too few replicas are ready, 1 of 2"):
-            client.quorum("a", timedelta(seconds=1))  # the reason is reported twice per second
+            # Long enough to receive the lighthouse's status, which it sends every 0.5 s
+            client.quorum("a", timedelta(seconds=1))
         other = pool.submit(client.quorum, "b", LONG)
         both = client.quorum("a", LONG)
         assert names(both) == ["a", "b"]
@@ -108,13 +121,15 @@ def test_a_pending_quorum_call_does_not_block_a_heartbeat(pool: ThreadPoolExecut
         while not client._member("a")._lock.locked():
             assert not waiting.done()
         client.heartbeat("a", timeout=SHORT)
-        client.quorum("b", LONG)  # the pending call is waiting for this replica
+        client.quorum("b", LONG)  # the second replica's request completes the quorum
         assert names(waiting.result(60)) == ["a", "b"]
     finally:
         server.shutdown()
 
 
-def test_shrink_only_excludes_a_joining_replica(client: LighthouseClient, pool: ThreadPoolExecutor) -> None:
+def test_a_quorum_requested_with_shrink_only_does_not_admit_a_new_replica(
+    client: LighthouseClient, pool: ThreadPoolExecutor
+) -> None:
     client.quorum("a", LONG)
     joining = pool.submit(client.quorum, "b", LONG)
     assert names(client.quorum("a", LONG, shrink_only=True)) == ["a"]
@@ -128,19 +143,21 @@ def answered(again: Callable[[], Quorum], waiting: Future[Quorum]) -> Quorum:
     return waiting.result()
 
 
-def test_a_silent_member_is_evicted_and_a_heartbeat_readmits_it() -> None:
+def test_a_replica_that_stops_sending_heartbeats_is_left_out_of_the_quorum_and_can_rejoin() -> None:
     server = LighthouseServer("127.0.0.1:0", 1, join_timeout_ms=60_000, heartbeat_timeout_ms=200)
     try:
         client = LighthouseClient(server.address(), LONG)
         client.heartbeat("silent", timeout=LONG)
-        assert names(client.quorum("a", LONG)) == ["a"]  # returns after the heartbeat timeout
-        client.heartbeat("silent")  # the member rejoins
+        assert names(client.quorum("a", LONG)) == ["a"]  # blocks until the other replica's heartbeat expires
+        client.heartbeat("silent")  # the evicted replica resumes its heartbeats
         assert "silent" in names(client.quorum("silent", LONG))
     finally:
         server.shutdown()
 
 
-def test_clients_with_the_same_replica_id_are_one_member(lighthouse: LighthouseServer) -> None:
+def test_two_clients_with_the_same_replica_id_count_as_one_quorum_member(
+    lighthouse: LighthouseServer,
+) -> None:
     one, other = (LighthouseClient(lighthouse.address(), LONG) for _ in range(2))
     one.heartbeat("a")
     first = other.quorum("a", LONG)
@@ -148,7 +165,7 @@ def test_clients_with_the_same_replica_id_are_one_member(lighthouse: LighthouseS
     assert names(other.quorum("a", LONG)) == ["a"]
 
 
-def test_an_unreachable_or_invalid_address_is_rejected() -> None:
+def test_creating_a_client_raises_for_an_unreachable_or_malformed_lighthouse_address() -> None:
     with closed_port() as port:
         message = rf"no lighthouse answered at 127.+ within 0\.05 s: .* port {port} "
         with pytest.raises(RuntimeError, match=message):
@@ -180,7 +197,7 @@ def test_calls_time_out_after_the_lighthouse_shuts_down(
         ({"replica_id": ""}, "is not a valid name"),
     ],
 )
-def test_invalid_arguments_are_rejected(
+def test_a_quorum_request_with_an_invalid_argument_raises_runtime_error(
     client: LighthouseClient, wrong: dict[str, Any], message: str
 ) -> None:
     arguments: dict[str, Any] = {"replica_id": "a", "timeout": LONG, **wrong}
@@ -188,12 +205,14 @@ def test_invalid_arguments_are_rejected(
         client.quorum(**arguments)
 
 
-def test_a_timeout_must_be_a_timedelta(client: LighthouseClient) -> None:
+def test_a_quorum_request_raises_type_error_if_the_timeout_is_not_a_timedelta(
+    client: LighthouseClient,
+) -> None:
     with pytest.raises(TypeError, match="timeout is 5"):
         client.quorum("a", 5)  # type: ignore[arg-type]
 
 
-def test_binding_to_all_interfaces_works_and_warns_once(
+def test_a_server_bound_to_all_interfaces_logs_one_warning_and_accepts_clients(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     server = LighthouseServer("[::]:0", 1)
@@ -205,7 +224,8 @@ def test_binding_to_all_interfaces_works_and_warns_once(
 
 
 def test_binding_to_loopback_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
-    server = LighthouseServer("127.0.0.1:0", 1)  # not the fixture, whose logs caplog.records would omit
+    # Created here because caplog.records omits logs from fixture setup
+    server = LighthouseServer("127.0.0.1:0", 1)
     server.shutdown()
     assert not [r for r in caplog.records if r.name == server_module.__name__]
     assert server.address().startswith("http://127.0.0.1:")
@@ -222,7 +242,7 @@ def test_invalid_server_arguments_are_rejected(lighthouse: LighthouseServer) -> 
             LighthouseServer(**arguments)
 
 
-def test_an_unreferenced_server_shuts_down() -> None:
+def test_a_garbage_collected_server_stops_its_thread_and_closes_its_file_descriptors() -> None:
     def threads() -> int:
         return len([t for t in threading.enumerate() if t.name == "procguard-lighthouse"])
 

@@ -1,10 +1,11 @@
-"""torchft's ``ManagerServer`` and ``ManagerClient`` as its Manager uses them, against a real lighthouse.
+"""ProcGuard's replacements for torchft's ``ManagerServer`` and ``ManagerClient``, with a real lighthouse.
 
-Listener processes, which send heartbeats and receive failure notifications, run only in tests that need them.
-``tests/test_torchft.py`` covers complete jobs with listener processes.
+A group is a replica group: the ranks of one replica. In each step, the ranks request a quorum (the replicas
+that train together) from the lighthouse, and then vote on whether to commit the step. A replica heals by
+loading the state of a peer. A cached quorum is one that a replica reuses for its next step without contacting
+the lighthouse.
 
-A group is a replica group: the ranks of one replica. A standing quorum is a cached quorum, which a replica
-reuses for its next step without a request to the lighthouse.
+Failure notifications are off unless a test enables them. ``tests/test_torchft.py`` covers complete jobs.
 """
 
 from __future__ import annotations
@@ -136,7 +137,7 @@ def results(*futures: Future[Any]) -> list[Any]:
     return [future.result(60) for future in futures]
 
 
-def test_a_single_group_forms_a_quorum_and_votes(groups: Groups) -> None:
+def test_a_single_replica_gets_a_quorum_of_one_and_its_vote_decides_the_commit(groups: Groups) -> None:
     groups.start("a")
     result = groups.request_quorum("a", step=7).result(60)
     assert (result.replica_rank, result.replica_world_size) == (0, 1)
@@ -164,7 +165,7 @@ def test_a_lagging_replica_heals_from_an_up_to_date_one(groups: Groups) -> None:
     assert source._checkpoint_metadata(0, timeout=LONG) == "metadata-b-0"
 
 
-def test_in_the_first_step_all_replicas_load_the_same_state(groups: Groups) -> None:
+def test_at_step_0_the_second_replica_heals_from_the_first_and_both_participate(groups: Groups) -> None:
     for name in ("a", "b"):
         groups.start(name)
     both = groups.together(a=0, b=0)
@@ -181,7 +182,10 @@ def test_a_commit_failure_causes_a_new_quorum_id(groups: Groups) -> None:
     assert failed.commit_failures == 2
 
 
-def test_ranks_share_a_quorum_and_each_gets_its_own_reconfigure_handles(groups: Groups) -> None:
+def test_ranks_of_one_replica_get_the_same_quorum_but_per_rank_handles_and_checkpoint_metadata(
+    groups: Groups,
+) -> None:
+    """A handle is the value that a rank publishes so that its peers can connect to its process group."""
     groups.start("a", ranks=2)
     first, second = results(groups.request_quorum("a", 0, step=3), groups.request_quorum("a", 1, step=3))
     assert (first.quorum_id, first.max_step) == (second.quorum_id, second.max_step)
@@ -225,7 +229,9 @@ def test_a_replica_that_left_is_not_in_the_next_quorum(groups: Groups) -> None:
     assert (alone.replica_world_size, alone.replica_rank) == (1, 0)
 
 
-def test_a_manager_that_was_shut_down_never_joins_again(groups: Groups) -> None:
+def test_quorum_requests_votes_and_new_clients_raise_after_the_manager_server_shuts_down(
+    groups: Groups,
+) -> None:
     groups.start("a")
     groups.request_quorum("a").result(60)
     groups.servers["a"].shutdown()
@@ -237,7 +243,7 @@ def test_a_manager_that_was_shut_down_never_joins_again(groups: Groups) -> None:
         ManagerClient(groups.servers["a"].address(), connect_timeout=SHORT)
 
 
-def test_a_failure_notification_aborts_the_quorum_that_contained_the_exited_peer(
+def test_when_a_peer_exits_the_process_group_of_the_shared_quorum_is_aborted(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROCGUARD_PROACTIVE_RECOVERY", "1")
@@ -251,15 +257,17 @@ def test_a_failure_notification_aborts_the_quorum_that_contained_the_exited_peer
     assert recorder.quorums == [both["a"].quorum_id]
 
 
-def test_at_equal_steps_a_group_heals_from_the_one_with_the_later_commit(groups: Groups) -> None:
-    """Both groups report step 1, but only "a" committed that step in a quorum, so "b" heals from "a"."""
+def test_at_equal_steps_a_replica_that_did_not_commit_the_step_heals_from_one_that_did(
+    groups: Groups,
+) -> None:
+    """Both replicas report step 1, but only "a" reached it by committing, so "b" heals from "a"."""
     for name in ("a", "b"):
         groups.start(name)
     groups.together(a=0, b=0)
     assert results(groups.vote("a", 0, 0, True), groups.vote("b", 0, 0, False)) == [True, False]
     waits_for_a = groups.request_quorum("b", step=0, commit_failures=1, timeout=SHORT)
     assert isinstance(waits_for_a.exception(60), TimeoutError)
-    both = groups.together(a=1, b=1)  # b also claims step 1, from its own checkpoint
+    both = groups.together(a=1, b=1)  # "b" reports step 1 as if it had loaded a checkpoint
     assert (both["a"].heal, both["b"].heal) == (False, True)
 
 
@@ -276,7 +284,7 @@ def test_invalid_manager_arguments_are_rejected(groups: Groups, wrong: dict[str,
         groups.start("a", **wrong)
 
 
-def test_an_unreachable_lighthouse_is_reported(groups: Groups) -> None:
+def test_creating_a_manager_server_raises_if_the_lighthouse_is_unreachable(groups: Groups) -> None:
     with closed_port() as port, pytest.raises(RuntimeError, match="no lighthouse answered"):
         groups.start("a", lighthouse_addr=f"http://127.0.0.1:{port}", connect_timeout=SHORT)
 
@@ -291,7 +299,7 @@ def test_an_unreachable_lighthouse_is_reported(groups: Groups) -> None:
         (lambda client: client._checkpoint_metadata(0, LONG), "not joined a quorum"),
     ],
 )
-def test_invalid_client_calls_are_rejected(
+def test_manager_client_calls_raise_for_invalid_arguments_or_metadata_requests_before_a_quorum(
     groups: Groups, call: Callable[[ManagerClient], object], message: str
 ) -> None:
     groups.start("a")
@@ -299,10 +307,10 @@ def test_invalid_client_calls_are_rejected(
         call(groups.clients["a", 0])
 
 
-def test_every_rank_finds_its_groups_authentication_key_in_the_key_directory(
+def test_all_ranks_of_a_replica_authenticate_to_the_lighthouse_with_a_key_from_the_key_directory(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The key is selected by replica ID, although torchft passes the replica ID only to rank 0."""
+    """Each rank must find its replica's key, although torchft passes the replica ID only to rank 0."""
     keys = Keys(tmp_path / "keys")
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     flags = "--port=0", f"--state-dir={tmp_path}", f"--keys={keys.directory}"
@@ -310,10 +318,10 @@ def test_every_rank_finds_its_groups_authentication_key_in_the_key_directory(
         groups.start("b", ranks=2, lighthouse_addr=lighthouse.address)
         both = results(groups.request_quorum("b", 0), groups.request_quorum("b", 1))
         assert [result.reconfigure_handles for result in both] == [["handle-b-0"], ["handle-b-1"]]
-        groups.close()  # while the lighthouse is still running
+        groups.close()  # the replicas must shut down before the lighthouse does
 
 
-def test_a_manager_listens_on_the_requested_port(groups: Groups) -> None:
+def test_a_manager_server_binds_the_requested_port_and_raises_if_it_is_in_use(groups: Groups) -> None:
     groups.start("a")
     port = groups.servers["a"].address().rpartition(":")[2]
     with pytest.raises(RuntimeError, match=f"port {port} on 127.0.0.1 is in use"):
@@ -323,8 +331,7 @@ def test_a_manager_listens_on_the_requested_port(groups: Groups) -> None:
     assert groups.servers["b"].address() == f"http://localhost:{port}"
 
 
-def test_shutdown_clears_the_last_known_member(groups: Groups) -> None:
-    """After a ``ManagerServer`` shuts down, ``last_known_member`` returns None for the server's address."""
+def test_looking_up_a_replica_by_its_manager_address_returns_none_after_it_shuts_down(groups: Groups) -> None:
     groups.start("a")
     address = groups.servers["a"].address()
     groups.request_quorum("a").result(60)
@@ -333,7 +340,7 @@ def test_shutdown_clears_the_last_known_member(groups: Groups) -> None:
     assert last_known_member(address) is None
 
 
-# --- standing quorums -----------------------------------------------------------------------------------
+# --- cached (standing) quorums ---
 
 
 @pytest.fixture
@@ -343,10 +350,13 @@ def standing(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> Groups:
     return groups
 
 
-def test_a_standing_quorum_needs_no_lighthouse(standing: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replica_keeps_committing_steps_with_its_cached_quorum_after_the_lighthouse_stops(
+    standing: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first = form_standing_quorum(standing)
     standing.lighthouse.shutdown()
-    monkeypatch.setattr(membership, "LEAVE_TIMEOUT_S", 0.1)  # the lighthouse is no longer running
+    # Keeps teardown from waiting for the stopped lighthouse
+    monkeypatch.setattr(membership, "LEAVE_TIMEOUT_S", 0.1)
     for step in range(5, 8):
         result = standing.request_quorum("a", step=step).result(60)
         assert (result.quorum_id, result.max_step, result.heal) == (first.quorum_id, step, False)
@@ -354,7 +364,7 @@ def test_a_standing_quorum_needs_no_lighthouse(standing: Groups, monkeypatch: py
 
 
 def form_standing_quorum(groups: Groups) -> QuorumResult:
-    """Start one replica, commit steps 3 and 4, and return its standing quorum."""
+    """Start one replica, commit steps 3 and 4, and return its cached quorum."""
     groups.start("a")
     for step in (3, 4):
         result = groups.request_quorum("a", step=step).result(60)
@@ -363,21 +373,25 @@ def form_standing_quorum(groups: Groups) -> QuorumResult:
 
 
 def formation(groups: Groups, rank: int = 0) -> int:
-    """Return the formation number of a rank's last quorum, which grows with each lighthouse request."""
+    """Return the sequence number of a rank's cached quorum, or 0 if its last quorum cannot be reused."""
     quorum = groups.clients["a", rank]._member(rank).last_quorum
     assert quorum is not None
     return quorum.formation
 
 
 @pytest.mark.parametrize("change", [{"shrink_only": True}, {"commit_failures": 1}, {"step": 9}])
-def test_a_changed_request_bypasses_the_standing_quorum(standing: Groups, change: dict[str, Any]) -> None:
+def test_a_request_with_changed_arguments_bypasses_the_cached_quorum(
+    standing: Groups, change: dict[str, Any]
+) -> None:
     """A request with ``shrink_only``, a commit failure or an unexpected step goes to the lighthouse."""
     form_standing_quorum(standing)
     standing.request_quorum("a", **{"step": 5, **change}).result(60)
     assert formation(standing) == 2
 
 
-def test_a_quorum_with_peers_is_reused_only_after_a_collective(standing: Groups) -> None:
+def test_a_quorum_of_several_replicas_is_reused_only_if_the_previous_step_ran_a_collective(
+    standing: Groups,
+) -> None:
     group = AbortRecorder()
     for name in "ab":
         standing.start(name)
@@ -392,10 +406,12 @@ def test_a_quorum_with_peers_is_reused_only_after_a_collective(standing: Groups)
         assert (formation(standing) == before) is bool(collectives)
 
 
-def test_a_quorum_with_a_slow_replica_is_not_reused(standing: Groups) -> None:
-    """A replica can take a long time between quorum requests, as with LocalSGD.
+def test_a_quorum_is_not_cached_if_one_replica_takes_a_minute_between_quorum_requests(
+    standing: Groups,
+) -> None:
+    """Such long intervals are normal with LocalSGD.
 
-    If the quorum were reused, the peers would time out in a collective as if the slow replica had failed.
+    With a cached quorum, the peers would not wait for the slow replica and would time out in a collective.
     """
     for name in "ab":
         standing.start(name)
@@ -410,7 +426,7 @@ def test_a_quorum_with_a_slow_replica_is_not_reused(standing: Groups) -> None:
         assert formation(standing) == 0, "the quorum is not reused"
 
 
-def test_all_ranks_reuse_the_standing_quorum(standing: Groups) -> None:
+def test_both_ranks_of_a_replica_reuse_the_cached_quorum_in_later_steps(standing: Groups) -> None:
     standing.start("a", ranks=2)
     for step in (4, 5, 6):
         both = results(standing.request_quorum("a", 0, step=step), standing.request_quorum("a", 1, step=step))

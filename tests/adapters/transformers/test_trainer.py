@@ -1,7 +1,9 @@
-"""``ProcGuardTrainer`` with a tiny model and one replica that occasionally discards a step.
+"""``ProcGuardTrainer``, the fault-tolerant Hugging Face ``Trainer``, with a tiny model.
 
-The writer is the replica that is elected to write checkpoints and logs. A stop is a graceful exit that
-``Manager.request_stop`` requests, for example on preemption.
+A step commits if its update is applied, and is discarded and retried otherwise. Most tests inject an error
+into every third forward pass. A replica heals by loading the state of a peer. The writer is the one replica
+that writes checkpoints and logs, and ``FirstReplica`` is a fake peer that has this role. A stop is a graceful
+exit requested with ``Manager.request_stop``, for example on preemption.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ from tests.adapters.first_replica import FAST_TIME, KILLED, LEFT, FirstReplica
 from tests.lighthouse.running import Lighthouse
 from tests.replicas import LONG, World
 
-if None in map(importlib.util.find_spec, ("transformers", "accelerate")):  # importing them takes seconds
+# Avoids importing them, which takes seconds
+if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
     pytest.skip(
         "Transformers is not installed: pip install 'procguard[transformers]'", allow_module_level=True
     )
@@ -43,7 +46,7 @@ from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import dump_progress, load_progress
 from procguard.adapters.transformers.totals import JobTotals
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers and torch
+pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers and torch emit unrelated warnings
 
 SAMPLES = 30
 KEEPS_BEST = {
@@ -124,11 +127,15 @@ def job(lighthouse, monkeypatch):
 
 @pytest.fixture
 def first(monkeypatch: pytest.MonkeyPatch) -> FirstReplica:
+    """Add a fake peer to every quorum. It comes first, so it is the writer."""
     return FirstReplica(monkeypatch)
 
 
 @pytest.mark.parametrize("accumulation_steps", [1, 2])
-def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, accumulation_steps: int) -> None:
+def test_each_sample_is_trained_on_once_per_epoch_despite_discarded_steps_and_a_resume(
+    tmp_path: Path, accumulation_steps: int
+) -> None:
+    """``global_step`` and the epoch callbacks count only committed steps."""
     steps = SAMPLES // 3 // accumulation_steps
     first = Trainer(tmp_path, accumulation_steps, num_train_epochs=2)
     first.train()
@@ -162,8 +169,10 @@ def test_a_requested_stop_ends_training_with_a_checkpoint(tmp_path: Path, last: 
 
 
 @pytest.mark.parametrize("best", [1, 5])
-def test_a_stop_keeps_the_last_checkpoint(tmp_path: Path, best: int) -> None:
-    """A finished run keeps only the best checkpoint, but a stopped run must resume from the last."""
+def test_a_stop_keeps_the_latest_checkpoint_as_well_as_the_best_despite_save_total_limit_1(
+    tmp_path: Path, best: int
+) -> None:
+    """A finished run keeps only the best checkpoint, but a stopped run needs the latest one to resume."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -178,10 +187,10 @@ def test_a_stop_keeps_the_last_checkpoint(tmp_path: Path, best: int) -> None:
     assert state["best_model_checkpoint"] == str(tmp_path / f"checkpoint-{best}")
 
 
-def test_a_stopping_replica_leaves_the_checkpoint_to_an_absent_writer(
+def test_a_stopping_replica_saves_nothing_if_the_writer_is_alive_but_missed_the_last_step(
     tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writer is missing from the quorum because it is busy writing, so this replica saves nothing."""
+    """The writer may have missed the step because it is busy writing the checkpoint."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -199,7 +208,7 @@ def test_a_stopping_replica_leaves_the_checkpoint_to_an_absent_writer(
     assert [*tmp_path.iterdir()] == []
 
 
-def test_a_trainer_that_is_not_the_writer_can_train_again(
+def test_train_can_be_called_twice_on_a_replica_that_is_not_the_writer(
     tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
@@ -210,14 +219,14 @@ def test_a_trainer_that_is_not_the_writer_can_train_again(
 
 
 @pytest.mark.parametrize("best", [1, 2])
-def test_a_non_writer_does_not_touch_the_writers_files(
+def test_a_replica_that_is_not_the_writer_neither_deletes_checkpoints_nor_saves_the_model(
     tmp_path: Path,
     best: int,
     first: FirstReplica,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A Trainer cleans up checkpoints when training ends, which must not affect the writer's files."""
+    """The cleanup at the end of training must not remove files that the writer is still writing."""
     monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
     for step in (1, 2):
         (tmp_path / f"checkpoint-{step}").mkdir()
@@ -232,7 +241,7 @@ def test_a_non_writer_does_not_touch_the_writers_files(
     assert f"does not write {tmp_path / 'final'}" in caplog.text
 
 
-def test_token_counts_are_averaged_across_replicas(tmp_path: Path) -> None:
+def test_the_token_count_that_normalizes_the_loss_is_averaged_across_replicas(tmp_path: Path) -> None:
     trainers = [Trainer(tmp_path) for _ in range(2)]
 
     def count(rank: int, replica: Replica) -> float:
@@ -265,7 +274,7 @@ class Tokens:
     ("when", "cause"),
     [("on_evaluate", KILLED), ("on_step_begin", KILLED), ("at the end", KILLED), ("at the end", LEFT)],
 )
-def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
+def test_this_replica_writes_the_checkpoint_if_the_writer_exits_without_writing_it(
     tmp_path: Path, when: str, cause: Cause, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writer exits before the checkpoint is due, during the next step, or after the last step."""
@@ -287,11 +296,10 @@ def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
     assert (tmp_path / "final").exists(), "this replica is now the writer"
 
 
-def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The previous checkpoint is kept until the new one is complete.
-
-    Partial files of an earlier attempt are not included in the new checkpoint.
-    """
+def test_a_failed_save_leaves_no_partial_checkpoint_and_keeps_the_previous_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Leftover temporary files from an earlier attempt are not included in a new checkpoint either."""
     monkeypatch.setenv("REPLICA_GROUP_ID", "0")
     begun = tmp_path / ".procguard-0" / "checkpoint-1" / ".tmpNfIdUX"
     begun.parent.mkdir(parents=True)
@@ -304,8 +312,9 @@ def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: py
     assert not (tmp_path / "checkpoint-1" / begun.name).exists()
 
 
-def test_the_first_of_two_concurrent_writers_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If another replica completes the same checkpoint first, this replica discards its own copy."""
+def test_a_replica_discards_its_checkpoint_if_another_replica_completes_the_same_one_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     trainer, theirs = Trainer(tmp_path, max_steps=1), tmp_path / "checkpoint-1" / "procguard_state.json"
 
     def overtaken(directory: str) -> None:
@@ -317,7 +326,9 @@ def test_the_first_of_two_concurrent_writers_wins(tmp_path: Path, monkeypatch: p
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == [theirs]
 
 
-def test_healing_loads_trainer_and_callback_counters(tmp_path: Path) -> None:
+def test_healing_copies_the_global_step_best_metric_and_early_stopping_counter_from_the_peer(
+    tmp_path: Path,
+) -> None:
     stopping = [EarlyStoppingCallback(3) for _ in range(2)]
     ahead, behind = (Trainer(tmp_path, callbacks=[each]) for each in stopping)
     ahead.state.global_step, ahead.state.best_metric = 7, 0.5
@@ -330,8 +341,10 @@ def test_healing_loads_trainer_and_callback_counters(tmp_path: Path) -> None:
     assert averaged_over == (4, 1), "losses are still averaged over this replica's own steps"
 
 
-def test_a_different_log_history_is_not_a_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each replica logs the losses of its own batches."""
+def test_the_checksum_that_compares_replicas_ignores_the_log_history_but_covers_the_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Log histories differ between replicas, because each replica logs the losses of its own batches."""
     given: dict[str, Any] = {}
 
     class Manager:
@@ -363,7 +376,9 @@ def test_a_different_log_history_is_not_a_divergence(tmp_path: Path, monkeypatch
     assert compared() != before
 
 
-def test_a_callback_with_unrestorable_state_causes_one_warning(tmp_path, caplog):
+def test_only_a_callback_that_changes_its_attributes_and_has_no_state_dict_causes_a_warning(tmp_path, caplog):
+    """Healing cannot restore the state of such a callback. The warning is logged once and names it."""
+
     class Constant(TrainerCallback):
         def on_train_begin(self, *args, model, **kwargs):
             self.model, self.limit = model, float("nan")
@@ -373,7 +388,7 @@ def test_a_callback_with_unrestorable_state_causes_one_warning(tmp_path, caplog)
     assert "EpochRecorder" in warning and "epochs" in warning
 
 
-def test_healing_transfers_values_logged_as_tensors(tmp_path: Path) -> None:
+def test_healing_copies_log_history_entries_that_are_tensors_or_numpy_scalars(tmp_path: Path) -> None:
     ahead, behind = Trainer(tmp_path), Trainer(tmp_path)
     margins = torch.ones(2, requires_grad=True)
     ahead.log({"margin": margins.mean(), "share": np.float32(0.5)})
@@ -386,8 +401,8 @@ EVALUATES = {"eval_strategy": "steps", "eval_steps": 1, "label_names": ["number"
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_evaluations_draw_the_same_random_numbers(tmp_path: Path, workers: int) -> None:
-    """Replicas must evaluate identically, regardless of how often each has trained and evaluated."""
+def test_every_evaluation_in_a_run_draws_the_same_random_numbers(tmp_path: Path, workers: int) -> None:
+    """With random inputs and constant weights, three evaluations give the same loss."""
     loads = {"dataloader_num_workers": workers, "dataloader_persistent_workers": workers > 0}
     trainer = Trainer(tmp_path, max_steps=3, learning_rate=0.0, **EVALUATES, **loads)
     trainer.data_collator = lambda rows: {"number": torch.rand(len(rows))}
@@ -397,8 +412,10 @@ def test_evaluations_draw_the_same_random_numbers(tmp_path: Path, workers: int) 
     assert len({*found}) == 1
 
 
-def test_the_successor_of_a_failed_writer_logs_immediately(tmp_path: Path, first: FirstReplica) -> None:
-    """The writer fails during the second evaluation. This replica takes over and logs that evaluation."""
+def test_a_replica_takes_over_logging_immediately_if_the_writer_fails_during_an_evaluation(
+    tmp_path: Path, first: FirstReplica
+) -> None:
+    """``is_world_process_zero`` is already true when the results of that evaluation are logged."""
     logs: list[bool] = []
 
     class Logger(TrainerCallback):  # type: ignore[misc]
@@ -413,7 +430,7 @@ def test_the_successor_of_a_failed_writer_logs_immediately(tmp_path: Path, first
     assert logs == [False, True, True]
 
 
-def test_an_early_stop_at_the_end_of_an_epoch_evaluates_once(tmp_path: Path) -> None:
+def test_early_stopping_at_the_end_of_an_epoch_runs_no_extra_evaluation_or_epoch(tmp_path: Path) -> None:
     evaluated: list[int] = []
 
     class StopsAfterEvaluation(TrainerCallback):  # type: ignore[misc]
@@ -445,7 +462,7 @@ class TwoPassTrainer(Trainer, TwoPasses):
     """The supported base class order, with ``ProcGuardTrainer`` first."""
 
 
-def test_a_training_step_may_run_several_backward_passes(tmp_path: Path) -> None:
+def test_a_base_class_that_runs_backward_twice_per_training_step_doubles_the_gradient(tmp_path: Path) -> None:
     def gradient(kind: type[Trainer]) -> float:
         found: list[float] = []
 
@@ -462,9 +479,11 @@ def test_a_training_step_may_run_several_backward_passes(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("passes", [0, 2])
 @pytest.mark.parametrize("accumulation_steps", [1, 2])
-def test_a_training_step_override_that_skips_gradient_averaging_is_rejected(
+def test_a_subclass_that_calls_the_inherited_training_step_twice_or_never_raises_a_usage_error(
     tmp_path: Path, accumulation_steps: int, passes: int
 ) -> None:
+    """Such an override breaks gradient averaging. The error shows the supported order of base classes."""
+
     class Wrong(Trainer):
         def training_step(self, *args: Any) -> Any:
             for _ in range(passes):
@@ -475,7 +494,7 @@ def test_a_training_step_override_that_skips_gradient_averaging_is_rejected(
         Wrong(tmp_path, accumulation_steps, max_steps=2, save_strategy="no").train()
 
 
-def test_a_custom_data_loader_is_used(tmp_path: Path) -> None:
+def test_training_uses_the_loader_from_an_overridden_get_train_dataloader(tmp_path: Path) -> None:
     class Own(Trainer):
         def get_train_dataloader(self) -> Any:
             return DataLoader([{"number": 7}] * 6, 2)
@@ -485,7 +504,7 @@ def test_a_custom_data_loader_is_used(tmp_path: Path) -> None:
     assert trainer.recent[-1] == [7, 7]
 
 
-def test_a_batch_can_be_inspected_before_training(tmp_path: Path) -> None:
+def test_get_train_dataloader_yields_a_batch_before_train_is_called(tmp_path: Path) -> None:
     assert len(next(iter(Trainer(tmp_path).get_train_dataloader()))["number"]) == 3
 
 
@@ -498,7 +517,9 @@ def test_a_batch_can_be_inspected_before_training(tmp_path: Path) -> None:
         ("train_sampling_strategy", "batch_rebalance", "'random' or 'group_by_length'"),
     ],
 )
-def test_unsupported_arguments_are_rejected(tmp_path: Path, name: str, value: Any, remedy: str) -> None:
+def test_an_unsupported_training_argument_raises_an_error_that_suggests_an_alternative(
+    tmp_path: Path, name: str, value: Any, remedy: str
+) -> None:
     with pytest.raises(UsageError, match=f"{name}='?{value}.*{remedy}"):
         Trainer(tmp_path, **{name: value}).train()
 
@@ -512,7 +533,9 @@ def test_hyperparameter_search_and_deepspeed_are_rejected(tmp_path: Path) -> Non
         trainer.train()
 
 
-def test_epochs_of_unknown_length_are_rejected(tmp_path: Path) -> None:
+def test_training_by_epochs_raises_if_neither_the_number_of_replicas_nor_max_steps_is_set(
+    tmp_path: Path,
+) -> None:
     trainer = Trainer(tmp_path)
     trainer._replicas = None
     with pytest.raises(UsageError, match=r"replicas=N.*max_steps"):
@@ -520,7 +543,7 @@ def test_epochs_of_unknown_length_are_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["stream", "group_by_length"])
-def test_a_fixed_global_batch_resumes_within_the_epoch(tmp_path, kind):
+def test_with_a_fixed_global_batch_size_a_mid_epoch_resume_trains_on_each_sample_exactly_once(tmp_path, kind):
     datasets = pytest.importorskip("datasets")
     data = datasets.Dataset.from_dict({"number": range(SAMPLES), "length": range(SAMPLES)})
     options = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "remove_unused_columns": False}

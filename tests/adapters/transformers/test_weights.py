@@ -1,4 +1,4 @@
-"""Healing a model that has quantized weights."""
+"""Healing (loading a peer replica's weights) for a model with frozen bitsandbytes-style quantized layers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import pytest
 
 from procguard.errors import UsageError
 
-if None in map(importlib.util.find_spec, ("transformers", "accelerate")):  # importing them takes seconds
+# Avoids importing them, which takes seconds
+if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
     pytest.skip(
         "Transformers is not installed: pip install 'procguard[transformers]'", allow_module_level=True
     )
@@ -39,7 +40,7 @@ def model(bits: int) -> Any:
 
 
 @pytest.mark.parametrize("bits", [4, 8])
-def test_healing_loads_all_but_the_quantized_weights(bits: int) -> None:
+def test_healing_copies_trainable_parameters_and_buffers_but_not_quantized_weights(bits: int) -> None:
     ahead, behind = model(bits), model(bits)
     ahead["norm"].running_mean += 1
     before = behind["base"].weight.clone()
