@@ -1,6 +1,6 @@
-"""Common training scripts (recipes) for each framework.
+"""Typical training scripts (recipes) for Lightning, Transformers and Accelerate.
 
-Each recipe uses ProcGuard if its ``ported`` argument is set, and otherwise runs as one plain process.
+Each recipe runs either with ProcGuard or as one plain process, depending on its argument.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ KILL_AT = 9
 
 
 def batch_size(ported):
-    """Return the batch size per rank. When ported, the ranks of two replicas divide each step's samples."""
+    """Return the batch size per rank. With ProcGuard, the ranks of two replicas share each step's samples."""
     if not ported:
         return STEP_SIZE
     os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=os.environ["WORLD_SIZE"])
@@ -37,6 +37,7 @@ def batch_size(ported):
 
 
 def kill_writer_once(step):
+    """Kill rank 0 of replica 0, which writes the checkpoints, the first time it reaches ``KILL_AT``."""
     place = os.environ.get("REPLICA_GROUP_ID"), os.environ.get("RANK")
     if place == ("0", "0") and step == KILL_AT and not Path("killed").exists():
         Path("killed").touch()
@@ -63,8 +64,8 @@ def pace(owner):
 def options_of(ported):
     """Return the ProcGuard options for a recipe.
 
-    With ``ported="fixed"``, the global batch size is fixed, and the surviving replica trains alone after the
-    kill. The restarted replica then runs a warm-up step (a rehearsal) before it joins the quorum.
+    If the argument is ``"fixed"``, the global batch size is fixed, and the surviving replica trains alone
+    after the kill. The restarted replica then runs a warm-up step before it joins the quorum.
     """
     if ported and os.environ["REPLICA_GROUP_ID"] == "0":
         Path("started again" if Path("killed").exists() else "started").touch()
@@ -119,7 +120,7 @@ def lightning_recipe(ported):
 
 
 class Warmup(transformers.TrainerCallback):
-    """A callback that has state to heal and derives a setting from the epoch."""
+    """A callback that counts steps in its state dict, and changes hyperparameters per epoch and per step."""
 
     def __init__(self):
         self.steps = 0

@@ -77,6 +77,7 @@ R = TypeVar("R", bound=GroupRanks[Any])
 
 
 def assert_works(ranks: GroupRanks[G], groups: list[G]) -> None:
+    """Check that an allreduce across ``groups`` succeeds and gives the correct sum."""
     buffers = [[ranks.full(3, rank + 1.0)] for rank in range(len(groups))]
     assert ranks.reduce(groups, buffers) == [True] * len(groups)
     total = sum(range(len(groups) + 1))

@@ -50,6 +50,7 @@ def is_closed_by_peer(client: socket.socket) -> bool:
 
 
 def sockets() -> set[int]:
+    """Return the file descriptors of this process's open sockets."""
     found = set()
     for name in os.listdir("/proc/self/fd"):
         try:

@@ -1,4 +1,7 @@
-"""With ``checkpoint_dir``, each framework resumes its job and reaches the same weights as plain PyTorch."""
+"""Stopping and resuming Lightning, Transformers and Accelerate jobs that use ProcGuard's checkpoints.
+
+With the ``checkpoint_dir`` option, ProcGuard saves checkpoints and resumes from the latest one automatically.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +37,7 @@ class Crash(Exception):
 
 
 def at(step, action):
+    """Return a callback that calls ``action(manager)`` when training is at ``step``."""
     return lambda manager: manager.current_step() == step and action(manager)
 
 
@@ -42,11 +46,12 @@ def crash(manager):
 
 
 def assert_trained(directory, steps):
+    """Check that the checkpoint of step ``steps`` matches the same number of steps in plain PyTorch."""
     assert_equals_reference(CheckpointDirectory(directory / "checkpoints").dir_of(steps), steps, prefix="net")
 
 
 @FRAMEWORKS
-def test_a_finished_job_trains_again_only_if_its_step_limit_is_raised(tmp_path, framework):
+def test_rerunning_a_finished_job_trains_more_steps_only_if_its_step_limit_is_raised(tmp_path, framework):
     train, first = getattr(framework_checkpoints, f"with_{framework}"), 1
     for steps in (3, 3, 5, 5, 7, 15):
         assert train(tmp_path, steps, lambda manager: None) == list(range(first, steps + 1))
@@ -57,6 +62,7 @@ def test_a_finished_job_trains_again_only_if_its_step_limit_is_raised(tmp_path, 
 @FRAMEWORKS
 @pytest.mark.parametrize("step", [4, 6, 8])
 def test_a_crashed_job_resumes_from_an_in_memory_snapshot(tmp_path, monkeypatch, framework, step):
+    """A rerun continues at the ``step`` that crashed, and ends with the same weights as plain PyTorch."""
     train = getattr(framework_checkpoints, f"with_{framework}")
     with closing(keeper.SnapshotKeeper()) as node:
         monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])
@@ -66,7 +72,7 @@ def test_a_crashed_job_resumes_from_an_in_memory_snapshot(tmp_path, monkeypatch,
     assert_trained(tmp_path, 12)
 
 
-def test_accelerate_does_not_step_an_epoch_scheduler_for_completed_epochs(tmp_path):
+def test_resuming_with_accelerate_does_not_repeat_the_lr_scheduler_steps_of_completed_epochs(tmp_path):
     for run, epochs in enumerate((2, 4, 4)):
         accelerator = Accelerator(cpu=True, step_scheduler_with_optimizer=False, checkpoint_dir=tmp_path)
         model = torch.nn.Linear(1, 1)
@@ -87,6 +93,7 @@ def test_accelerate_does_not_step_an_epoch_scheduler_for_completed_epochs(tmp_pa
 
 
 def test_transformers_does_not_call_on_epoch_end_when_stopped_mid_epoch(tmp_path, monkeypatch):
+    """A run that is stopped mid-epoch and then resumed calls ``on_epoch_end`` only at the real epoch ends."""
     ended = []
     monkeypatch.setattr(
         transformers.DefaultFlowCallback,
@@ -100,6 +107,7 @@ def test_transformers_does_not_call_on_epoch_end_when_stopped_mid_epoch(tmp_path
 
 
 def decaying_with_lightning(directory, stop_at, ported):
+    """Train with a per-epoch learning rate decay and EMA weight averaging, and return the weights."""
     layer, data = framework_scripts.regression()
 
     class Module(lightning.LightningModule):
@@ -127,6 +135,10 @@ def decaying_with_lightning(directory, stop_at, ported):
 
 
 def decaying_with_transformers(directory, stop_at, ported):
+    """Train with a per-epoch momentum decay.
+
+    Return the mean loss, a callback's step count and the weights.
+    """
     layer, data = framework_scripts.regression()
 
     class Model(torch.nn.Module):
@@ -153,15 +165,21 @@ def decaying_with_transformers(directory, stop_at, ported):
 
 @pytest.mark.parametrize("train", [decaying_with_lightning, decaying_with_transformers])
 @pytest.mark.parametrize("stop_at", [4, 6, 7])
-def test_epoch_hooks_and_averages_continue_after_a_stop(tmp_path, train, stop_at):
-    """A run that is stopped and resumed gives the same results as an uninterrupted run."""
+def test_a_stopped_and_resumed_run_with_epoch_start_hooks_matches_an_uninterrupted_run(
+    tmp_path, train, stop_at
+):
+    """The final weights match those of an uninterrupted run without ProcGuard.
+
+    An epoch-start hook decays the learning rate or momentum, so it must not run again on resume. The EMA of
+    the weights (Lightning) and the mean training loss (Transformers) must also carry over.
+    """
     with pytest.raises(SystemExit):
         train(tmp_path, stop_at, ported=True)
     assert train(tmp_path, None, ported=True) == pytest.approx(train(tmp_path, None, ported=False))
 
 
-def test_lightning_reports_its_own_exit_on_sigterm_as_unfinished(tmp_path, monkeypatch):
-    """If Lightning's own SIGTERM handler ends training, the Manager shuts down with ``finished=False``."""
+def test_the_job_is_not_marked_finished_when_lightnings_sigterm_handler_stops_training(tmp_path, monkeypatch):
+    """ProcGuard's training manager is shut down with ``finished=False``."""
     stated, shutdown = [], TrainingManager.shutdown
     monkeypatch.setattr(
         TrainingManager, "shutdown", lambda self, finished: stated.append(finished) or shutdown(self)
@@ -187,6 +205,7 @@ def forkserver():
     [("lightning", {"fsdp": True}), ("transformers", {}), ("accelerate", {"fsdp": True})],
 )
 def test_a_job_stopped_by_sigterm_on_two_ranks_resumes_on_three(forkserver, tmp_path, framework, options):
+    """The checkpoints at the stop and at the end both match the weights of plain PyTorch training."""
     runs = Runs(forkserver, tmp_path)
     try:
         runs.run(framework, "12", "2", code=143, **options)

@@ -1,6 +1,8 @@
-"""The private framework APIs that the adapters override or use exist in the installed versions.
+"""Static checks of how ProcGuard's adapters use the internals of Lightning, Transformers and Accelerate.
 
-An override of a method that upstream removed is never called, and mypy does not check these libraries.
+An adapter is the package that integrates ProcGuard with one framework. The tests parse its source code,
+because mypy does not check these frameworks, and an override of a method that was removed upstream would
+silently never be called.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ pytestmark = [
 
 @pytest.fixture
 def modules(framework):
+    """Return the syntax tree of each module of the framework's adapter."""
     pytest.importorskip(framework)
     package = import_module(f"procguard.adapters.{framework}")
     found = [
@@ -55,7 +58,7 @@ def private_names(tree, inherited):
             yield name
 
 
-def test_private_names_are_confined_to_one_module(framework, modules):
+def test_only_the_adapters_internals_module_uses_private_names_of_the_framework(framework, modules):
     users = {}
     for module, tree in modules.items():
         classes = [getattr(module, node.name) for node in tree.body if isinstance(node, ast.ClassDef)]
@@ -66,8 +69,8 @@ def test_private_names_are_confined_to_one_module(framework, modules):
     assert set(users) <= {"internals"}, users
 
 
-def test_overridden_methods_exist_upstream(framework, modules):
-    """A method is an override if it calls ``super()``, or if the adapter never uses it."""
+def test_methods_that_the_adapter_overrides_exist_in_the_installed_framework(framework, modules):
+    """A subclass method counts as an override if it calls ``super()`` or if no adapter code calls it."""
     overrides = []
     called = {name for tree in modules.values() for owner, name in attributes(tree) if owner != "super()"}
     for module, tree in modules.items():
@@ -81,13 +84,13 @@ def test_overridden_methods_exist_upstream(framework, modules):
                 overrides += [(base, name) for owner, name in used if owner == "super()"]
     assert overrides
     missing = {name for base, name in overrides if not hasattr(base, name)}
-    # These methods may be missing upstream. Lightning looks up parallel_devices and is_distributed with
-    # hasattr(), older Transformers lacks get_resumed_dataloader, and count_work is the adapter's own.
+    # These methods are exempt from the check. Lightning uses parallel_devices and is_distributed only if they
+    # are defined, older Transformers versions lack get_resumed_dataloader, and count_work is not an override.
     assert missing <= {"parallel_devices", "get_resumed_dataloader", "is_distributed", "count_work"}
 
 
-def test_private_attributes_exist_upstream(framework, modules):
-    """Covers attributes of framework objects, including the methods that the adapters patch."""
+def test_private_attributes_that_the_adapter_uses_exist_in_the_installed_framework(framework, modules):
+    """Each underscore-prefixed attribute that the adapter uses must appear in the framework's source."""
     root = Path(import_module(framework).__file__).parent
     files = root.rglob("*.py") if framework == "lightning" else root.glob("train*.py")
     upstream = {name for file in files for name in re.findall(r"(?:def |\.)(_\w+)", file.read_text("utf-8"))}

@@ -1,6 +1,6 @@
-"""With each framework, two replicas of two ranks reach the same weights as one plain PyTorch process.
+"""Fault-tolerant training with Lightning, Transformers and Accelerate, compared with plain PyTorch.
 
-One replica is killed and restarts. Afterward, a new job resumes from the last checkpoint.
+A replica is one data-parallel copy of the model. Here, each replica is a group of two processes.
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ def jobs(cluster, tmp_path):
 
 
 def committed_samples(directory):
+    """Return, for each committed step, the samples that all ranks trained on."""
     steps = []
     while members := next(directory.glob(f"members-{len(steps)}-*"), None):
         names = sorted(re.search(r"\d+", name)[0] for name in json.loads(members.read_text()))
@@ -67,7 +68,7 @@ def committed_samples(directory):
 def assert_matches_reference(framework, data, directory, results):
     steps = committed_samples(directory)
     start = 0
-    for samples in steps:  # the data is not shuffled, so each step continues where the last one ended
+    for samples in steps:  # without shuffling, each step's samples follow those of the previous step
         assert len(samples) == 12 if "fixed" in data else len(samples) in (8, 16)
         assert sorted(samples) == sorted((start + i) % reference.SAMPLES for i in range(len(samples)))
         start += len(samples)
@@ -89,7 +90,15 @@ def assert_matches_reference(framework, data, directory, results):
     ("framework", "mode", "data"),
     [pytest.param(*row, marks=() if row in DEFAULT else pytest.mark.chaos) for row in product(*TABLE)],
 )
-def test_weights_match_one_process_after_a_kill_and_a_resume(jobs, tmp_path, framework, mode, data):
+def test_weights_match_single_process_training_after_a_replica_is_killed_and_after_a_resume(
+    jobs, tmp_path, framework, mode, data
+):
+    """One of two replicas is killed and restarts. Afterward, a new job resumes from the last checkpoint.
+
+    After each phase, the weights and gradient norms must match those of one plain PyTorch process that trains
+    on the same samples. ``mode`` selects DDP or FSDP. ``data`` selects a map-style or iterable dataset, with
+    or without a fixed global batch size.
+    """
     is_model_only = (framework, mode) == ("transformers", "fsdp")
     if is_model_only and not hasattr(transformers.PreTrainedModel, "is_distributed_loading_by_transformers"):
         pytest.skip("this version of Transformers cannot shard a model on CPU")
@@ -106,7 +115,8 @@ def test_weights_match_one_process_after_a_kill_and_a_resume(jobs, tmp_path, fra
         assert sum(each["mains"][step] for each in results) == 1
     saved = {int(re.search(r"\d+", path.name)[0]) for path in (tmp_path / "saved").glob("[!.]*")}
     assert saved == {*range(1, steps + 1)}
-    # Transformers 5.3 fails to load an optimizer on several CPU ranks. 5.27 is known to work.
+    # The resume is tested only on Transformers 5.27 or later, where it is known to work. Version 5.3 cannot
+    # load optimizer state on several CPU ranks.
     is_old = tuple(map(int, transformers.__version__.split(".")[:2])) < (5, 27)
     if not (is_model_only or (framework == "transformers" and is_old)):
         resumed = jobs[1].results(jobs[1].start(program, 2, 2, role="resumed", **options))

@@ -1,6 +1,8 @@
-"""Common training scripts give the same result with two replicas as in one process without ProcGuard.
+"""Typical Lightning, Transformers and Accelerate scripts give the same results despite a killed replica.
 
-The replica that writes checkpoints is killed and restarted during training.
+Each test runs a script on two data-parallel replicas with ProcGuard. The replica that writes checkpoints is
+killed and restarted during training. The ``compare`` fixture checks that the final weights match a baseline:
+the same script in one process, without ProcGuard.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ def cluster():
 
 @pytest.fixture
 def compare(cluster, tmp_path, monkeypatch):
-    """Return the results of the plain process and of all ranks, after comparing their weights."""
+    """Yield a function that runs a script with and without ProcGuard, and checks that the weights match.
+
+    The function returns the result of the run without ProcGuard, and the results of all ranks.
+    """
     job = Job(*cluster, tmp_path)
 
     def compare(recipe, ranks, ported=True):
@@ -63,7 +68,11 @@ def steps_of_the_only_run(directory, tag):
     return sorted({event.step for event in runs.Scalars(run, tag)})
 
 
-def test_lightning_keeps_its_schedule_best_checkpoint_and_logs_through_a_kill(compare, tmp_path):
+def test_lightning_step_count_best_checkpoint_and_logs_are_unaffected_by_a_killed_replica(compare, tmp_path):
+    """``estimated_stepping_batches`` and the best checkpoint's file name match the baseline.
+
+    TensorBoard has a single run, which covers the first step through the last.
+    """
     plain, results = compare("lightning_recipe", ranks=2)
     for result in results:
         assert result["total"] == plain["total"] == 16
@@ -75,8 +84,13 @@ def test_lightning_keeps_its_schedule_best_checkpoint_and_logs_through_a_kill(co
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_transformers_keeps_its_totals_callbacks_and_logs_through_a_kill(compare, tmp_path, ranks):
-    """The token and FLOP counts match the run without ProcGuard, and each step is logged once."""
+def test_transformers_counters_callback_state_and_logs_are_unaffected_by_a_killed_replica(
+    compare, tmp_path, ranks
+):
+    """The token count, the FLOP count and a callback's step counter match the baseline.
+
+    TensorBoard has a single run, which contains the loss of every step.
+    """
     plain, results = compare("transformers_recipe", ranks)
     assert all(result["totals"] == plain["totals"] for result in results), (plain, results)
     assert steps_of_the_only_run(tmp_path / "logs", "train/loss") == [*range(1, 17)]
@@ -84,15 +98,19 @@ def test_transformers_keeps_its_totals_callbacks_and_logs_through_a_kill(compare
 
 
 @pytest.mark.parametrize("recipe", ["lightning_recipe", "transformers_recipe"])
-def test_hooks_run_for_the_step_that_follows_a_rehearsal(compare, tmp_path, recipe):
-    """A rehearsal is the uncommitted warm-up step that a restarted replica runs before it rejoins."""
+def test_step_and_epoch_hooks_still_apply_after_a_restarted_replicas_warm_up_step(compare, tmp_path, recipe):
+    """A restarted replica runs one throwaway warm-up step before it rejoins training.
+
+    The script's hooks change hyperparameters at the start of each step and epoch. They must also run for the
+    first real step, so that the replicas do not diverge and the results match the baseline.
+    """
     plain, results = compare(recipe, ranks=1, ported="fixed")
     assert all(each.get("loss") == pytest.approx(plain.get("loss")) for each in results)
     assert not any("diverged" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
-def test_accelerate_keeps_its_schedule_and_trigger_through_a_kill(compare):
-    """The final learning rate and the step of the early stop are the same as without ProcGuard."""
+def test_accelerate_lr_schedule_and_early_stopping_are_unaffected_by_a_killed_replica(compare):
+    """The final learning rate and the step at which ``set_trigger()`` stops training match the baseline."""
     plain, results = compare("accelerate_recipe", ranks=2)
     for result in results:
         assert result["stopped_at"] == plain["stopped_at"] == 14

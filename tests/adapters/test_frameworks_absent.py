@@ -1,4 +1,7 @@
-"""The framework adapters report what to install if their framework is missing or has another version."""
+"""Importing a ProcGuard adapter fails with a ``pip install`` hint if its framework cannot be used.
+
+An adapter is the package that integrates ProcGuard with Lightning, Accelerate or Transformers.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,10 @@ from tests.client.fakes import DEADLINE_S
     ("adapter", "absent"),
     [("lightning", "lightning"), ("accelerate", "accelerate"), ("transformers", "accelerate transformers")],
 )
-def test_a_missing_framework_is_reported(adapter: str, absent: str) -> None:
-    """Hiding the modules simulates a machine on which they are not installed."""
+def test_importing_an_adapter_without_its_framework_fails_with_an_install_hint(
+    adapter: str, absent: str
+) -> None:
+    """A subprocess blocks the framework's modules in ``sys.modules``, as if they were not installed."""
     hide = f"sys.modules.update(dict.fromkeys({absent.split()}))"
     assert "which is not installed" in import_error(adapter, hide)
 
@@ -30,8 +35,13 @@ def test_a_missing_framework_is_reported(adapter: str, absent: str) -> None:
         ("transformers", "6.0.0.dev0", "Transformers 5"),
     ],
 )
-def test_an_unsupported_version_is_reported(adapter: str, version: str, made_for: str) -> None:
-    """The version check must run before the adapter uses any API that this version may lack."""
+def test_importing_an_adapter_with_an_unsupported_framework_version_names_both_versions(
+    adapter: str, version: str, made_for: str
+) -> None:
+    """The import error states the supported version range and the installed version.
+
+    The framework is a stub with only ``__version__``, so the check must precede any use of its API.
+    """
     names = [adapter, "accelerate"]
     other = f"sys.modules.update(dict.fromkeys({names}, types.SimpleNamespace(__version__={version!r})))"
     assert f"{made_for}, but {version} is installed" in import_error(adapter, other)

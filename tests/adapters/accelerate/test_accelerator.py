@@ -1,6 +1,7 @@
-"""``Accelerator`` in one process. ``test_framework_reference`` covers several ranks and real failures.
+"""ProcGuard's replacement for Hugging Face's ``Accelerator``, tested in one process.
 
-A replica heals by loading the training state of a peer that is ahead of it.
+A replica is one data-parallel copy of the model. A replica that is behind heals: it loads the training state
+of an up-to-date replica. ``test_framework_reference`` covers several ranks and real process failures.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ def assert_same(run, other):
 
 
 @pytest.mark.parametrize("options", [{"gradient_accumulation_steps": 3}, {"global_batch_size": 6}])
-def test_training_with_failed_steps_matches_plain_accelerate(setup, options):
+def test_training_with_failed_and_retried_steps_gives_the_same_weights_as_plain_accelerate(setup, options):
     plain = setup(accelerate.Accelerator, gradient_accumulation_steps=3)
     assert train(plain, range(2)) == 4
     GradientState._reset_state()
@@ -102,7 +103,11 @@ def test_training_with_failed_steps_matches_plain_accelerate(setup, options):
     assert_same(run, plain)
 
 
-def test_a_loop_that_heals_into_a_later_epoch_finishes_at_the_jobs_last_epoch(setup, tmp_path, monkeypatch):
+def test_a_replica_that_heals_into_the_last_epoch_trains_and_checkpoints_only_that_epoch(
+    setup, tmp_path, monkeypatch
+):
+    """The loop is a plain ``for epoch in range(3)``. It ends with the same weights as the other replica."""
+
     def after_epoch(run, epoch):
         run.scheduler.step()
         run.accelerator.save_state(tmp_path / str(id(run)) / str(epoch))
@@ -128,8 +133,8 @@ def test_a_loop_that_heals_into_a_later_epoch_finishes_at_the_jobs_last_epoch(se
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-def test_epochs_yields_no_empty_pass_after_a_heal(setup, monkeypatch, parts):
-    """``loader.epochs()`` skips the epochs that the job completed before this replica healed."""
+def test_loader_epochs_skips_the_completed_epochs_after_a_replica_heals(setup, monkeypatch, parts):
+    """``loader.epochs()`` jumps to the job's current epoch instead of yielding epochs without batches."""
     ahead = setup(gradient_accumulation_steps=parts)
     train(ahead, range(2))
     state = copy.deepcopy(ahead.accelerator.manager._state.save())
@@ -153,7 +158,12 @@ def test_epochs_yields_no_empty_pass_after_a_heal(setup, monkeypatch, parts):
     assert_same(behind, ahead)
 
 
-def test_automatic_checkpoints_rotate_and_resume(setup, tmp_path):
+def test_automatically_named_checkpoints_respect_total_limit_and_can_be_resumed(setup, tmp_path):
+    """A resumed run ends with the weights of the original run, and only the newest checkpoints are kept.
+
+    Saving over an existing numbered checkpoint raises ``UsageError``.
+    """
+
     def new():
         config = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True, total_limit=2)
         return setup(project_config=config)
@@ -172,7 +182,7 @@ def test_automatic_checkpoints_rotate_and_resume(setup, tmp_path):
     assert {path.name for path in (tmp_path / "checkpoints").iterdir()} == {"checkpoint_2", "checkpoint_3"}
 
 
-def test_save_state_keeps_other_files(setup, tmp_path):
+def test_save_state_does_not_delete_unrelated_files_in_the_output_directory(setup, tmp_path):
     notes, run = tmp_path / "run" / "notes.txt", setup()
     notes.parent.mkdir()
     notes.write_text("kept")
@@ -181,7 +191,8 @@ def test_save_state_keeps_other_files(setup, tmp_path):
     assert json.loads((notes.parent / "procguard_state.json").read_text())["step"] == 12
 
 
-def test_the_main_process_changes_when_the_first_replica_fails(setup, tmp_path, monkeypatch):
+def test_a_replica_becomes_the_main_process_when_the_main_replica_is_killed(setup, tmp_path, monkeypatch):
+    """Before the kill, this replica writes no files. Afterward, it writes the checkpoint that it skipped."""
     first, run = FirstReplica(monkeypatch), setup()
     accelerator = run.accelerator
     on_main = accelerator.on_main_process(lambda: "called")
@@ -195,12 +206,12 @@ def test_the_main_process_changes_when_the_first_replica_fails(setup, tmp_path, 
     assert (tmp_path / "state" / "model.safetensors").exists()
 
 
-def test_a_stop_request_ends_the_loop_over_epochs(setup):
+def test_request_stop_ends_a_multi_epoch_training_loop_during_the_first_epoch(setup):
     run = setup()
     assert 0 < train(run, run.loader.epochs(5), run.accelerator.manager.request_stop) < 6
 
 
-def test_device_specific_seeds_differ_between_replicas(setup, monkeypatch):
+def test_set_seed_gives_replicas_different_random_numbers_only_if_device_specific(setup, monkeypatch):
     def drawn(replica, device_specific):
         monkeypatch.setenv("REPLICA_GROUP_ID", str(replica))
         set_seed(7, device_specific)
@@ -210,7 +221,8 @@ def test_device_specific_seeds_differ_between_replicas(setup, monkeypatch):
     assert drawn(0, True) == drawn(0, True) != drawn(1, True)
 
 
-def test_only_the_first_loader_is_divided_among_replicas(setup):
+def test_only_the_first_prepared_data_loader_is_sharded_across_replicas(setup):
+    """A second loader yields all of its batches, and calling ``backward`` on them raises ``UsageError``."""
     run = setup(replicas=2)
     evaluation = run.accelerator.prepare(DataLoader(range(4), 2))
     assert len(run.loader) == 3
@@ -219,8 +231,12 @@ def test_only_the_first_loader_is_divided_among_replicas(setup):
         run.accelerator.backward(run.model(torch.ones(1)))
 
 
-def test_loops_that_would_train_differently_are_rejected(setup):
-    """Examples are an optimizer step without a backward pass, and an unprepared scheduler."""
+def test_unsupported_training_loops_raise_a_usage_error(setup):
+    """Three kinds of incorrect usage each raise ``UsageError``.
+
+    They are ``optimizer.step()`` without a backward pass, a scheduler that was not passed to ``prepare()``,
+    and ``gradient_accumulation_steps`` combined with ``global_batch_size``.
+    """
     run = setup()
     next(iter(run.loader))
     with pytest.raises(UsageError, match="backward"):
@@ -233,7 +249,7 @@ def test_loops_that_would_train_differently_are_rejected(setup):
         setup(gradient_accumulation_steps=2, global_batch_size=4)
 
 
-def test_the_loaders_generator_sets_the_sample_order(setup):
+def test_a_prepared_loader_with_a_seeded_generator_shuffles_like_the_original_data_loader(setup):
     def shuffled():
         return DataLoader(range(12), 2, shuffle=True, generator=torch.Generator().manual_seed(5))
 
@@ -241,8 +257,11 @@ def test_the_loaders_generator_sets_the_sample_order(setup):
     assert next(iter(run.loader)).tolist() == next(iter(shuffled())).tolist()
 
 
-def test_a_fixed_global_batch_keeps_gradients_that_the_loop_clears_for_each_batch(setup):
-    """With ``global_batch_size``, gradients accumulate even if the loop calls ``model.zero_grad()``."""
+def test_model_zero_grad_between_micro_batches_does_not_lose_accumulated_gradients(setup):
+    """With ``global_batch_size``, calling ``model.zero_grad()`` before each backward pass changes nothing.
+
+    Calling it with ``set_to_none=False`` raises ``UsageError``.
+    """
     plain, run, zeroing = (setup(global_batch_size=6) for _ in range(3))
     train(plain, range(2))
     train(run, range(2), run.model.zero_grad)

@@ -1,7 +1,7 @@
-"""Behavior that the ring and torch process groups share through ``FencedGroup``.
+"""``FencedGroup``, the base class of ProcGuard's reconfigurable process groups (NumPy ring and Gloo).
 
-``FencedGroup`` is their base class. It keeps the operations of each quorum (the set of replicas that train
-together) separate from those of other quorums.
+A quorum is a set of replicas that train together, identified by an increasing ID. ``configure`` connects a
+process group to the ranks of one quorum, and ``abort`` cancels the operations of one quorum.
 """
 
 from __future__ import annotations
@@ -48,7 +48,9 @@ def test_allreduce_before_configure_is_rejected(ranks: GroupRanks[Any]) -> None:
         ranks.add(1)[0].allreduce([ranks.full(1, 1.0)])
 
 
-def test_a_quorum_cannot_be_configured_twice(ranks: GroupRanks[Any]) -> None:
+def test_configure_rejects_a_quorum_id_that_is_already_configured_older_or_aborted(
+    ranks: GroupRanks[Any],
+) -> None:
     groups = ranks.connected(2, quorum_id=5)
     handles = [group.handle() for group in groups]
     with pytest.raises(UsageError, match=r"quorum 0\.5 .*configured"):
@@ -61,7 +63,8 @@ def test_a_quorum_cannot_be_configured_twice(ranks: GroupRanks[Any]) -> None:
         groups[0].configure(handles, 0, 5, LONG)
 
 
-def test_an_abort_does_not_affect_other_quorums(ranks: GroupRanks[Any]) -> None:
+def test_aborting_other_quorum_ids_leaves_the_current_quorum_working(ranks: GroupRanks[Any]) -> None:
+    """Allreduce still works, but a later ``configure`` with one of the aborted IDs fails."""
     groups = ranks.connected(2, quorum_id=5)
     for quorum_id in (*range(5), *range(7, 7 + ABORTED_COUNT_MAX // 2)):
         groups[0].abort(quorum_id)
@@ -70,7 +73,9 @@ def test_an_abort_does_not_affect_other_quorums(ranks: GroupRanks[Any]) -> None:
         groups[0].configure([group.handle() for group in groups], 0, 9, LONG)
 
 
-def test_the_set_of_aborted_quorums_is_bounded(ranks: GroupRanks[Any]) -> None:
+def test_a_group_stores_a_bounded_number_of_aborted_quorum_ids_but_still_rejects_old_ones(
+    ranks: GroupRanks[Any],
+) -> None:
     (group,) = ranks.add(1)
     for quorum_id in range(2 * ABORTED_COUNT_MAX):
         group.abort(quorum_id)

@@ -1,7 +1,7 @@
-"""The public behavior of the NumPy process group: collectives, aborts, reconfiguration and shutdown.
+"""``RingProcessGroup``, a reconfigurable process group that runs allreduce on NumPy arrays over TCP.
 
-``configure`` connects the ranks of one quorum (the replicas that train together). A handle is the
-``host:port`` address of a rank.
+A quorum is a numbered set of replicas that train together. ``configure`` connects the ranks of one quorum in
+a ring, and ``abort`` cancels that quorum's operations. A handle is the ``host:port`` address of a rank.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def test_collectives_run_in_call_order(ranks: Ranks) -> None:
     assert ranks.outcomes(run, ranks.connected(3)) == [[3.0 * i for i in range(100)]] * 3
 
 
-def test_future_holds_the_callers_buffers_and_cannot_be_canceled(ranks: Ranks) -> None:
+def test_the_allreduce_future_returns_the_callers_own_arrays_and_cannot_be_canceled(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = np.ones(2)
     future = first.allreduce([mine]).get_future()
@@ -53,7 +53,7 @@ def test_future_holds_the_callers_buffers_and_cannot_be_canceled(ranks: Ranks) -
     assert mine.tolist() == [2, 2]
 
 
-def test_input_buffers_are_copied_when_allreduce_is_called(ranks: Ranks) -> None:
+def test_modifying_an_input_array_after_calling_allreduce_does_not_change_the_result(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = np.ones(2)
     work = first.allreduce([mine])
@@ -62,7 +62,7 @@ def test_input_buffers_are_copied_when_allreduce_is_called(ranks: Ranks) -> None
     assert work.wait() and mine.tolist() == [2, 2]
 
 
-def test_a_single_replica_needs_no_sockets(ranks: Ranks) -> None:
+def test_allreduce_in_a_single_rank_group_returns_its_input_and_opens_no_connections(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     before = sockets()
     group.configure([group.handle()], 0, 1, LONG)
@@ -100,14 +100,16 @@ def test_allreduce_rejects_invalid_arguments(ranks: Ranks, buffers: list[Any], o
         (["a:1", "b:99999"], "'b:99999'"),
     ],
 )
-def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], pattern: str) -> None:
+def test_configure_rejects_a_malformed_handle_and_quotes_it_in_the_error(
+    ranks: Ranks, handles: list[str], pattern: str
+) -> None:
     (group,) = ranks.add(1)
     with pytest.raises(UsageError, match=pattern):
         group.configure(handles, 0, 1, LONG)
     ranks.configure([group], 1)
 
 
-def test_abort_unblocks_wait(ranks: Ranks) -> None:
+def test_abort_makes_pending_allreduce_waits_raise_and_leaves_the_input_unchanged(ranks: Ranks) -> None:
     first, second = ranks.connected(2, quorum_id=3)
     mine = np.ones(4)
     works = [first.allreduce([mine]) for _ in range(3)]
@@ -118,7 +120,7 @@ def test_abort_unblocks_wait(ranks: Ranks) -> None:
         assert isinstance(error, CollectiveAborted) and error.quorum_id == 3
     assert mine.tolist() == [1, 1, 1, 1]
     assert isinstance(first.errored(), CollectiveAborted)
-    # The peer detects the abort because the ring is closed.
+    # The abort closes the connections, so the other rank's next allreduce fails too.
     error = error_of(second.allreduce([np.ones(4)]).get_future())
     assert type(error) is CollectiveError and f"rank 0 ({first.handle()})" in str(error)
 
@@ -137,13 +139,13 @@ def test_abort_unblocks_a_configure_whose_peer_host_does_not_respond(ranks: Rank
     (group,) = ranks.add(1)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
         host, port = server.getsockname()
-        with socket.create_connection((host, port)):  # fills the backlog, so the next connection hangs
+        with socket.create_connection((host, port)):  # fills the listen backlog, so the next connect hangs
             blocked = ranks.start(group.configure, [group.handle(), f"{host}:{port}"], 0, 1, LONG)
             group.abort(1)
             assert isinstance(error_of(blocked), CollectiveAborted)
 
 
-def test_an_abort_before_configure_still_fails_the_quorum(ranks: Ranks) -> None:
+def test_configure_fails_on_both_ranks_if_one_rank_has_already_aborted_that_quorum(ranks: Ranks) -> None:
     first, second = groups = ranks.add(2)
     handles = [group.handle() for group in groups]
     first.abort(7)
@@ -151,7 +153,7 @@ def test_an_abort_before_configure_still_fails_the_quorum(ranks: Ranks) -> None:
         first.configure(handles, 0, 7, LONG)
     with pytest.raises(CollectiveAborted):
         first.allreduce([np.ones(1)]).wait()
-    # The peer is rejected immediately instead of waiting for its timeout.
+    # The second rank's configure is refused immediately instead of timing out.
     with pytest.raises(CollectiveError, match="refused"):
         second.configure(handles, 1, 7, LONG)
     ranks.configure(groups, 8)
@@ -167,18 +169,18 @@ def test_too_many_collectives_in_flight_are_rejected(ranks: Ranks, monkeypatch: 
         first.allreduce([np.ones(1)])
 
 
-def test_abort_applies_only_to_the_given_quorum(ranks: Ranks) -> None:
+def test_aborting_earlier_or_later_quorum_ids_does_not_affect_the_current_quorum(ranks: Ranks) -> None:
     groups = ranks.connected(2, quorum_id=5)
     for group in groups:
         group.abort(4)
         group.abort(6)
         assert group.errored() is None
     assert_works(ranks, groups)
-    ranks.configure(groups, 7)  # quorum 6 was aborted, but quorum 7 was not
+    ranks.configure(groups, 7)  # aborting quorum 6 must not prevent configuring quorum 7
     assert_works(ranks, groups)
 
 
-def test_configure_aborts_the_previous_quorum(ranks: Ranks) -> None:
+def test_configuring_a_new_quorum_aborts_a_pending_allreduce_of_the_previous_quorum(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     old = groups[0].allreduce([np.ones(1)])
     ranks.configure(groups, 2)
@@ -187,7 +189,9 @@ def test_configure_aborts_the_previous_quorum(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_configure_aborts_a_blocked_configure(ranks: Ranks) -> None:
+def test_configuring_a_new_quorum_aborts_an_earlier_configure_that_is_still_waiting_for_a_peer(
+    ranks: Ranks,
+) -> None:
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
     blocked = ranks.start(groups[0].configure, handles, 0, 1, LONG)
@@ -197,11 +201,12 @@ def test_configure_aborts_a_blocked_configure(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_an_abandoned_operation_never_touches_the_buffers(ranks: Ranks) -> None:
+def test_an_aborted_allreduce_never_writes_to_the_callers_buffer(ranks: Ranks) -> None:
+    """``abort`` races with an allreduce: the buffer gets the full result or is never modified, even later."""
     first, second = groups = ranks.add(2)
     abandoned = []
     for quorum_id in range(1, 41):
-        ranks.configure(groups, quorum_id)  # the I/O threads are now done with the previous quorum
+        ranks.configure(groups, quorum_id)  # reconfiguring ends all background I/O of the previous quorum
         assert all((array == 7).all() for array in abandoned)
         mine = np.ones(50_000)
         work = first.allreduce([mine])
@@ -217,7 +222,7 @@ def test_an_abandoned_operation_never_touches_the_buffers(ranks: Ranks) -> None:
         aborting.result(DEADLINE_S)
 
 
-def test_an_abort_before_the_result_is_copied_leaves_the_buffers_unchanged(
+def test_an_abort_between_the_reduction_and_the_copy_back_leaves_the_callers_buffer_unchanged(
     ranks: Ranks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = ranks.connected(2)
@@ -237,7 +242,10 @@ def test_an_abort_before_the_result_is_copied_leaves_the_buffers_unchanged(
     assert mine.tolist() == [1, 1, 1]
 
 
-def test_abort_does_not_wait_for_a_copy_in_progress(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_abort_returns_immediately_while_a_result_is_being_copied_to_the_callers_buffer(
+    ranks: Ranks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The allreduce whose result is being copied still succeeds, and the one queued after it is aborted."""
     first, second = ranks.connected(2)
     deliver, is_copying, may_finish = Payload.deliver, threading.Event(), threading.Event()
     mine = np.ones(3)
@@ -256,10 +264,10 @@ def test_abort_does_not_wait_for_a_copy_in_progress(ranks: Ranks, monkeypatch: p
     assert not works[0].get_future().done()
     assert isinstance(error_of(works[1].get_future()), CollectiveAborted)
     may_finish.set()
-    assert works[0].wait() and mine.tolist() == [2, 2, 2]  # the operation completed before the abort
+    assert works[0].wait() and mine.tolist() == [2, 2, 2]  # this allreduce finished before the abort
 
 
-def test_wait_times_out_and_names_the_peer(ranks: Ranks) -> None:
+def test_wait_times_out_with_an_error_that_names_the_rank_that_never_called_allreduce(ranks: Ranks) -> None:
     first, second = groups = ranks.connected(2)
     work = first.allreduce([np.ones(2)])
     with pytest.raises(CollectiveTimeout, match=r"0\.05 s: waiting for") as caught:
@@ -272,7 +280,7 @@ def test_wait_times_out_and_names_the_peer(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_membership_shrinks_and_grows(ranks: Ranks) -> None:
+def test_allreduce_works_after_reconfiguring_with_fewer_ranks_and_then_with_more(ranks: Ranks) -> None:
     a, b, c = ranks.connected(3)
     work = a.allreduce([np.ones(1)])
     c.shutdown()
@@ -294,7 +302,7 @@ def test_a_group_works_after_many_reconfigurations(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_no_sockets_or_threads_leak(ranks: Ranks) -> None:
+def test_no_sockets_or_threads_leak_after_reconfigurations_aborts_and_shutdown(ranks: Ranks) -> None:
     fds, threads = sockets(), threading.active_count()
     groups = [RingProcessGroup(LONG) for _ in range(3)]
     pool = Ranks()
@@ -325,7 +333,7 @@ def test_shutdown_aborts_a_blocked_wait(ranks: Ranks) -> None:
         first.configure([first.handle()], 0, 2, LONG)
 
 
-def test_a_future_callback_can_shut_down_the_group(ranks: Ranks) -> None:
+def test_calling_shutdown_from_an_allreduce_done_callback_does_not_deadlock(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     done = threading.Event()
     future = first.allreduce([np.ones(1)]).get_future()
@@ -334,7 +342,7 @@ def test_a_future_callback_can_shut_down_the_group(ranks: Ranks) -> None:
     assert done.wait(DEADLINE_S)
 
 
-def test_the_handle_contains_the_advertised_host(ranks: Ranks) -> None:
+def test_advertise_changes_the_host_in_the_handle_and_rejects_an_empty_host(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     port = port_of(group.handle())
     assert group.handle() == f"127.0.0.1:{port}"
@@ -346,7 +354,7 @@ def test_the_handle_contains_the_advertised_host(ranks: Ranks) -> None:
         group.advertise("")
 
 
-def test_a_forked_child_keeps_no_sockets(ranks: Ranks) -> None:
+def test_a_forked_child_closes_the_groups_sockets_and_the_parents_group_keeps_working(ranks: Ranks) -> None:
     before = sockets()
     groups = ranks.connected(2)
     ours = sockets() - before
@@ -354,7 +362,7 @@ def test_a_forked_child_keeps_no_sockets(ranks: Ranks) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter(
             "ignore", DeprecationWarning
-        )  # the test deliberately forks with threads running
+        )  # the test deliberately forks a multithreaded process
         child = os.fork()
     if child == 0:
         try:

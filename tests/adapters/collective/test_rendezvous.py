@@ -1,7 +1,7 @@
-"""Ring formation with early, late or failed peers, and with unknown clients on the port.
+"""How the ranks of a ``RingProcessGroup`` connect to each other over TCP to form a ring.
 
-Each rank forms its part of the ring in ``configure``: it connects to the next rank and sends a greeting that
-identifies itself.
+In ``configure``, each rank connects to the next rank and sends a greeting message that identifies itself and
+its quorum. A quorum is a set of replicas that train together, identified by an increasing ID.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ def test_ranks_that_configure_early_wait_for_the_other_ranks(ranks: Ranks) -> No
     assert_works(ranks, groups)
 
 
-def test_a_rank_in_an_older_quorum_is_rejected(ranks: Ranks) -> None:
+def test_a_rank_that_connects_with_an_outdated_quorum_id_is_rejected_and_the_ring_keeps_working(
+    ranks: Ranks,
+) -> None:
     groups = ranks.connected(2, quorum_id=6)
     (late,) = ranks.add(1)
     with pytest.raises(CollectiveError, match=r"quorum 0.5: rank 0 .* refused"):
@@ -49,7 +51,7 @@ def test_a_rank_in_an_older_quorum_is_rejected(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_configure_times_out_and_names_the_peers(ranks: Ranks) -> None:
+def test_configure_times_out_with_an_error_that_names_the_missing_neighbor_ranks(ranks: Ranks) -> None:
     groups = ranks.add(3)
     handles = [group.handle() for group in groups]
     with pytest.raises(CollectiveTimeout) as caught:
@@ -67,16 +69,20 @@ def test_configure_fails_if_a_peer_refuses_connections(ranks: Ranks, monkeypatch
         groups[0].configure([group.handle() for group in groups], 0, 1, LONG)
 
 
-def test_an_aborted_configure_unblocks_the_preceding_rank(ranks: Ranks) -> None:
+def test_aborting_one_ranks_configure_also_fails_the_configure_of_the_rank_connecting_to_it(
+    ranks: Ranks,
+) -> None:
     groups = ranks.add(3)
     handles = [group.handle() for group in groups]
     blocked = [ranks.start(groups[rank].configure, handles, rank, 1, LONG) for rank in (0, 1)]
-    groups[1].abort(1)  # rank 2 never calls configure
+    groups[1].abort(1)  # ranks 0 and 1 are blocked, because rank 2 never calls configure
     assert isinstance(error_of(blocked[1]), CollectiveAborted)
     assert f"rank 1 ({handles[1]})" in str(error_of(blocked[0]))
 
 
-def test_another_program_on_the_peers_port_is_reported(ranks: Ranks) -> None:
+def test_configure_fails_with_a_clear_error_if_an_unrelated_server_answers_on_the_peers_port(
+    ranks: Ranks,
+) -> None:
     (group,) = ranks.add(1)
     with socket.create_server(("127.0.0.1", 0)) as server:
         handle = f"127.0.0.1:{server.getsockname()[1]}"
@@ -87,8 +93,10 @@ def test_another_program_on_the_peers_port_is_reported(ranks: Ranks) -> None:
             assert f"rank 1 ({handle}) is not a ProcGuard process group" in str(error_of(blocked))
 
 
-def test_an_early_peer_reconnects_after_being_dropped(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rank 0 connects before rank 1 calls ``configure``, and rank 1 drops the waiting connection."""
+def test_a_rank_that_connects_too_early_reconnects_after_its_connection_is_dropped(
+    ranks: Ranks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rank 0 connects before rank 1 calls ``configure``. Rank 1 drops it, but the ring still forms."""
     monkeypatch.setattr(collective_rendezvous, "DEFERRED_REPLY_TIMEOUT_S", 0.001)
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
@@ -99,18 +107,20 @@ def test_an_early_peer_reconnects_after_being_dropped(ranks: Ranks, monkeypatch:
     assert_works(ranks, groups)
 
 
-def test_unknown_clients_on_the_port_do_not_disturb_the_ring(ranks: Ranks) -> None:
+def test_the_ring_forms_and_works_despite_clients_that_send_garbage_or_nothing_to_its_ports(
+    ranks: Ranks,
+) -> None:
     groups = ranks.add(3)
     place = Place(2, 1, tuple(group.handle() for group in groups))
     silent, noisy = [], []
     for group in groups:
         connect_to(group.handle()).close()
         silent += [connect_to(group.handle()) for _ in range(5)]
-        silent += [connect_to(group.handle(), b"PGRING\r\n\0")]  # a valid prefix, then no more data
+        silent += [connect_to(group.handle(), b"PGRING\r\n\0")]  # an incomplete greeting
         noisy += [connect_to(group.handle(), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)]
         noisy += [connect_to(group.handle(), os.urandom(4096))]
         noisy += [connect_to(group.handle(), b"PGRING\r\n" + bytes(20))]
-    for group in groups[:2]:  # rank 1 is only expected to connect to rank 2
+    for group in groups[:2]:  # these clients pose as rank 1, which should connect only to rank 2
         noisy.append(connect_to(group.handle()))
         greet(noisy[-1], Kind.HELLO, place)
     ranks.configure(groups, 2)
@@ -121,19 +131,23 @@ def test_unknown_clients_on_the_port_do_not_disturb_the_ring(ranks: Ranks) -> No
         client.close()
 
 
-def test_idle_connections_do_not_block_configure(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configure_succeeds_when_idle_clients_exceed_the_connection_limit(
+    ranks: Ranks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(collective_rendezvous, "GREETING_TIMEOUT_S", DEADLINE_S * 10)
     groups = ranks.connected(2)
     handle = groups[0].handle()
     silent = [connect_to(handle) for _ in range(collective_rendezvous.CONNECTION_COUNT_MAX + 20)]
     ranks.configure(groups, 2)
-    assert is_closed_by_peer(silent[0])  # the oldest connection was dropped
+    assert is_closed_by_peer(silent[0])  # the oldest idle connection was closed to make room
     assert_works(ranks, groups)
     for client in silent:
         client.close()
 
 
-def test_connections_without_a_greeting_are_closed(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_that_send_an_incomplete_or_invalid_greeting_are_closed(
+    ranks: Ranks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(collective_rendezvous, "GREETING_TIMEOUT_S", 0.02)
     (group,) = ranks.add(1)
     with connect_to(group.handle(), b"PGRING") as silent, connect_to(group.handle(), b"GET /") as browser:
@@ -174,7 +188,7 @@ def test_a_ring_forms_without_ipv6(ranks: Ranks, monkeypatch: pytest.MonkeyPatch
     assert_works(ranks, ranks.connected(2))
 
 
-def test_a_port_in_use_is_rejected(ranks: Ranks) -> None:
+def test_creating_a_group_on_a_port_that_is_in_use_raises_a_usage_error(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     port = port_of(group.handle())
     with pytest.raises(UsageError, match=f"port {port}"):

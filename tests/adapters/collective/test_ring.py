@@ -1,4 +1,4 @@
-"""Ring allreduce results, and the errors when a rank disagrees, is late, leaves or crashes."""
+"""The allreduce of ``RingProcessGroup`` on NumPy arrays: its results, and its errors if a rank fails."""
 
 from __future__ import annotations
 
@@ -40,11 +40,13 @@ def ranks() -> Iterator[Ranks]:
 
 @pytest.mark.parametrize("op", ["sum", "avg", "max", "min"])
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
-def test_reduces_every_dtype_and_size(ranks: Ranks, count: int, op: str) -> None:
+def test_allreduce_matches_numpy_for_every_op_dtype_and_array_shape(
+    ranks: Ranks, count: int, op: str
+) -> None:
     groups = ranks.connected(count)
     random = np.random.default_rng(7)
     shapes = [(1,), (0,), (2,), (7, 3), (), (1001,)]
-    # Integers that every world size divides and whose sums are exact in float16.
+    # The inputs are multiples of 60, so their sums and averages are exact even in float16.
     inputs = [[random.integers(0, 20, shape) * 60 for shape in shapes * 5] for _ in groups]
     dtypes = DTYPES * len(shapes)
     buffers = [[np.asarray(a, d) for a, d in zip(own, dtypes, strict=True)] for own in inputs]
@@ -116,7 +118,7 @@ def test_empty_buffers_are_accepted(ranks: Ranks, buffers: list[Any]) -> None:
         ([np.ones(300_000)], "sum", "of 300000 .*of 10|of 10 .*of 300000"),
     ],
 )
-def test_mismatched_collectives_fail_on_all_ranks(
+def test_allreduce_fails_on_both_ranks_if_they_pass_different_shapes_dtypes_or_ops(
     ranks: Ranks, buffers: list[Any], op: str, pattern: str
 ) -> None:
     first, second = groups = ranks.connected(2)
@@ -132,14 +134,15 @@ def test_mismatched_collectives_fail_on_all_ranks(
     assert_works(ranks, groups)
 
 
-def test_collective_times_out_without_a_call_to_wait(ranks: Ranks) -> None:
+def test_the_allreduce_future_times_out_on_a_missing_peer_even_if_wait_is_never_called(ranks: Ranks) -> None:
     first, second = ranks.connected(2, timeout=timedelta(milliseconds=50))
     error = error_of(first.allreduce([np.ones(2)]).get_future())
     assert isinstance(error, CollectiveTimeout)
     assert f"rank 1 ({second.handle()}) to send in step 1 of 2" in str(error)
 
 
-def test_the_error_names_a_peer_that_shut_down(ranks: Ranks) -> None:
+def test_pending_allreduces_fail_with_a_connection_closed_error_when_a_peer_shuts_down(ranks: Ranks) -> None:
+    """The inputs stay unchanged, and the remaining ranks can form a new ring."""
     groups = ranks.connected(3, quorum_id=9)
     mine = [np.ones(5), np.ones(5)]
     works = [groups[rank].allreduce([mine[rank]]) for rank in range(2)]
@@ -171,7 +174,7 @@ sys.stdin.readline()
 """
 
 
-def test_the_error_names_a_peer_that_was_killed(ranks: Ranks) -> None:
+def test_a_pending_allreduce_fails_with_an_error_that_names_the_killed_peer_process(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     command = [sys.executable, "-c", PEER]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as peer:
@@ -182,7 +185,7 @@ def test_the_error_names_a_peer_that_was_killed(ranks: Ranks) -> None:
             peer.stdin.flush()
             group.configure([group.handle(), handle], 0, 1, LONG)
             assert peer.stdout.readline() == "configured\n"
-            mine = np.ones(1 << 20)  # exceeds the socket buffers, so sending blocks too
+            mine = np.ones(1 << 20)  # the array exceeds the socket buffers, so the send blocks too
             work = group.allreduce([mine])
         finally:
             peer.kill()
@@ -205,8 +208,8 @@ def test_a_collective_succeeds_even_if_a_rank_shuts_down_right_after_it(ranks: R
         assert groups[0].errored() is None
 
 
-def test_a_finished_rank_may_exit_before_its_predecessor_finishes() -> None:
-    """Rank 2 completes the operation and exits before the last segment from rank 0 reaches rank 1."""
+def test_allreduce_succeeds_on_all_ranks_if_one_closes_its_sockets_while_another_still_receives() -> None:
+    """Rank 2 finishes and closes its sockets while rank 0's last message to rank 1 is still delayed."""
     place = Place(1, 0, ("a:1", "b:1", "c:1"))
     (out0, held), (relay, in1), (out1, in2), (out2, in0) = (socket.socketpair() for _ in range(4))
     wakeup = Wakeup()

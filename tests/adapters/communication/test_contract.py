@@ -1,6 +1,7 @@
-"""The contract in procguard/adapters/communication/base.py, checked against the mock and ZeroMQ adapters.
+"""The ``CommunicationAdapter`` interface, checked against the mock and ZeroMQ implementations.
 
-The worker is a callback for the mock adapter, and ``procguard.client`` for the ZeroMQ adapter.
+ProcGuard's process supervisor uses an adapter to send commands to its workers and to receive their
+heartbeats. Each test runs once per implementation.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ CommandHandler = Callable[[str, Mapping[str, Any]], Any]
 
 
 class MemoryWorld:
+    """A mock adapter, whose workers are callbacks."""
+
     def __init__(self) -> None:
         self.adapter = MockCommunicationAdapter()
 
@@ -35,6 +38,8 @@ class MemoryWorld:
 
 
 class ZmqWorld:
+    """A ZeroMQ adapter, whose workers are real ``procguard.client`` connections in this process."""
+
     def __init__(self) -> None:
         self.adapter = ZMQCommunicationAdapter(port_base=0, timeout=10_000, heartbeat_interval_s=0.02)
         self._hearts: list[Heart] = []
@@ -139,7 +144,7 @@ def test_commands_reach_only_the_addressed_worker(world, adapter):
     assert [adapter.request(name, "who").result for name in ("b", "c", "a")] == ["b", "c", "a"]
 
 
-def test_many_threads_can_send_commands_concurrently(world, adapter):
+def test_requests_sent_concurrently_from_many_threads_each_get_their_own_result(world, adapter):
     for name in ("a", "b"):
         connected(world, name, lambda command, arguments: arguments["n"] * 2)
     answers = {}
@@ -168,14 +173,14 @@ def test_an_invalid_command_name_is_rejected(adapter, command):
         adapter.request("a", command)
 
 
-def test_a_request_to_an_unknown_worker_returns_an_error(adapter):
+def test_a_request_to_a_worker_that_was_never_registered_returns_an_error(adapter):
     answer = adapter.request("nobody", "look")
     assert not answer.ok
     assert answer.error == "no worker 'nobody' is registered"
     assert adapter.send_command("nobody", "look") is False
 
 
-def test_an_unregistered_worker_is_not_given_commands(world, adapter):
+def test_commands_to_a_worker_fail_after_it_is_unregistered(world, adapter):
     connected(world, "a")
     adapter.unregister_worker("a")
     adapter.unregister_worker("a")
@@ -186,7 +191,7 @@ def test_an_unregistered_worker_is_not_given_commands(world, adapter):
 # --- heartbeats
 
 
-def test_a_heartbeat_reaches_the_callback(world, adapter):
+def test_a_workers_heartbeats_call_the_heartbeat_callback_with_its_id(world, adapter):
     heartbeats = []
     adapter.set_heartbeat_callback(heartbeats.append)
     beat = connected(world, "a")
@@ -204,7 +209,9 @@ def test_send_heartbeat_works_only_for_registered_workers(adapter):
     assert heartbeats == ["a"]
 
 
-def test_a_failing_heartbeat_callback_does_not_stop_the_adapter(world, adapter, caplog):
+def test_an_exception_in_the_heartbeat_callback_is_logged_and_the_adapter_keeps_working(
+    world, adapter, caplog
+):
     heartbeats = []
 
     def fails(worker_id):
@@ -218,7 +225,7 @@ def test_a_failing_heartbeat_callback_does_not_stop_the_adapter(world, adapter, 
     assert "heartbeat callback failed" in caplog.text
 
 
-def test_a_heartbeat_callback_cannot_send_commands(world, adapter):
+def test_sending_a_command_from_inside_the_heartbeat_callback_raises_a_usage_error(world, adapter):
     refused = []
 
     def asks(worker_id):
@@ -243,7 +250,7 @@ def test_heartbeats_are_accepted_without_a_callback(world, adapter):
 # --- lifecycle
 
 
-def test_a_reregistered_worker_still_receives_commands(world, adapter):
+def test_a_connected_worker_still_receives_commands_after_it_is_registered_again(world, adapter):
     connected(world, "a", lambda command, arguments: "here")
     adapter.register_worker("a")
     assert eventually(lambda: adapter.request("a", "look").result == "here")
@@ -259,7 +266,7 @@ def test_initialize_and_close_are_idempotent(world, adapter):
     assert adapter.send_heartbeat("a") is False
 
 
-def test_the_adapter_is_a_context_manager(world):
+def test_a_with_block_initializes_the_adapter_on_entry_and_closes_it_on_exit(world):
     world.adapter.close()
     with world.adapter as adapter:
         adapter.register_worker("a")
@@ -267,7 +274,11 @@ def test_the_adapter_is_a_context_manager(world):
     assert adapter.send_heartbeat("a") is False
 
 
-def test_optional_methods_have_working_defaults(adapter):
+def test_the_optional_methods_work_on_adapters_that_do_not_track_failures_or_readiness(adapter):
+    """``set_failure_callback`` accepts a callback, and ``wait_ready`` returns True immediately.
+
+    ``environment`` returns only environment variables that may be passed to a remote worker.
+    """
     adapter.set_failure_callback(print)
     adapter.register_worker("a")
     assert adapter.wait_ready(["a"], 0.0) is True
