@@ -1,10 +1,11 @@
-"""``LighthouseAdapter``: the heartbeats and failures that it forwards to the guard, and worker readiness.
+"""``LighthouseAdapter``, which reports to the guard which workers are alive, failed or ready.
 
-The guard is the process that supervises the workers. The lighthouse is the coordination server, and its
-members are the replicas of a job. While the lighthouse is unreachable, the adapter reports substitute
-heartbeats, so that the guard does not treat live workers as failed.
+The guard is the process supervisor. The lighthouse is the coordination server: workers send it heartbeats,
+and it lists them as members and groups them into a quorum (the replicas that train together). The adapter
+polls the lighthouse and forwards heartbeats and failures to the guard. During a lighthouse outage, it
+generates substitute heartbeats, so that the guard does not treat live workers as failed.
 
-The lighthouse is a fake, except in the last test, which uses a real lighthouse and real trainers.
+``harness`` holds an adapter that is connected to a fake lighthouse.
 """
 
 from __future__ import annotations
@@ -168,7 +169,9 @@ def test_the_adapter_subscribes_to_failure_notifications(harness: AdapterHarness
     assert harness.transport.topics == (29511, [b"default\0"])
 
 
-def test_heartbeats_of_live_registered_members_are_forwarded(harness: AdapterHarness) -> None:
+def test_heartbeats_are_forwarded_only_for_workers_that_are_alive_and_registered(
+    harness: AdapterHarness,
+) -> None:
     harness.transport.set_jobs(
         job(member("a"), member("b", state=MemberState.FAILED), member("unregistered"))
     )
@@ -177,7 +180,7 @@ def test_heartbeats_of_live_registered_members_are_forwarded(harness: AdapterHar
     assert harness.adapter.connected_workers() == ["a"]
 
 
-def test_a_stale_heartbeat_is_not_forwarded_again(harness: AdapterHarness) -> None:
+def test_no_more_heartbeats_are_forwarded_once_a_worker_stops_sending_them(harness: AdapterHarness) -> None:
     began = time.monotonic()
     harness.transport.set_jobs(job(member("a", beat_age_s=0.0)))
     assert eventually(lambda: harness.heartbeats)
@@ -194,7 +197,7 @@ def test_a_stale_heartbeat_is_not_forwarded_again(harness: AdapterHarness) -> No
     assert len(harness.heartbeats) == before
 
 
-def test_a_failure_detected_by_the_lighthouse_is_reported_once(harness: AdapterHarness) -> None:
+def test_a_failure_seen_in_both_a_notification_and_a_poll_is_reported_once(harness: AdapterHarness) -> None:
     harness.transport.set_jobs(job(member("a")))
     harness.transport.publish(NoticeBatch(7, 1, (notice("a"), notice("unregistered"))))
     assert eventually(lambda: harness.failures)
@@ -202,14 +205,16 @@ def test_a_failure_detected_by_the_lighthouse_is_reported_once(harness: AdapterH
     assert harness.failures == [WorkerFailure("a", "heartbeat timed out", 77, "elsewhere")]
 
 
-def test_a_missed_failure_notification_is_recovered_by_polling(harness: AdapterHarness) -> None:
+def test_a_failure_is_reported_from_polling_if_its_notification_was_missed(harness: AdapterHarness) -> None:
     harness.transport.set_jobs(job(member("a")))
     harness.transport.set_jobs(job(member("a", 2), notices=[notice("a")]))
     assert eventually(lambda: harness.failures)
     assert harness.failures == [WorkerFailure("a", "heartbeat timed out", 0, "")]
 
 
-def test_failures_before_the_first_poll_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failures_that_happened_before_the_adapter_started_are_not_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     harness = AdapterHarness(monkeypatch)
     harness.transport.jobs = (job(member("a", 2), notices=[notice("a")]),)
     with harness.adapter:
@@ -223,16 +228,17 @@ def test_failures_before_the_first_poll_are_ignored(monkeypatch: pytest.MonkeyPa
     "kind",
     [CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED, CauseKind.SUPERSEDED],
 )
-def test_causes_that_the_guard_detects_itself_are_not_reported(
+def test_failures_caused_by_a_process_exit_are_not_forwarded_to_the_guard(
     harness: AdapterHarness, kind: CauseKind
 ) -> None:
+    """The guard detects process exits itself."""
     harness.transport.set_jobs(job(member("a"), member("b")))
     harness.transport.publish(NoticeBatch(7, 1, (notice("a", cause=Cause(kind)), notice("b"))))
     assert eventually(lambda: harness.failures)
     assert [failure.worker_id for failure in harness.failures] == ["b"]
 
 
-def test_failing_callbacks_and_invalid_frames_do_not_stop_the_adapter(harness: AdapterHarness) -> None:
+def test_callback_exceptions_and_malformed_messages_do_not_stop_the_adapter(harness: AdapterHarness) -> None:
     def fails(failures: object) -> None:
         raise RuntimeError("mine")
 
@@ -246,7 +252,9 @@ def test_failing_callbacks_and_invalid_frames_do_not_stop_the_adapter(harness: A
     assert eventually(lambda: harness.adapter.connected_workers() == ["a"])
 
 
-def test_commands_fail_with_a_hint_to_use_the_zmq_adapter(harness: AdapterHarness) -> None:
+def test_sending_a_command_is_unsupported_and_the_error_suggests_the_zmq_adapter(
+    harness: AdapterHarness,
+) -> None:
     assert harness.adapter.send_command("a", "save") is False
     assert "adapter_type zmq" in harness.adapter.request("a", "save").error
     assert harness.adapter.send_heartbeat("a") is True
@@ -255,7 +263,10 @@ def test_commands_fail_with_a_hint_to_use_the_zmq_adapter(harness: AdapterHarnes
     assert harness.adapter.send_heartbeat("a") is False
 
 
-def test_replica_ids_maps_a_worker_to_a_differently_named_member(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_replica_ids_option_maps_a_worker_id_to_its_name_at_the_lighthouse(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The mapping applies to forwarded heartbeats and to the worker's ``REPLICA_ID`` environment variable."""
     harness = AdapterHarness(monkeypatch, replica_ids={"a": "group-0"}, job_id="train")
     with harness.adapter as adapter:
         harness.transport.set_jobs(job(member("group-0"), job_id="train"))
@@ -271,7 +282,9 @@ def test_replica_ids_maps_a_worker_to_a_differently_named_member(monkeypatch: py
     assert LighthouseAdapter().environment("a")["PROCGUARD_JOB_ID"] == "default"
 
 
-def test_several_workers_can_be_ranks_of_one_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_and_failures_of_a_replica_are_reported_for_every_worker_mapped_to_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     harness = AdapterHarness(monkeypatch, replica_ids={"a": "group-0", "b": "group-0"})
     with harness.adapter as adapter:
         harness.transport.set_jobs(job(member("group-0")))
@@ -326,7 +339,9 @@ def stop_answering(transport: FakeTransport) -> None:
         transport.incoming.clear()
 
 
-def test_a_lighthouse_outage_does_not_fail_workers(harness: AdapterHarness) -> None:
+def test_workers_do_not_hit_the_guards_heartbeat_timeout_during_a_lighthouse_outage(
+    harness: AdapterHarness,
+) -> None:
     timeout_s = 0.5
     failed: list[str] = []
     monitor = ProcessMonitor(heartbeat_timeout=timeout_s, zombie_detection=False)
@@ -345,7 +360,9 @@ def test_a_lighthouse_outage_does_not_fail_workers(harness: AdapterHarness) -> N
 
 
 @pytest.mark.parametrize("broken", [False, True])
-def test_live_workers_get_heartbeats_during_an_outage(harness: AdapterHarness, broken: bool) -> None:
+def test_substitute_heartbeats_during_an_outage_cover_only_workers_that_had_not_failed(
+    harness: AdapterHarness, broken: bool
+) -> None:
     harness.adapter.register_worker("c")
     failed_member = member("b", state=MemberState.FAILED)
     harness.transport.set_jobs(job(member("a"), failed_member, member("c", state=MemberState.SUSPECT)))
@@ -355,16 +372,18 @@ def test_live_workers_get_heartbeats_during_an_outage(harness: AdapterHarness, b
     assert workers_with_heartbeats(harness) == {"a", "c"}
 
 
-def test_a_worker_restarted_during_an_outage_gets_no_heartbeats(harness: AdapterHarness) -> None:
+def test_a_worker_restarted_during_an_outage_gets_no_substitute_heartbeats(harness: AdapterHarness) -> None:
     harness.transport.set_jobs(job(member("a"), member("b")))
     stop_answering(harness.transport)
     assert heartbeats_continue(harness)
     harness.adapter.register_worker("a")
-    harness.transport.set_jobs()  # lets a poll that was in progress finish
+    harness.transport.set_jobs()  # waits for any poll in progress to finish
     assert workers_with_heartbeats(harness) == {"b"}
 
 
-def test_an_exited_process_gets_no_heartbeats_during_an_outage(harness: AdapterHarness) -> None:
+def test_a_worker_whose_local_process_has_exited_gets_no_substitute_heartbeats(
+    harness: AdapterHarness,
+) -> None:
     own = this_process()
     gone = own._replace(start_time=own.start_time + 1)
     harness.transport.set_jobs(job(member("a", process=gone), member("b", process=own)))
@@ -373,7 +392,7 @@ def test_an_exited_process_gets_no_heartbeats_during_an_outage(harness: AdapterH
     assert workers_with_heartbeats(harness) == {"b"}
 
 
-def test_substitute_heartbeats_stop_when_the_lighthouse_answers(harness: AdapterHarness) -> None:
+def test_substitute_heartbeats_stop_once_the_lighthouse_is_reachable_again(harness: AdapterHarness) -> None:
     harness.transport.set_jobs(job(member("a"), member("b")))
     stop_answering(harness.transport)
     assert heartbeats_continue(harness)
@@ -382,9 +401,10 @@ def test_substitute_heartbeats_stop_when_the_lighthouse_answers(harness: Adapter
     assert workers_with_heartbeats(harness) == {"b"}
 
 
-def test_workers_get_heartbeats_while_they_reconnect_to_a_restarted_lighthouse(
+def test_workers_get_substitute_heartbeats_while_they_reconnect_to_a_restarted_lighthouse(
     harness: AdapterHarness,
 ) -> None:
+    """This covers a worker that the new lighthouse does not list yet, but not one that it lists as failed."""
     harness.transport.set_jobs(job(member("a"), member("b")))
     harness.transport.uptime_s = 0.1
     harness.transport.set_jobs(job(member("b", state=MemberState.FAILED)))
@@ -393,7 +413,9 @@ def test_workers_get_heartbeats_while_they_reconnect_to_a_restarted_lighthouse(
     assert workers_with_heartbeats(harness) == {"a"}
 
 
-def test_a_broken_transport_reports_no_ready_workers_and_does_not_block(harness: AdapterHarness) -> None:
+def test_wait_ready_returns_false_without_blocking_after_the_lighthouse_connection_breaks(
+    harness: AdapterHarness,
+) -> None:
     harness.transport.set_jobs(job(member("a"), quorum=["a"]))
     harness.transport.is_broken = True
     assert eventually(lambda: harness.adapter.connected_workers() == [])
@@ -419,15 +441,14 @@ def test_a_broken_transport_reports_no_ready_workers_and_does_not_block(harness:
         (job(member("a"), member("b"), quorum=["a", "b"], job_id="other"), False),
     ],
 )
-def test_ready_requires_live_members_in_a_quorum_formed_after_they_joined(
+def test_wait_ready_requires_all_workers_to_be_alive_and_in_a_quorum_formed_after_they_joined(
     harness: AdapterHarness, seen: JobView, is_ready: bool
 ) -> None:
-    """Workers are ready only if all are alive and belong to a quorum that formed after they joined."""
     harness.transport.set_jobs(seen)
     assert harness.adapter.wait_ready(["a", "b"], 20.0 if is_ready else 0.05) is is_ready
 
 
-def test_an_exited_process_is_not_ready_even_if_the_lighthouse_lists_it(
+def test_a_worker_whose_process_has_exited_is_not_ready_even_if_the_lighthouse_lists_it(
     harness: AdapterHarness,
 ) -> None:
     own = this_process()
@@ -439,8 +460,10 @@ def test_an_exited_process_is_not_ready_even_if_the_lighthouse_lists_it(
     assert harness.adapter.wait_ready(["a"], 0.05) is False
 
 
-def test_a_briefly_suspect_member_stays_ready_but_a_new_incarnation_is_not(harness: AdapterHarness) -> None:
-    """A member is suspect while its failure is unconfirmed. A new incarnation is a restarted process."""
+def test_a_worker_stays_ready_after_a_brief_disconnect_but_not_after_a_restart(
+    harness: AdapterHarness,
+) -> None:
+    """In both cases, the worker was last marked alive after the current quorum had formed."""
     harness.transport.set_jobs(job(member("a"), quorum=["a"]))
     harness.transport.set_jobs(job(member("a", in_state_s=0.1), quorum=["a"], age_s=2.0))
     assert harness.adapter.wait_ready(["a"], 20.0) is True
@@ -448,7 +471,9 @@ def test_a_briefly_suspect_member_stays_ready_but_a_new_incarnation_is_not(harne
     assert harness.adapter.wait_ready(["a"], 0.05) is False
 
 
-def test_wait_ready_returns_on_readiness_or_on_close(harness: AdapterHarness) -> None:
+def test_a_blocked_wait_ready_returns_true_when_the_worker_is_ready_and_false_on_close(
+    harness: AdapterHarness,
+) -> None:
     answers: list[bool] = []
 
     def wait() -> None:
@@ -468,6 +493,7 @@ def test_wait_ready_returns_on_readiness_or_on_close(harness: AdapterHarness) ->
 
 
 def test_is_process_alive_detects_exits_only_on_the_local_machine() -> None:
+    """A process on another host, from another boot or in another PID namespace is assumed to be alive."""
     own = this_process()
     assert is_process_alive(own)
     assert not is_process_alive(own._replace(start_time=own.start_time + 1))
@@ -486,7 +512,13 @@ def test_is_process_alive_detects_exits_only_on_the_local_machine() -> None:
 # --- end to end
 
 
-def test_the_adapter_reports_readiness_heartbeats_and_a_suspension_of_real_trainers(tmp_path: Path) -> None:
+def test_the_adapter_reports_readiness_heartbeats_and_a_frozen_worker_in_a_real_training_job(
+    tmp_path: Path,
+) -> None:
+    """With a real lighthouse and two training processes, one process is frozen with SIGSTOP.
+
+    The adapter reports it as failed exactly once, and the workers are ready again after it is replaced.
+    """
     heartbeats: set[str] = set()
     failures: list[WorkerFailure] = []
     with Job(tmp_path, "--heartbeat-timeout-ms=2000") as training:

@@ -1,4 +1,4 @@
-"""Behavior specific to the mock adapter, such as its record of sent commands."""
+"""``MockCommunicationAdapter``, an in-memory fake of the channel that carries commands to workers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from procguard.adapters import MockCommunicationAdapter
 from procguard.adapters.communication.mock import SENT_KEPT_MAX, Sent
 
 
-def test_sent_commands_are_recorded_as_copies_up_to_a_limit() -> None:
+def test_the_history_of_sent_commands_stores_copies_of_the_arguments_and_has_a_maximum_length() -> None:
     with MockCommunicationAdapter() as adapter:
         adapter.register_worker("a")
         step = {"folders": ["x"]}
@@ -19,7 +19,7 @@ def test_sent_commands_are_recorded_as_copies_up_to_a_limit() -> None:
         assert len(adapter.sent) == SENT_KEPT_MAX
 
 
-def test_commands_succeed_after_the_callback_is_removed() -> None:
+def test_commands_succeed_again_after_a_workers_failing_command_callback_is_removed() -> None:
     with MockCommunicationAdapter(host="h", port_base=1, timeout=2) as adapter:
         adapter.register_worker("a")
         adapter.set_command_callback("a", lambda command, arguments: 1 / 0)

@@ -1,4 +1,9 @@
-"""``communication.adapter_type``: built-in names, custom classes by import path, and invalid values."""
+"""Creating a communication adapter from the ``communication`` section of the guard's configuration.
+
+The guard is ProcGuard's process supervisor, and the adapter carries its workers' commands and heartbeats.
+``adapter_type`` is a built-in name or the import path of a custom class, and ``adapter_config`` holds the
+constructor arguments.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +96,7 @@ def test_built_in_adapters_are_created_by_name(name: str, kind: type) -> None:
     assert type(make(settings(name, host="::1", port_base=4, timeout=5))) is kind
 
 
-def test_workers_receive_the_heartbeat_interval() -> None:
+def test_a_worker_receives_the_configured_heartbeat_interval_when_it_connects_over_zmq() -> None:
     adapter = make(settings("zmq", port_base=0), monitoring=MonitoringConfig(interval=0.5))
     with adapter, closing(Heart(guard=adapter.environment("a")["PROCGUARD_GUARD"], worker_id="a")) as heart:
         adapter.register_worker("a")
@@ -101,7 +106,8 @@ def test_workers_receive_the_heartbeat_interval() -> None:
         assert heart._welcome.settings.heartbeat_timeout_s == 10.0
 
 
-def test_the_replica_id_comes_from_the_worker_environment() -> None:
+def test_the_replica_id_comes_from_a_workers_configured_env_and_defaults_to_its_worker_id() -> None:
+    """``PROCGUARD_REPLICA_ID`` takes precedence over ``REPLICA_ID``."""
     workers = tuple(
         WorkerConfig(worker_id=worker_id, command=("x",), env=env)
         for worker_id, env in [
@@ -116,7 +122,9 @@ def test_the_replica_id_comes_from_the_worker_environment() -> None:
     assert adapter.environment("a")["PROCGUARD_JOB_ID"] == "j"
 
 
-def test_a_custom_adapter_receives_exactly_the_configured_keys(custom_modules: None) -> None:
+def test_a_custom_adapter_is_constructed_with_exactly_the_arguments_in_adapter_config(
+    custom_modules: None,
+) -> None:
     made = make(settings("my_adapters:Mine", colour="red", host="h"))
     assert (made.colour, made.more) == ("red", {"host": "h"})  # type: ignore[attr-defined]
     assert "" in sys.path or str(Path.cwd()) not in sys.path
@@ -139,18 +147,24 @@ def test_a_custom_adapter_receives_exactly_the_configured_keys(custom_modules: N
         ("my_adapters:Fails", "OSError: no such queue"),
     ],
 )
-def test_an_invalid_custom_adapter_is_rejected(custom_modules: None, place: str, message: str) -> None:
+def test_a_custom_adapter_that_cannot_be_imported_or_instantiated_raises_a_config_error(
+    custom_modules: None, place: str, message: str
+) -> None:
     with pytest.raises(ConfigError, match=rf"communication\.adapter_type = '{place}'.*{message}"):
         make(settings(place))
 
 
-def test_an_unknown_key_is_rejected_without_instantiating_the_adapter(custom_modules: None) -> None:
+def test_an_unknown_adapter_config_key_is_rejected_without_instantiating_the_adapter(
+    custom_modules: None,
+) -> None:
     with pytest.raises(ConfigError, match="got an unexpected keyword argument 'size'"):
         adapter_class(settings("my_adapters:Fails", size=3))
     assert adapter_class(settings("my_adapters:Fails")).__name__ == "Fails"
 
 
-def test_the_guard_runs_with_a_minimal_custom_adapter(custom_modules, tmp_path):
+def test_the_guard_works_with_a_custom_adapter_that_implements_only_the_abstract_methods(
+    custom_modules, tmp_path
+):
     (tmp_path / "guard.yaml").write_text(
         "workers: [{worker_id: w, command: sleep 60}]\n"
         "communication: {adapter_type: 'my_adapters:Minimal'}\n"

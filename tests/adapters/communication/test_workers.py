@@ -1,7 +1,8 @@
-"""``WorkerConnections``: how processes and connections map to workers.
+"""``WorkerConnections``, the table in which the process supervisor tracks each worker's connection.
 
-A process sends a hello message to state which worker it belongs to. It is then assigned an incarnation, which
-distinguishes it from the worker's other processes.
+The supervisor first registers a worker ID. A process then connects and sends a handshake message, called a
+hello, with that ID. The reply assigns the process an incarnation, a number that distinguishes it from other
+processes with the same worker ID.
 """
 
 from __future__ import annotations
@@ -33,28 +34,29 @@ def connections(*worker_ids: str) -> WorkerConnections:
     return table
 
 
-def test_a_worker_connects_and_sends_heartbeats() -> None:
+def test_after_a_hello_a_worker_is_listed_as_connected_and_its_heartbeats_are_accepted() -> None:
     table = connections("a")
     assert table.handle_hello(b"p", hello_from("a")) == Welcome(9, Incarnation(9, 1), 2, 0, SETTINGS)
     assert table.handle_heartbeat(b"p", beat()) == "a"
     assert (table.connected(), table.peer_of("a")) == (["a"], b"p")
 
 
-def test_a_repeated_hello_keeps_the_incarnation_and_updates_the_connection() -> None:
+def test_a_repeated_hello_on_a_new_connection_keeps_the_incarnation_and_switches_connections() -> None:
     table = connections("a")
     first = table.handle_hello(b"p", hello_from("a"))
     assert table.handle_hello(b"q", hello_from("a")) == first
     assert table.peer_of("a") == b"q"
 
 
-def test_a_heartbeat_on_a_new_connection_reroutes_commands() -> None:
+def test_a_heartbeat_on_a_new_connection_makes_it_the_workers_current_connection() -> None:
     table = connections("a")
     table.handle_hello(b"p", hello_from("a"))
     assert table.handle_heartbeat(b"q", beat()) == "a"
     assert table.peer_of("a") == b"q"
 
 
-def test_unknown_peers_are_asked_for_a_hello_or_rejected() -> None:
+def test_a_heartbeat_without_a_hello_and_a_hello_for_an_unknown_worker_or_job_are_not_accepted() -> None:
+    """The sender of the heartbeat is asked to send a hello first. The invalid hellos are rejected."""
     table = connections("a")
     assert table.handle_heartbeat(b"p", beat()) == HelloWanted(9)
     stranger = table.handle_hello(b"p", hello_from("b"))
@@ -77,8 +79,8 @@ def test_a_reregistered_worker_must_send_a_new_hello() -> None:
     table.unregister("a")
 
 
-def test_commands_go_to_the_process_that_sent_the_latest_hello() -> None:
-    """Heartbeats are accepted from all processes of the worker."""
+def test_with_two_processes_for_one_worker_commands_go_to_the_one_that_sent_the_latest_hello() -> None:
+    """Heartbeats are still accepted from both processes."""
     table = connections("a")
     table.handle_hello(b"p", hello_from("a", 1))
     table.handle_hello(b"q", hello_from("a", 2))
@@ -88,7 +90,7 @@ def test_commands_go_to_the_process_that_sent_the_latest_hello() -> None:
     assert table.peer_of("a") == b"p"
 
 
-def test_a_process_belongs_only_to_the_worker_of_its_latest_hello() -> None:
+def test_a_process_that_sends_a_hello_with_another_worker_id_moves_to_that_worker() -> None:
     table = connections("a", "b")
     table.handle_hello(b"p", hello_from("a"))
     table.handle_hello(b"p", hello_from("b"))

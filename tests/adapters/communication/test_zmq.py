@@ -1,4 +1,8 @@
-"""Failures specific to the ZeroMQ adapter: ports in use, invalid frames, and lost or silent workers."""
+"""Addresses and error handling of ``ZMQCommunicationAdapter``.
+
+ProcGuard's process supervisor uses this adapter to send commands to its workers and to receive their
+heartbeats. The transport is the adapter's ZeroMQ socket.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +43,10 @@ def receive_from(connection: ZmqMemberTransport) -> GuardMessage:
     return GUARD.decode(frame)
 
 
-def test_a_port_in_use_is_reported_with_the_key_and_a_hint(adapter: ZMQCommunicationAdapter) -> None:
-    """The error names the configuration key, and suggests another ``port_base``."""
+def test_initializing_on_a_port_that_is_in_use_raises_an_error_that_suggests_another_port(
+    adapter: ZMQCommunicationAdapter,
+) -> None:
+    """The error names the configuration section and its ``port_base`` option."""
     port = int(adapter.address.rpartition(":")[2])
     with pytest.raises(
         UsageError, match=rf"communication\.adapter_config: .*port_base {port}.*another port_base"
@@ -48,7 +54,7 @@ def test_a_port_in_use_is_reported_with_the_key_and_a_hint(adapter: ZMQCommunica
         ZMQCommunicationAdapter(port_base=port).initialize()
 
 
-def test_workers_get_a_loopback_address_for_a_wildcard_host() -> None:
+def test_workers_are_given_a_loopback_address_when_the_adapter_binds_to_all_interfaces() -> None:
     for host, seen in (
         ("0.0.0.0", "127.0.0.1"),
         ("::1", "[::1]"),
@@ -62,7 +68,7 @@ def test_workers_get_a_loopback_address_for_a_wildcard_host() -> None:
             assert ":" in host, "only IPv6 may be missing here"
 
 
-def test_invalid_frames_are_dropped(
+def test_malformed_messages_are_logged_and_dropped_and_later_messages_are_still_handled(
     adapter: ZMQCommunicationAdapter, caplog: pytest.LogCaptureFixture
 ) -> None:
     with connect_to(adapter) as connection:
@@ -73,7 +79,9 @@ def test_invalid_frames_are_dropped(
     assert "a frame was dropped" in caplog.text
 
 
-def test_an_unsolicited_answer_is_ignored(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_reply_that_matches_no_request_is_ignored_and_the_worker_can_still_connect(
+    adapter: ZMQCommunicationAdapter,
+) -> None:
     adapter.register_worker("a")
     with connect_to(adapter) as connection:
         connection.send(GUARD.encode(Answer(bytes(16), 1, True, b"not JSON", "")))
@@ -82,7 +90,7 @@ def test_an_unsolicited_answer_is_ignored(adapter: ZMQCommunicationAdapter) -> N
     assert adapter.connected_workers() == ["a"]
 
 
-def test_a_request_to_a_silent_worker_times_out(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_request_times_out_if_a_connected_worker_never_replies(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
     with connect_to(adapter) as connection:
         connection.send(GUARD.encode(hello("a", job_id="guard")))
@@ -91,7 +99,9 @@ def test_a_request_to_a_silent_worker_times_out(adapter: ZMQCommunicationAdapter
     assert (answer.ok, answer.error) == (False, "worker 'a' did not answer within 0.05 s")
 
 
-def test_a_request_reports_a_disconnected_worker(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_request_to_a_worker_that_has_disconnected_returns_an_error(
+    adapter: ZMQCommunicationAdapter,
+) -> None:
     adapter.register_worker("a")
     with connect_to(adapter) as connection:
         connection.send(GUARD.encode(hello("a", job_id="guard")))
@@ -100,7 +110,9 @@ def test_a_request_reports_a_disconnected_worker(adapter: ZMQCommunicationAdapte
     assert eventually(lambda: adapter.request("a", "save", timeout_s=0.05).error == gone)
 
 
-def test_a_request_reports_a_worker_that_never_connected(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_request_to_a_registered_worker_that_never_connected_returns_an_error(
+    adapter: ZMQCommunicationAdapter,
+) -> None:
     adapter.register_worker("a")
     assert "has not connected" in adapter.request("a", "save").error
 
@@ -177,6 +189,7 @@ class BreakableAdapter:
 
 @pytest.fixture
 def breakable(monkeypatch: pytest.MonkeyPatch) -> Iterator[BreakableAdapter]:
+    """Yield an adapter whose transport can be broken, and check that its thread exits on close."""
     monkeypatch.setattr("procguard.adapters.communication.zmq.WAIT_S_MAX", 0.01)
     made = BreakableAdapter()
     yield made
@@ -184,7 +197,9 @@ def breakable(monkeypatch: pytest.MonkeyPatch) -> Iterator[BreakableAdapter]:
     assert not [each for each in threading.enumerate() if each.name == "procguard-workers"]
 
 
-def test_losing_the_transport_does_not_fail_workers(breakable: BreakableAdapter) -> None:
+def test_workers_do_not_hit_the_supervisors_heartbeat_timeout_after_the_transport_fails(
+    breakable: BreakableAdapter,
+) -> None:
     timeout_s = 0.5
     failed: list[str] = []
     monitor = ProcessMonitor(heartbeat_timeout=timeout_s, zombie_detection=False)
@@ -202,20 +217,24 @@ def test_losing_the_transport_does_not_fail_workers(breakable: BreakableAdapter)
         monitor.stop()
 
 
-def test_heartbeats_are_still_reported_after_the_transport_is_lost(breakable: BreakableAdapter) -> None:
-    """The adapter reports them itself, but only for workers that had connected."""
+def test_after_the_transport_fails_the_adapter_generates_heartbeats_for_workers_that_connected(
+    breakable: BreakableAdapter,
+) -> None:
+    """A worker that never connected gets none, and no heartbeat is reported after the adapter is closed."""
     breakable.break_transport()
     before = len(breakable.beats)
     assert eventually(lambda: len(breakable.beats) >= before + 5)
     assert set(breakable.beats) == {"a"}
-    breakable.adapter.register_worker("a")  # restarted, and has not connected since
+    breakable.adapter.register_worker("a")  # the supervisor registers a worker again on restart
     breakable.adapter.close()
     last = len(breakable.beats)
     assert breakable.adapter.send_heartbeat("a") is False
     assert len(breakable.beats) == last
 
 
-def test_the_adapter_stays_usable_after_the_transport_is_lost(breakable: BreakableAdapter) -> None:
+def test_after_the_transport_fails_requests_return_an_error_and_initialize_restores_connections(
+    breakable: BreakableAdapter,
+) -> None:
     breakable.break_transport()
     assert "the connection to the workers was lost" in breakable.adapter.request("a", "save").error
     assert breakable.adapter.environment("a")["PROCGUARD_WORKER_ID"] == "a"

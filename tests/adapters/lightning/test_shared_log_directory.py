@@ -1,4 +1,8 @@
-"""Replicas that write to the same log directory, in turn or repeatedly."""
+"""Several replicas can use one Lightning log directory without destroying each other's files.
+
+A replica is one data-parallel copy of the model. ``share_log_directory`` patches the loggers and callbacks of
+a replica's ``Trainer`` to allow this.
+"""
 
 from __future__ import annotations
 
@@ -28,16 +32,17 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and tor
 
 @pytest.fixture(autouse=True)
 def writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Act as rank 0, as each replica does until its first quorum."""
+    """Act as rank 0, as each replica does until it first joins the other replicas."""
     monkeypatch.setattr(rank_zero_only, "rank", 0)
 
 
 def shared(logger: Any) -> Any:
+    """Return ``logger`` after applying ``share_log_directory`` to it."""
     share_log_directory(SimpleNamespace(loggers=[logger], callbacks=[]))
     return logger
 
 
-def test_successive_replicas_append_to_one_metrics_file(tmp_path: Path) -> None:
+def test_csv_loggers_of_two_replicas_take_turns_appending_to_one_metrics_file(tmp_path: Path) -> None:
     def log(logger: Any, step: int, **metrics: float) -> None:
         logger.log_metrics(metrics, step)
         logger.save()
@@ -52,13 +57,17 @@ def test_successive_replicas_append_to_one_metrics_file(tmp_path: Path) -> None:
     assert rows == [("1", "2.0", ""), ("2", "", "1.0"), ("3", "0.5", "")]
 
 
-def test_hyperparameters_that_were_logged_before_are_kept(tmp_path: Path) -> None:
+def test_share_log_directory_keeps_hyperparameters_that_a_csv_logger_has_already_logged(
+    tmp_path: Path,
+) -> None:
     logger = CSVLogger(tmp_path, version="run")
     logger.log_hyperparams({"layers": 3})
     assert shared(logger).experiment.hparams == {"layers": 3}
 
 
-def test_each_replica_can_save_the_lightning_cli_config(tmp_path: Path) -> None:
+def test_a_second_replica_can_save_the_lightning_cli_config_although_the_file_already_exists(
+    tmp_path: Path,
+) -> None:
     class Parser:
         def save(self, config: str, path: str, **options: Any) -> None:
             Path(path).write_text(config)
@@ -73,7 +82,8 @@ def test_each_replica_can_save_the_lightning_cli_config(tmp_path: Path) -> None:
     assert (tmp_path / "config.yaml").read_text() == "layers: 3"
 
 
-def test_a_restart_with_the_same_host_name_and_pid_keeps_the_tensorboard_event_file(tmp_path):
+def test_a_restarted_replica_keeps_an_earlier_tensorboard_file_with_its_own_host_name_and_pid(tmp_path):
+    """A restarted replica deletes only the event files that it has just created, not the earlier one."""
     pytest.importorskip("tensorboard")
     earlier = (
         tmp_path / "version_0" / f"events.out.tfevents.1700000000.{socket.gethostname()}.{os.getpid()}.0"
@@ -82,7 +92,7 @@ def test_a_restart_with_the_same_host_name_and_pid_keeps_the_tensorboard_event_f
     earlier.touch()
     logger = TensorBoardLogger(tmp_path, name="")
     directories = LogDirectories([logger])
-    for _ in range(2):  # a restarted replica loads the state more than once
+    for _ in range(2):  # a restarted replica may restore its logger state more than once
         logger.log_hyperparams({})
         directories.load_state_dict([0])
     assert list(tmp_path.glob("*/events.*")) == [earlier]

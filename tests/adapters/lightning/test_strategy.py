@@ -1,7 +1,9 @@
-"""``ProcGuardStrategy`` in a real ``Trainer``, with one replica that occasionally discards a step.
+"""``ProcGuardStrategy``, ProcGuard's strategy for the Lightning ``Trainer``, tested in one process.
 
-A step is either committed, or discarded and retried. The writer is the one replica that writes checkpoints
-and logs. A replica heals by loading the training state of a peer that is ahead of it.
+A training step either commits (its optimizer update is applied), or is discarded and retried after an error.
+A replica is one data-parallel copy of the model, and its peers are the other replicas. Only one replica, the
+writer, writes checkpoints and logs. A replica that is behind heals: it loads the training state of an
+up-to-date peer.
 """
 
 from __future__ import annotations
@@ -96,8 +98,13 @@ def job(lighthouse, monkeypatch):
 
 
 @pytest.mark.parametrize("accumulation_steps", [1, 2])
-def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, accumulation_steps: int) -> None:
-    """Discarded steps advance neither ``global_step`` nor the scheduler, before or after a resume."""
+def test_discarded_steps_are_not_counted_before_or_after_resuming_from_a_checkpoint(
+    tmp_path: Path, accumulation_steps: int
+) -> None:
+    """Discarded steps advance neither ``global_step`` nor the scheduler.
+
+    Each sample is trained on once per epoch.
+    """
     steps_per_epoch = SAMPLES // 3 // accumulation_steps
     module = LinearModel()
     first = trainer(tmp_path, max_epochs=1, accumulate_grad_batches=accumulation_steps)
@@ -106,7 +113,7 @@ def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, acc
     assert module.tries > 10, "some steps were retried"
     assert first.optimizers[0].param_groups[0]["lr"] == 0.5**steps_per_epoch
     assert module.learned == dict.fromkeys(range(SAMPLES), 1)
-    if accumulation_steps == 2:  # simulates a checkpoint written without ProcGuard
+    if accumulation_steps == 2:  # also test resuming a checkpoint that has no ProcGuard state
         saved = torch.load(tmp_path / "last.ckpt", weights_only=False)
         del saved["procguard"]
         torch.save(saved, tmp_path / "last.ckpt")
@@ -118,8 +125,10 @@ def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, acc
 
 
 @pytest.mark.parametrize("last", [5, 4])
-def test_a_requested_stop_ends_training(tmp_path: Path, last: int) -> None:
-    """The stop takes effect even if no further step commits."""
+def test_request_stop_ends_training_within_one_step_and_leaves_a_checkpoint_of_the_final_step(
+    tmp_path: Path, last: int
+) -> None:
+    """A stop is requested after step 4. Training ends whether the next step commits or is discarded."""
 
     class Preempted(LinearModel):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
@@ -146,7 +155,7 @@ def test_a_requested_stop_ends_training(tmp_path: Path, last: int) -> None:
         ("at the end", LEFT),
     ],
 )
-def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
+def test_a_peer_writes_the_checkpoint_if_the_writer_exits_without_writing_it(
     tmp_path: Path, when: str, cause: Cause, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writer exits before the checkpoint is due, during the next step, or after the last step."""
@@ -172,7 +181,7 @@ def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
     assert (tmp_path / "final.ckpt").exists(), "this replica is now the writer"
 
 
-def test_a_checkpoint_written_by_a_peer_is_not_overwritten(
+def test_a_replica_does_not_rewrite_a_checkpoint_that_the_writer_saved_before_it_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, ranks = FirstReplica(monkeypatch), []
@@ -200,7 +209,7 @@ def test_a_checkpoint_written_by_a_peer_is_not_overwritten(
 def test_checkpoints_of_an_earlier_run_are_not_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writer picks a new file name, and the other replicas pick the same one."""
+    """If ``last.ckpt`` exists, a replica that is not the writer also picks the name ``last-v1.ckpt``."""
     first, names = FirstReplica(monkeypatch), []
     (tmp_path / "last.ckpt").write_bytes(b"of an earlier training")
 
@@ -220,7 +229,7 @@ def test_checkpoints_of_an_earlier_run_are_not_overwritten(
     assert (tmp_path / "last.ckpt").read_bytes() == b"of an earlier training"
 
 
-def test_a_trainer_that_is_not_the_writer_can_fit_again(
+def test_a_replica_that_is_not_the_writer_can_call_fit_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     FirstReplica(monkeypatch)
@@ -233,7 +242,7 @@ def test_a_trainer_that_is_not_the_writer_can_fit_again(
 
 
 @pytest.mark.parametrize("plugin", [None, AsyncCheckpointIO])
-def test_a_checkpoint_file_is_replaced_atomically(
+def test_a_failed_checkpoint_write_keeps_the_previous_file_and_leaves_no_partial_file(
     tmp_path: Path, plugin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fill_the_disk(plugin: Any, checkpoint: Any, path: Any, options: Any) -> None:
@@ -253,10 +262,10 @@ def test_a_checkpoint_file_is_replaced_atomically(
     assert [*tmp_path.iterdir()] == [saved]
 
 
-def test_healing_loads_the_peers_counters_and_still_counts_the_current_batch_as_started(
+def test_healing_copies_the_peers_epoch_and_batch_progress_counters(
     tmp_path: Path,
 ) -> None:
-    """The counters are Lightning's epoch and batch progress counters."""
+    """In Lightning's ``batch_progress``, the batch in progress still counts as ready but not completed."""
     ahead, behind = (trainer(tmp_path, max_steps=1) for _ in range(2))
     loops = [TrainingLoops(each) for each in (ahead, behind)]
     ahead.fit_loop.epoch_progress.current.processed = 4
@@ -274,7 +283,7 @@ def test_healing_loads_the_peers_counters_and_still_counts_the_current_batch_as_
 
 
 class FinetunedModel(LinearModel):
-    """A module whose backbone trains from the second epoch. Given a state, it heals in its first step."""
+    """A module whose backbone is frozen until the second epoch. Given a state, it heals in its first step."""
 
     def __init__(self, state: Any = None) -> None:
         super().__init__()
@@ -299,7 +308,9 @@ def tuning() -> dict[str, Any]:
     return {"callbacks": [BackboneFinetuning(1)], "enable_checkpointing": False}
 
 
-def test_a_healed_replica_trains_layers_that_were_unfrozen(tmp_path: Path) -> None:
+def test_a_healed_replica_trains_the_layers_that_backbone_finetuning_unfroze_on_its_peer(
+    tmp_path: Path,
+) -> None:
     ahead = FinetunedModel()
     trainer(tmp_path, max_epochs=2, **tuning()).fit(ahead, batches())
     behind = FinetunedModel(ahead.state)
@@ -361,7 +372,7 @@ class CounterRecorder(LinearModel):
         return loss.mean()
 
 
-def test_progress_counters_do_not_depend_on_retried_steps(tmp_path: Path) -> None:
+def test_lightning_progress_counters_are_the_same_with_and_without_retried_steps(tmp_path: Path) -> None:
     counted = []
     for discards_steps in (True, False):
         module = CounterRecorder(discards_steps=discards_steps)
@@ -392,7 +403,12 @@ class PlateauModel(LinearModel):
         return {"optimizer": sgd, "lr_scheduler": {"scheduler": plateau, "monitor": self.monitor}}
 
 
-def test_only_validation_metrics_can_be_monitored(tmp_path: Path) -> None:
+def test_early_stopping_and_reduce_lr_on_plateau_may_monitor_only_validation_metrics(tmp_path: Path) -> None:
+    """Monitoring a training metric raises ``UsageError``.
+
+    So does ``ReduceLROnPlateau`` with a time-based ``val_check_interval``.
+    """
+
     def fit(schedule_by: str, stop_by: str) -> None:
         stopping = trainer(
             tmp_path, max_epochs=1, callbacks=[EarlyStopping(stop_by)], enable_checkpointing=False
@@ -419,7 +435,10 @@ class SharedMetricName(PlateauModel):
 
 
 @pytest.mark.parametrize("sanity_steps", [0, 2])
-def test_a_validation_metric_may_share_a_training_metric_name(tmp_path: Path, sanity_steps: int) -> None:
+def test_a_metric_logged_in_both_training_and_validation_is_monitored_by_its_validation_value(
+    tmp_path: Path, sanity_steps: int
+) -> None:
+    """If validation does not run in every epoch, monitoring that metric raises ``UsageError``."""
     options = {"enable_checkpointing": False, "num_sanity_val_steps": sanity_steps, "max_epochs": 2}
     stopping = EarlyStopping("loss")
     trainer(tmp_path, callbacks=[stopping], **options).fit(SharedMetricName("loss"), batches(), batches())
@@ -430,8 +449,8 @@ def test_a_validation_metric_may_share_a_training_metric_name(tmp_path: Path, sa
         )
 
 
-def test_validations_draw_the_same_random_numbers(tmp_path: Path) -> None:
-    """Replicas must validate identically, however many steps each has run."""
+def test_every_validation_run_draws_the_same_random_numbers_in_its_data_loader(tmp_path: Path) -> None:
+    """Replicas must get the same validation results, even if they have run different numbers of steps."""
     drawn: list[float] = []
 
     class Recording(LinearModel):
@@ -446,6 +465,10 @@ def test_validations_draw_the_same_random_numbers(tmp_path: Path) -> None:
 
 
 def test_unsupported_configurations_are_rejected(tmp_path: Path) -> None:
+    """These raise ``UsageError``: two devices, manual optimization, and conflicting batch options.
+
+    The conflicting options are ``accumulate_grad_batches`` and ``global_batch_size``.
+    """
     with pytest.raises(UsageError, match=r"one device.*got 2"):
         trainer(tmp_path, devices=2)
     module = LinearModel()
@@ -472,7 +495,7 @@ class Validated(Healing):
         self.validated_after.append(self.trainer.global_step)
 
 
-def test_healing_restores_the_last_validation_metrics(tmp_path: Path) -> None:
+def test_healing_copies_the_peers_latest_validation_metrics_into_callback_metrics(tmp_path: Path) -> None:
     options = {"enable_checkpointing": False, "callbacks": [], "max_steps": 3}
     ahead = Validated()
     trainer(tmp_path, val_check_interval=1, **options).fit(ahead, batches(), batches())
@@ -481,13 +504,13 @@ def test_healing_restores_the_last_validation_metrics(tmp_path: Path) -> None:
     assert behind.callback_metrics["val_loss"] == 1.0
 
 
-def test_a_replica_that_becomes_the_writer_during_validation_logs_the_result(
+def test_a_replica_that_becomes_the_writer_during_validation_logs_the_validation_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, logger = FirstReplica(monkeypatch), lightning.pytorch.loggers.CSVLogger(tmp_path, version="run")
     metrics = Path(logger.log_dir, "metrics.csv")
     metrics.parent.mkdir(parents=True)
-    metrics.write_text("loss,step\n0.5,0\n")  # written by the first replica
+    metrics.write_text("loss,step\n0.5,0\n")  # the CSV row that the previous writer logged
 
     def die(*args: Any) -> None:
         training.strategy._set_replica_index(1)
@@ -514,7 +537,7 @@ def test_an_epoch_ends_when_the_data_is_exhausted_or_at_the_batch_limit(
     assert module.validated_after == [steps_per_epoch, 2 * steps_per_epoch]
 
 
-def test_a_second_fit_continues_with_the_next_epoch(tmp_path: Path) -> None:
+def test_a_second_fit_with_a_higher_max_epochs_continues_with_the_next_epoch(tmp_path: Path) -> None:
     module, training = LinearModel(), trainer(tmp_path, max_epochs=2)
     training.fit(module, batches())
     training.fit_loop.max_epochs = 4
@@ -523,7 +546,7 @@ def test_a_second_fit_continues_with_the_next_epoch(tmp_path: Path) -> None:
     assert module.learned == dict.fromkeys(range(SAMPLES), 4)
 
 
-def test_fit_does_not_resume_a_checkpoint_passed_to_validate(tmp_path: Path) -> None:
+def test_fit_starts_at_epoch_zero_after_validate_loaded_a_checkpoint(tmp_path: Path) -> None:
     trainer(tmp_path, max_epochs=2).fit(LinearModel(), batches())
     module, training = Validated(), trainer(tmp_path, max_epochs=2)
     training.validate(module, batches(), ckpt_path=str(tmp_path / "last.ckpt"))
@@ -531,7 +554,9 @@ def test_fit_does_not_resume_a_checkpoint_passed_to_validate(tmp_path: Path) -> 
     assert module.learned == dict.fromkeys(range(SAMPLES), 2)
 
 
-def test_loaders_of_earlier_epochs_are_released(tmp_path: Path) -> None:
+def test_the_strategy_keeps_only_the_current_data_loader_when_loaders_are_reloaded_every_epoch(
+    tmp_path: Path,
+) -> None:
     class Reloading(LinearModel):
         def train_dataloader(self) -> Any:
             return batches()
@@ -557,7 +582,14 @@ class StepTimer(lightning.pytorch.callbacks.Timer):  # type: ignore[misc]
         return self.steps
 
 
-def test_the_timer_callback_stops_training_through_the_manager(tmp_path: Path) -> None:
+def test_lightnings_timer_stops_training_by_requesting_a_coordinated_stop_of_all_replicas(
+    tmp_path: Path,
+) -> None:
+    """During ``fit()``, an expired ``Timer`` callback requests the stop through ProcGuard.
+
+    After ``fit()``, it sets ``trainer.should_stop`` directly, as usual.
+    """
+
     class Timed(LinearModel):
         def on_train_end(self) -> None:
             agreed.append(self.trainer.strategy.manager.should_stop())
@@ -572,7 +604,9 @@ def test_the_timer_callback_stops_training_through_the_manager(tmp_path: Path) -
     assert training.should_stop, "after fit(), the timer has its original behavior"
 
 
-def test_all_gather_is_allowed_only_in_validation(tmp_path: Path) -> None:
+def test_all_gather_works_in_validation_step_but_raises_a_usage_error_in_training_step(
+    tmp_path: Path,
+) -> None:
     class Contrastive(LinearModel):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return self.all_gather(super().training_step(batch, batch_idx))
@@ -587,7 +621,10 @@ def test_all_gather_is_allowed_only_in_validation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("streams", [False, True])
-def test_with_a_fixed_global_batch_an_epoch_ends_when_the_data_is_exhausted(tmp_path, streams):
+def test_with_global_batch_size_each_epoch_covers_every_sample_once_despite_discarded_steps(
+    tmp_path, streams
+):
+    """Each epoch ends, and validation runs, as soon as the dataset is exhausted."""
     datasets = pytest.importorskip("datasets")
     committed, attempt = [], []
 
@@ -636,11 +673,13 @@ class OneCycle(LinearModel):
         ({}, {"limit_train_batches": 4, "accumulate_grad_batches": 2}, 6),
         ({"global_batch_size": 12}, {}, 8),
         ({"global_batch_size": 36}, {}, 3),
-        ({"replicas": 2}, {}, 15),  # the other replica never arrives
+        ({"replicas": 2}, {}, 15),  # expects two replicas, but only one runs
     ],
     ids=str,
 )
-def test_estimated_stepping_batches_is_the_number_of_steps(tmp_path, strategy, limits, steps):
+def test_estimated_stepping_batches_equals_the_number_of_optimizer_steps_actually_run(
+    tmp_path, strategy, limits, steps
+):
     module, quiet = (
         OneCycle(),
         dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False),
@@ -653,7 +692,7 @@ def test_estimated_stepping_batches_is_the_number_of_steps(tmp_path, strategy, l
     assert training.estimated_stepping_batches == steps
 
 
-def test_the_loaders_generator_sets_the_sample_order(tmp_path):
+def test_a_data_loader_with_a_seeded_generator_yields_the_same_order_as_without_procguard(tmp_path):
     class Recording(OneCycle):
         def on_train_batch_start(self, batch, batch_idx):
             self.recent.append(batch.tolist())

@@ -1,4 +1,4 @@
-"""``ProcGuardStrategy`` rejects unsupported ``Trainer`` options, with a hint, before it joins the job."""
+"""``ProcGuardStrategy`` rejects the Lightning ``Trainer`` options and callbacks that it does not support."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and tor
     ],
     ids=lambda given: "-".join(given) if isinstance(given, dict) else "",
 )
-def test_unsupported_trainer_options_are_rejected(
+def test_unsupported_trainer_options_raise_a_usage_error_that_suggests_an_alternative(
     tmp_path: Path, arguments: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(UsageError, match=words):

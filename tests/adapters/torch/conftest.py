@@ -25,7 +25,7 @@ def close_forkserver():
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(nextitem):
-    """Keep the forkserver for this directory only, because other tests inspect their child processes."""
+    """Close the forkserver after this directory's tests. Other tests inspect their child processes."""
     if nextitem is None or nextitem.path.parent != Path(__file__).parent:
         close_forkserver()
 
@@ -36,6 +36,7 @@ def pytest_unconfigure():
 
 @pytest.fixture(scope="module")
 def cluster():
+    """Yield the forkserver and the address of a running lighthouse."""
     long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
     forkserver = shared_forkserver()
     with lighthouse(*long_timeouts) as address:

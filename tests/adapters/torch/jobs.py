@@ -22,6 +22,8 @@ def require_fsdp2():
 
 
 class Job:
+    """A training job whose replicas are forked processes that log to ``directory``."""
+
     def __init__(self, forkserver, lighthouse, directory):
         self.directory = directory
         self._forkserver = forkserver

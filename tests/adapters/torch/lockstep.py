@@ -69,6 +69,8 @@ class Replica:
 
 
 class Lockstep:
+    """A simulated job that advances the data loaders of all replicas one step at a time."""
+
     def __init__(self, make_loader):
         self._make_loader = make_loader
         self._replicas = {}
@@ -89,6 +91,7 @@ class Lockstep:
         return self.newest.loader.epoch if self._replicas else 0
 
     def meet(self):
+        """Wait for the other replicas' threads at a barrier, and let them run in the meantime."""
         self._turn.release()
         try:
             self._barrier.wait(DEADLINE_S)
