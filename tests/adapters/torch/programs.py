@@ -1,4 +1,4 @@
-"""Training programs that ``jobs`` forks, one process per rank."""
+"""Training programs that ``jobs.Job`` runs in forked processes, one per rank."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ def whole_mesh():
 
 
 def distribute(model, mode):
+    """Apply the parallelism that ``mode`` names (DDP, FSDP or tensor parallelism) to ``model``."""
     if mode == "ddp":
         return TorchDDP(model)
     data_mesh = tensor_mesh = whole_mesh()
@@ -115,7 +116,10 @@ def await_turn(dies):
 
 
 def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies=False):
-    """Train until six steps had two replicas. The victim is killed during backward after the third."""
+    """Train until two replicas have committed six steps together.
+
+    If ``dies`` is true, this replica is killed during the backward pass that follows the third such step.
+    """
     rank = dist.get_rank()
     net = Net(replica() + (10 * rank if mode == "plain" else 0), checkpointing)
     model = distribute(net, mode)
@@ -226,7 +230,7 @@ def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
 
 
 def nonfinite(mode, poisoned, steps=4, scaled=False, **options):
-    """Train two replicas. In the listed steps, one gradient on the last rank of replica 1 is NaN."""
+    """Train two replicas. In the ``poisoned`` steps, one gradient on the last rank of replica 1 is NaN."""
     net = Net()
     model = distribute(net, mode)
     sgd, scheduler = optimizer_of(model)
@@ -333,7 +337,7 @@ def short_run(waits_for=0, dies=False):
             manager.should_commit()
             if dies and manager.current_step() == 2:
                 manager.start_quorum()
-                time.sleep(1)  # lets a heartbeat report the step
+                time.sleep(1)  # gives a heartbeat time to report the current step
                 die()
     except JobFinished as error:
         return str(error)
@@ -414,7 +418,7 @@ def error_on_one_rank(when):
 
 
 def sometimes_unused(replicas=2):
-    """Of three parameters, all ranks use the first, one rank the second, and no rank the third."""
+    """Train one step with three parameters: one used by all ranks, one by a single rank, and one unused."""
     model = torch.nn.ParameterList([torch.ones(1) for _ in range(3)])
     sgd = torch.optim.SGD(model.parameters(), lr=1.0, weight_decay=0.5)
     manager, _, optimizer, _ = prepare(model, sgd, None, min_replica_size=replicas)
@@ -464,7 +468,7 @@ def extra_backward():
 
 
 def raw_dtensors(dims):
-    """Heal a bf16 DTensor and reduce another, with only a Manager."""
+    """Heal a bf16 DTensor and allreduce another DTensor, using a Manager directly instead of ``prepare``."""
     mesh, values = whole_mesh(), torch.arange(15.0).view(5, 3) + 2 * replica()
     state = {"table": distribute_tensor(values.bfloat16(), mesh, [Shard(dims[replica()])])}
     manager = Manager(ProcessGroupGloo(), state.update, state.copy, 2, use_async_quorum=False)
@@ -478,6 +482,7 @@ def raw_dtensors(dims):
 
 
 def misprepared(error_case):
+    """Call ``prepare`` and train, making the usage error that ``error_case`` names."""
     model = Net()
     sgd, _ = optimizer_of(model)
     if error_case == "root not sharded":

@@ -25,7 +25,7 @@ class Net(nn.Module):
         super().__init__()
         torch.manual_seed(seed)
         self.blocks = nn.ModuleList([Block(), Block()])
-        self.head = nn.Linear(WIDTH, 1)  # one row: the second rank's shard is empty
+        self.head = nn.Linear(WIDTH, 1)  # one weight row, so the second rank's shard is empty
         self.checkpointing = checkpointing
 
     def forward(self, x):
@@ -46,7 +46,7 @@ def loss_of(model, indices):
 
 
 def optimizer_of(model):
-    """Return an SGD optimizer, because Adam would hide a wrongly scaled gradient."""
+    """Return an SGD optimizer and its scheduler. Adam would hide a wrongly scaled gradient."""
     sgd = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.8, weight_decay=0.01)
     return sgd, torch.optim.lr_scheduler.ExponentialLR(sgd, 0.97)
 

@@ -1,4 +1,4 @@
-"""Ordinary training scripts. With ``ported=False`` they run in one process, without ProcGuard."""
+"""Ordinary training scripts. Some can also run in one process without ProcGuard, as a reference."""
 
 from __future__ import annotations
 
@@ -31,13 +31,14 @@ STEPS = EPOCHS * SAMPLES // BATCH
 
 
 def die_once(condition):
+    """Kill rank 0 of replica 1 the first time that ``condition`` is true."""
     if condition and replica() == 1 and dist.get_rank() == 0 and not Path("killed").exists():
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
 def data(ported, **options):
-    """Return the loader. If ``ported``, each batch is divided among the ranks of two replicas."""
+    """Return the loader. With ProcGuard, each batch is divided among the ranks of two replicas."""
     size = BATCH // (2 * dist.get_world_size()) if ported else BATCH
     return DataLoader(
         range(SAMPLES), size, shuffle=True, generator=torch.Generator().manual_seed(5), **options
@@ -220,7 +221,10 @@ def surplus_passes():
 
 
 def early_stop(is_shared, first, **options):
-    """Replica ``first`` has a metric that stops improving earlier than the other's."""
+    """Train until early stopping triggers, which happens first on replica ``first``.
+
+    If ``is_shared``, the replicas average the stopping metric. Otherwise, each replica uses its own.
+    """
     model = Net()
     sgd = torch.optim.SGD(model.parameters(), 0.01)
     manager, model, optimizer, loader = prepare(model, sgd, data(True), **options)
@@ -239,6 +243,7 @@ def early_stop(is_shared, first, **options):
 
 
 def own_batches(seeded_by):
+    """Train on random batches, which differ between replicas only if ``seeded_by`` is ``"job_rank"``."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Dropout(0.2), nn.Linear(WIDTH, 1))
     manager, model, optimizer, _ = prepare(
@@ -256,7 +261,7 @@ def own_batches(seeded_by):
 
 
 def models_in_turns(widths):
-    """Two models with opposite targets take separate steps under a plain Manager."""
+    """Train two models with opposite targets in alternating steps, using a Manager directly."""
     models = [nn.Linear(width, 1, bias=False) for width in widths]
     sgds = [torch.optim.SGD(each.parameters(), 0.2) for each in models]
     manager = Manager(ProcessGroupGloo(), None, None, 2, use_async_quorum=False)

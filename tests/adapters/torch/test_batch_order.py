@@ -1,4 +1,4 @@
-"""Each sample is trained on once per epoch, under random simulated membership changes."""
+"""The order in which data-parallel replicas read and prefetch samples as replicas join and leave."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class State(NamedTuple):
 
 
 class Job:
-    """Simulated replicas that join and leave. The real recovery plan selects which contribute and heal."""
+    """Simulated replicas that join and leave. The real ``recovery_plan`` selects which train or heal."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -51,9 +51,9 @@ class Job:
         random, states = self.random, self.states
         for name in "abcde":
             if random.random() < 0.15:
-                states[name] = State()  # restarted or newly joined
+                states[name] = State()  # the replica restarts or joins
             elif random.random() < 0.05 and len(states) > 1:
-                states.pop(name, None)  # left
+                states.pop(name, None)  # the replica leaves
         here = sorted(name for name in states if random.random() < 0.9) or [min(states)]
         asked = [
             participant(name, step=states[name].step, committed_in=states[name].committed_in) for name in here
@@ -99,7 +99,7 @@ class Job:
             assert self.order.epochs_before(state.batches) == len(row) // size
 
 
-def test_each_sample_is_trained_on_once_per_epoch() -> None:
+def test_each_sample_is_trained_on_once_per_epoch_while_replicas_randomly_join_leave_and_crash() -> None:
     longest = 0
     for seed in range(SCHEDULES):
         job = Job(Random(seed))
@@ -113,7 +113,7 @@ def test_each_sample_is_trained_on_once_per_epoch() -> None:
     assert longest > ROUNDS / 2, "the schedules must commit steps"
 
 
-def test_shuffled_epochs_differ_and_follow_from_the_seed() -> None:
+def test_the_shuffle_order_differs_between_epochs_and_is_determined_by_the_seed() -> None:
     order = BatchOrder(dataset_size=50, batch_size=50, seed=7)
     first, second = order.samples(Place(0)), order.samples(Place(1))
     assert first != second and sorted(first) == sorted(second) == [*range(50)]
@@ -121,7 +121,8 @@ def test_shuffled_epochs_differ_and_follow_from_the_seed() -> None:
     assert order._replace(seed=8).samples(Place(0)) != first
 
 
-def test_prefetching_adapts_to_a_membership_change_and_reads_no_sample_twice() -> None:
+def test_prefetching_switches_to_the_right_batches_when_the_number_of_replicas_changes() -> None:
+    """The prefetcher reads every second batch with two replicas, and every batch after one of them leaves."""
     order = BatchOrder(dataset_size=100, batch_size=1, shuffle=False)
     ahead = ReadAhead(order.samples, order.after)
     reads = iter(ahead)
@@ -131,8 +132,8 @@ def test_prefetching_adapts_to_a_membership_change_and_reads_no_sample_twice() -
 
     ahead.seek(Place(1), 2, {})
     assert read(3) == [1, 3, 5]
-    ahead.seek(Place(3), 2, {})  # as predicted
+    ahead.seek(Place(3), 2, {})  # batches 3 and 5 are already requested, so batch 7 is next
     assert read(1) == [7]
-    ahead.seek(Place(4), 1, {Place(6): "kept"})  # now the only replica; 5 and 7 are already being read
+    ahead.seek(Place(4), 1, {Place(6): "kept"})  # one replica remains, and it needs batch 4 next
     assert read(4) == [4, 5, 6, 7]
     assert [ahead.pop_arrived().share for _ in range(4)] == [1, 3, 5, 7]

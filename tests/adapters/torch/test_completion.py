@@ -1,6 +1,7 @@
-"""``wait_briefly`` waits for a collective in the calling thread, and reports the result if it completes.
+"""``wait_briefly``, which waits a short time for a collective operation in the calling thread.
 
-Otherwise, a background thread (the watcher) keeps waiting for the collective.
+If the operation finishes in time, ``wait_briefly`` calls its completion callback. Otherwise, it leaves that
+to a background thread. The tests use a fake operation.
 """
 
 from __future__ import annotations
@@ -33,20 +34,20 @@ class FakeOperation:
         self._has_ended = self._ends
 
 
-def test_the_waiting_thread_reports_completion() -> None:
+def test_wait_briefly_calls_the_callback_without_an_error_if_the_operation_succeeds() -> None:
     fake = FakeOperation(ends=True)
     wait_briefly(fake.operation)
     assert fake.reported == [None]
 
 
-def test_the_waiting_thread_reports_the_error() -> None:
+def test_wait_briefly_passes_the_error_to_the_callback_if_the_operation_fails() -> None:
     problem = RuntimeError("connection closed by peer")
     fake = FakeOperation(ends=True, problem=problem)
     wait_briefly(fake.operation)
     assert fake.reported == [problem]
 
 
-def test_an_unfinished_operation_is_left_to_the_watcher() -> None:
+def test_wait_briefly_waits_once_and_does_not_call_the_callback_if_the_operation_is_unfinished() -> None:
     fake = FakeOperation(ends=False)
     wait_briefly(fake.operation)
     assert (fake.reported, fake.waits) == ([], 1)

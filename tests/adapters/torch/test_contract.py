@@ -1,4 +1,7 @@
-"""What every backend must do when a peer is killed. ``make test-gpu`` runs this on real devices."""
+"""The Gloo and NCCL process groups recover when one data-parallel replica is killed.
+
+``make test-gpu`` runs the cases that need GPUs.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,14 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 @pytest.mark.parametrize("moment", ["connect", "first collective", "later collective"])
 @pytest.mark.parametrize(("backend", "gpus"), [("gloo", 0), ("gloo with CUDA tensors", 1), ("nccl", 3)])
-def test_survivors_commit_correct_averages_without_waiting_for_a_timeout(job, backend, gpus, moment):
+def test_survivors_of_a_killed_replica_get_correct_allreduce_averages_without_a_timeout(
+    job, backend, gpus, moment
+):
+    """One of three replicas is killed, and the other two keep training without waiting for the timeout.
+
+    ``moment`` is the time of the kill: while connecting, in the first allreduce, or in a later one. Each
+    completed step has the exact average of the replicas that took part in it.
+    """
     if torch.cuda.device_count() < gpus:
         pytest.skip(f"CUDA part not run: {backend} needs {gpus} GPU(s)")
     *survivors, victim = [
@@ -19,7 +29,7 @@ def test_survivors_commit_correct_averages_without_waiting_for_a_timeout(job, ba
     job.wait([victim])
     assert victim.code == -9
     for averages in results:
-        # The kill may also abort the previous step on a survivor that had not committed it yet.
+        # The kill may also abort the preceding step, if a survivor had not finished it yet.
         before = averages.count([1.0, 1.0])
         assert before in ((1, 2) if moment == "later collective" else (0,))
         assert averages[before:] == [[0.5, 0.5]] * max(2, len(averages) - before)

@@ -1,8 +1,9 @@
-"""``DistributedDataParallel`` in training loops: averaging, bucket memory and gradient manipulation.
+"""ProcGuard's fault-tolerant ``DistributedDataParallel`` wrapper: gradient averaging and gradient buckets.
 
-A bucket is a buffer of gradients that are reduced together. A replica heals by loading the training state of
-a peer that is ahead of it. With a synchronous quorum (``use_async_quorum=False``), it heals before the step
-instead of during the step.
+A replica is one data-parallel copy of the model. Tests use either a fixture with two in-process replicas or a
+fake Manager (the object that runs allreduce). A step either commits (its optimizer update is applied) or is
+discarded. A replica that is behind heals: it loads the training state of an up-to-date peer. It heals during
+a step by default, and before the step with a synchronous quorum (``use_async_quorum=False``).
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ def assert_gradients(model: Any, wanted: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("bucket_cap_mb", [25, 1e-5])
-def test_gradients_are_the_average_in_one_bucket_or_in_many(world: World, bucket_cap_mb: float) -> None:
+def test_gradients_are_averaged_across_replicas_with_one_bucket_or_many(
+    world: World, bucket_cap_mb: float
+) -> None:
     models = [make_model() for _ in world.replicas]
 
     def step(rank: int, replica: Replica) -> None:
@@ -121,7 +124,7 @@ def in_two_passes(model: Any, optimizer: Any, batch: Any) -> None:
 
 
 @pytest.mark.parametrize("loop", [plain_loop, keeping_gradients, clipping, in_two_passes])
-def test_common_loops_match_single_process_training(
+def test_common_training_loops_on_two_replicas_give_the_same_weights_as_one_process(
     world: World, loop: Callable[[Any, Any, Any], None]
 ) -> None:
     wanted = train_alone(loop)
@@ -129,8 +132,8 @@ def test_common_loops_match_single_process_training(
         torch.testing.assert_close(model.state_dict(), wanted.state_dict())
 
 
-def test_a_replica_can_skip_a_batch(world: World) -> None:
-    """The skipped batch contributes zeros to the gradients that the step has already accumulated."""
+def test_a_replica_can_skip_its_last_micro_batch_by_calling_reduce_gradients(world: World) -> None:
+    """The gradients that it accumulated under ``no_sync()`` are still averaged with those of its peer."""
 
     def loop(model: Any, optimizer: Any, batch: Any) -> None:
         optimizer.zero_grad()
@@ -153,8 +156,8 @@ def test_a_replica_can_skip_a_batch(world: World) -> None:
     torch.testing.assert_close(one.state_dict(), alone.state_dict())
 
 
-def test_skipping_the_synchronizing_backward_raises_and_does_not_block_peers(world: World) -> None:
-    """One replica runs its only backward pass inside ``no_sync()``."""
+def test_optimizer_step_raises_if_the_only_backward_pass_ran_under_no_sync(world: World) -> None:
+    """The replica that did so gets a ``UsageError``, and its peer discards the step instead of hanging."""
 
     def step(rank: int, replica: Replica) -> Any:
         model = make_model()
@@ -178,7 +181,7 @@ def test_batch_norm_statistics_are_averaged_across_replicas(world: World) -> Non
     models = [torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.BatchNorm1d(4)) for _ in world.replicas]
     parallels = [DistributedDataParallel(*both) for both in zip(world.replicas, models, strict=True)]
     for model in models:
-        model[1].eval()  # a layer in eval mode must keep its statistics bit for bit
+        model[1].eval()  # a BatchNorm layer in eval mode must keep its running statistics
         model[1].running_mean.fill_(0.1)
 
     def step(rank: int, replica: Replica) -> None:
@@ -194,7 +197,9 @@ def test_batch_norm_statistics_are_averaged_across_replicas(world: World) -> Non
         assert torch.equal(model[1].running_mean, torch.full((4,), 0.1))
 
 
-def test_shared_optimizer_step_commits_and_averages_batch_norm_buffers_of_both_models(world: World) -> None:
+def test_batch_norm_statistics_are_averaged_for_two_wrapped_models_that_share_an_optimizer(
+    world: World,
+) -> None:
     models = [[torch.nn.BatchNorm1d(4) for _ in range(2)] for _ in world.replicas]
 
     def step(rank: int, replica: Replica) -> None:
@@ -219,7 +224,7 @@ def healing_first() -> Iterator[World]:
     world.close()
 
 
-def test_a_late_replica_trains_layers_that_were_unfrozen_before_it_joined() -> None:
+def test_a_replica_that_joins_late_trains_layers_that_its_peer_unfroze_before_it_joined() -> None:
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -237,8 +242,8 @@ def test_a_late_replica_trains_layers_that_were_unfrozen_before_it_joined() -> N
         assert torch.equal(one, other)
 
 
-def test_asynchronous_healing_leaves_frozen_layers_unchanged() -> None:
-    """The healing replica already has gradients for the frozen layers, which weight decay would change."""
+def test_a_replica_that_heals_during_a_step_does_not_update_layers_that_its_peer_has_frozen() -> None:
+    """The healing replica has computed gradients for those layers, so weight decay could change them."""
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
         models, step = training_the_last_layers(world, frozen=False)
         models[0][0].requires_grad_(False)
@@ -252,8 +257,8 @@ def test_asynchronous_healing_leaves_frozen_layers_unchanged() -> None:
         assert torch.equal(one, other)
 
 
-def test_a_healing_replica_updates_layers_that_peers_have_unfrozen() -> None:
-    """The healing replica is still at step 0, so its own copies of the layers are still frozen."""
+def test_a_replica_that_heals_during_a_step_unfreezes_and_updates_layers_that_its_peer_trains() -> None:
+    """The layers start out frozen only on the healing replica. Both replicas end with the same weights."""
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
         models, step = training_the_last_layers(world, frozen=False)
         world.gather(0)
@@ -267,7 +272,8 @@ def test_a_healing_replica_updates_layers_that_peers_have_unfrozen() -> None:
         assert torch.equal(one, other)
 
 
-def test_a_replica_joining_after_layers_were_refrozen_has_the_same_buckets() -> None:
+def test_a_replica_can_join_after_its_peer_unfroze_and_refroze_a_layer() -> None:
+    """Their gradient buckets still match, so the step commits and both end with the same weights."""
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -281,8 +287,8 @@ def test_a_replica_joining_after_layers_were_refrozen_has_the_same_buckets() -> 
         assert torch.equal(one, other)
 
 
-def test_a_replica_resuming_at_the_peers_step_trains_the_same_layers() -> None:
-    """The replica resumes from saved state without healing. That state specifies which layers are frozen."""
+def test_resuming_from_saved_state_restores_which_layers_are_trainable() -> None:
+    """A replica that resumes at its peer's step does not heal, so its saved state must unfreeze the layer."""
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -290,17 +296,16 @@ def test_a_replica_resuming_at_the_peers_step_trains_the_same_layers() -> None:
             model.requires_grad_(True)
         world.gather()
         assert world.run_on_all(step) == [True, True]
-        models[1][0].requires_grad_(False)  # as a restarted callback would
+        models[1][0].requires_grad_(False)  # on restart, a callback would freeze the layer again
         resume(world.replicas[1], world.replicas[1].state_dict())
         world.gather()
         assert world.run_on_all(step) == [True, True]
     assert models[1][0].weight.requires_grad
 
 
-def test_a_replica_that_cannot_heal_does_not_reduce_mismatched_layers(
+def test_both_replicas_discard_the_step_if_healing_fails_and_their_frozen_layers_differ(
     healing_first: World,
 ) -> None:
-    """The replicas have different frozen layers and healing fails, so both discard the step."""
     models, step = training_the_last_layers(healing_first)
     healing_first.gather(0)
     assert step(0, healing_first.replicas[0])
@@ -331,7 +336,10 @@ def training_the_last_layers(
 
 
 @pytest.mark.parametrize("unscales", [False, True])
-def test_grad_scaler_skips_overflows_but_commits_the_step(healing_first: World, unscales: bool) -> None:
+def test_grad_scaler_skips_the_update_on_overflow_but_the_step_counter_still_advances(
+    healing_first: World, unscales: bool
+) -> None:
+    """The final weights and loss scale match single-process training."""
     scalers = [torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2) for _ in range(3)]
     overflows = [False, True, False, False]
 
@@ -363,7 +371,7 @@ def test_grad_scaler_skips_overflows_but_commits_the_step(healing_first: World, 
     assert {scaler.get_scale() for scaler in scalers} == {4.0}, "halved once, doubled once"
 
 
-def test_grad_scaler_requires_a_synchronous_quorum(world: World) -> None:
+def test_grad_scaler_step_raises_a_usage_error_unless_use_async_quorum_is_false(world: World) -> None:
     scaler, weight = torch.amp.GradScaler("cpu"), torch.nn.Parameter(torch.ones(1))
     optimizer = Optimizer(world.replicas[0], torch.optim.SGD([weight]))
     scaler.scale(weight.sum()).backward()
@@ -372,8 +380,10 @@ def test_grad_scaler_requires_a_synchronous_quorum(world: World) -> None:
 
 
 @pytest.mark.parametrize("inside", [True, False])
-def test_gradients_of_compiled_modules_are_averaged(world: World, inside: bool) -> None:
-    """The eager backend is enough, because this tests how Dynamo handles the hooks."""
+def test_gradients_are_averaged_with_torch_compile_inside_or_outside_the_ddp_wrapper(
+    world: World, inside: bool
+) -> None:
+    """The eager backend is sufficient, because only Dynamo's handling of the gradient hooks matters."""
     models = [make_model() for _ in world.replicas]
 
     def compiled(rank: int, replica: Replica) -> Any:
@@ -398,8 +408,10 @@ def test_gradients_of_compiled_modules_are_averaged(world: World, inside: bool) 
             assert_gradients(model, expected_gradients())
 
 
-def test_a_replica_with_a_different_model_fails_and_peers_lose_one_step(world: World) -> None:
-    """If the models were not compared, Gloo would abort the process that receives the larger gradient."""
+def test_a_replica_with_different_parameter_shapes_raises_and_its_peer_discards_only_one_step(
+    world: World,
+) -> None:
+    """The mismatch must raise ``UsageError`` first, because Gloo aborts the process if sizes differ."""
     models = [torch.nn.Linear(4, 4 + rank) for rank in (0, 1)]
     parallels = [DistributedDataParallel(*both) for both in zip(world.replicas, models, strict=True)]
 
@@ -484,7 +496,7 @@ def test_bucket_reduction_overlaps_the_backward_pass() -> None:
     assert 0 < seen[0] < len(manager.reduced) == 6
 
 
-def test_gradients_are_views_of_a_reused_bucket() -> None:
+def test_gradients_are_views_into_one_bucket_buffer_that_is_reused_across_steps() -> None:
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     for _ in range(3):
@@ -493,27 +505,31 @@ def test_gradients_are_views_of_a_reused_bucket() -> None:
     assert {flat.data_ptr() for flat in manager.reduced} == {memory_of(p) for p in model.parameters()}
 
 
-def test_an_abandoned_reduction_keeps_its_buffer_and_gradients_get_a_new_one() -> None:
+def test_gradients_move_to_a_new_buffer_when_an_allreduce_is_abandoned() -> None:
+    """An allreduce that was abandoned while still running may write to its old buffer later.
+
+    Such a write must not corrupt the gradients.
+    """
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
     manager.lost[0]()
-    manager.reduced[0].fill_(float("nan"))  # simulates a late write by the backend
+    manager.reduced[0].fill_(float("nan"))  # simulates a late write by the abandoned allreduce
     assert all(parameter.grad.abs().sum() == 0 for parameter in model.parameters())
     parallel(images(0)).sum().backward()
-    manager.lost[0]()  # a late callback for the first reduction must not affect the new buffer
+    manager.lost[0]()  # a repeated report that the first allreduce was abandoned must have no effect
     assert all(memory_of(parameter) == manager.reduced[1].data_ptr() for parameter in model.parameters())
     assert model[2].bias.grad.tolist() == [2.0] * 4
 
 
-def test_an_unused_parameter_is_reduced_as_zeros_in_bucket_order() -> None:
+def test_an_unused_parameter_is_reduced_as_zeros_and_does_not_change_the_order_of_buckets() -> None:
     manager, model = (
         RecordingManager(),
         torch.nn.ModuleList([torch.nn.Linear(2, 2, bias=False) for _ in range(3)]),
     )
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
     parallel.forward = lambda x: model[0](model[1](x))
-    for _ in range(2):  # in the second iteration, the bucket contains stale values
+    for _ in range(2):  # the second iteration checks that stale values in the bucket are zeroed
         model.zero_grad()
         manager.reduced.clear()
         parallel(torch.ones(1, 2)).sum().backward()
@@ -523,7 +539,7 @@ def test_an_unused_parameter_is_reduced_as_zeros_in_bucket_order() -> None:
         manager.reduced[0].fill_(5.0)
 
 
-def test_layers_frozen_during_training_stay_unchanged() -> None:
+def test_weight_decay_does_not_change_a_layer_that_is_frozen_during_training() -> None:
     model = make_model()
     parallel = DistributedDataParallel(RecordingManager(), model)
     adamw = torch.optim.AdamW(model.parameters(), weight_decay=0.5)
@@ -540,7 +556,11 @@ def test_layers_frozen_during_training_stay_unchanged() -> None:
     assert stayed == [True, True, False, False, False, False]
 
 
-def test_quorum_errors_are_reported_instead_of_raised_in_backward() -> None:
+def test_backward_reports_a_quorum_timeout_to_the_manager_but_raises_a_usage_error() -> None:
+    """A timeout while waiting for other replicas is passed to ``report_error``, and ``backward`` returns.
+
+    A ``UsageError`` from the Manager propagates out of ``backward`` instead.
+    """
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     manager.error = QuorumTimeout("no quorum formed")
@@ -550,11 +570,12 @@ def test_quorum_errors_are_reported_instead_of_raised_in_backward() -> None:
     with pytest.raises(UsageError, match="needs a quorum"):
         parallel(images(0)).sum().backward()
     manager.error = None
-    parallel(images(0)).sum().backward()  # the state of the failed pass is discarded
+    parallel(images(0)).sum().backward()  # the next backward pass works normally
     assert len(manager.reduced) == 1
 
 
-def test_buckets_of_an_interrupted_backward_are_not_reused() -> None:
+def test_retrying_a_backward_pass_that_raised_reports_an_error_and_uses_new_bucket_buffers() -> None:
+    """The allreduces that the interrupted pass started may still be using the old buffers."""
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
 
@@ -593,7 +614,9 @@ def test_no_sync_accumulates_gradients_locally() -> None:
         lambda model: [setattr(p, "grad", p.grad.clone()) for p in model.parameters()],
     ],
 )
-def test_reallocated_gradients_become_views_of_the_bucket_again(change: Callable[[Any], Any]) -> None:
+def test_gradients_become_bucket_views_again_after_a_dtype_cast_or_grad_reassignment(
+    change: Callable[[Any], Any],
+) -> None:
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
@@ -604,7 +627,7 @@ def test_reallocated_gradients_become_views_of_the_bucket_again(change: Callable
     assert model[2].bias.grad.tolist() == [2.0] * 4
 
 
-def test_gradients_that_the_loop_keeps_are_not_overwritten() -> None:
+def test_grad_tensors_that_the_user_still_references_are_not_overwritten_by_the_next_backward() -> None:
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
@@ -634,7 +657,7 @@ def test_activation_checkpointing_gives_correct_gradients() -> None:
     assert manager.errors == []
 
 
-def test_each_dtype_has_buckets_of_its_own_and_strides_are_kept() -> None:
+def test_each_dtype_gets_its_own_bucket_and_channels_last_gradients_keep_their_strides() -> None:
     manager = RecordingManager()
     convolution = torch.nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)
     model = torch.nn.ModuleList([convolution, torch.nn.Linear(2, 2).double()])
@@ -645,7 +668,7 @@ def test_each_dtype_has_buckets_of_its_own_and_strides_are_kept() -> None:
     assert convolution.weight.grad.stride() == convolution.weight.stride()
 
 
-def test_unfreezing_layers_requires_a_synchronous_quorum() -> None:
+def test_unfreezing_a_layer_after_wrapping_raises_a_usage_error_unless_use_async_quorum_is_false() -> None:
     model = make_model()
     model[0].requires_grad_(False)
     parallel = DistributedDataParallel(RecordingManager(), model)
@@ -654,7 +677,8 @@ def test_unfreezing_layers_requires_a_synchronous_quorum() -> None:
         parallel(images(0)).sum().backward()
 
 
-def test_layers_that_are_frozen_in_one_wrapper_may_be_trained_in_another() -> None:
+def test_layers_that_are_frozen_in_one_ddp_wrapper_can_be_trained_through_a_second_wrapper() -> None:
+    """The layers' gradients are reduced only by the second wrapper."""
     encoder, manager = make_model(), RecordingManager()
     encoder.requires_grad_(False)
     whole = DistributedDataParallel(manager, torch.nn.Sequential(encoder, torch.nn.Linear(4, 4)))
@@ -665,7 +689,7 @@ def test_layers_that_are_frozen_in_one_wrapper_may_be_trained_in_another() -> No
         assert sum(len(bucket.parameters) for bucket in parallel._buckets) == parameters
 
 
-def test_frozen_layers_removed_from_the_model_are_freed() -> None:
+def test_the_ddp_wrapper_does_not_keep_a_frozen_layer_alive_after_it_is_removed_from_the_model() -> None:
     model = make_model()
     model[0].requires_grad_(False)
     parallel, removed = DistributedDataParallel(RecordingManager(), model), weakref.ref(model[0].weight)
@@ -683,7 +707,7 @@ def test_sparse_gradients_are_rejected() -> None:
         sparse(torch.tensor([1])).sum().backward()
 
 
-def test_a_layer_used_inside_and_after_a_reentrant_checkpoint_gets_both_gradients() -> None:
+def test_a_layer_used_inside_and_after_a_reentrant_activation_checkpoint_gets_both_gradients() -> None:
     layer, x = torch.nn.Linear(2, 2), torch.ones(1, 2, requires_grad=True)
     parallel = DistributedDataParallel(RecordingManager(), layer)
     parallel.forward = lambda x: layer(torch.utils.checkpoint.checkpoint(layer, x, use_reentrant=True))
@@ -694,10 +718,11 @@ def test_a_layer_used_inside_and_after_a_reentrant_checkpoint_gets_both_gradient
     torch.testing.assert_close(layer.weight.grad, wanted.weight.grad)
 
 
-def test_a_layer_shared_by_reentrant_checkpoints_discards_one_step_and_no_batch_counts_as_bad(world):
-    """Two reentrant activation checkpoints use one layer, so the first step is discarded.
+def test_a_layer_shared_by_two_reentrant_activation_checkpoints_discards_only_the_first_step(world):
+    """The layer gets two gradients in one backward pass, so the first step is discarded.
 
-    The replica records no error for that step, and the second step commits.
+    The replica records no error for that step. The second step commits, because the wrapper switches to
+    averaging gradients after the backward pass.
     """
     layer, replica = torch.nn.Linear(2, 2), world.replicas[0]
     wrapper, outcomes = DistributedDataParallel(replica, layer), []
@@ -712,22 +737,22 @@ def test_a_layer_shared_by_reentrant_checkpoints_discards_one_step_and_no_batch_
     assert outcomes == [(False, ""), (True, "")]
 
 
-def test_the_wrapper_is_freed_without_garbage_collection() -> None:
+def test_deleting_the_ddp_wrapper_frees_it_immediately_without_the_cyclic_garbage_collector() -> None:
     model = make_model()
     parallel = DistributedDataParallel(RecordingManager(), model)
     parallel(images(0)).sum().backward()
     reference, alike = weakref.ref(parallel), parallel._manager.alike
-    gc.disable()  # the collector may run late, because it counts objects and not bytes
+    gc.disable()  # only reference counting may free the wrapper, because a collection can come too late
     try:
         del parallel
         assert reference() is None
         assert alike == [], "the description is withdrawn, so that another model can be wrapped"
     finally:
         gc.enable()
-    model(images(0)).sum().backward()  # the wrapper's hooks are now no-ops
+    model(images(0)).sum().backward()  # the model still works without the wrapper
 
 
-def test_a_manager_is_freed_with_its_wrapper_while_the_model_is_kept() -> None:
+def test_the_model_does_not_keep_the_manager_alive_after_the_ddp_wrapper_is_deleted() -> None:
     manager, model = RecordingManager(), make_model()
     parallel, reference = DistributedDataParallel(manager, model), weakref.ref(manager)
     parallel(images(0)).sum().backward()
@@ -736,7 +761,7 @@ def test_a_manager_is_freed_with_its_wrapper_while_the_model_is_kept() -> None:
     assert reference() is None
 
 
-def test_invalid_modules_and_options_are_rejected() -> None:
+def test_wrapping_rejects_a_parameterless_module_a_zero_bucket_size_and_an_already_wrapped_module() -> None:
     with pytest.raises(UsageError, match="ReLU has no parameter"):
         DistributedDataParallel(RecordingManager(), torch.nn.ReLU())
     with pytest.raises(UsageError, match="bucket_cap_mb is 0"):

@@ -1,4 +1,9 @@
-"""``ElasticLoader`` and ``ElasticSampler`` in a training loop: the batches and the usage errors."""
+"""``ElasticLoader`` and ``ElasticSampler``, which divide a dataset among a changing number of replicas.
+
+A replica is one data-parallel copy of the model. A training step either commits (its optimizer update is
+applied), or is discarded and retried with the same samples. Taking a batch from the loader begins a step,
+unless one is already in progress.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +84,10 @@ def numbers(count: int, batch_size: int, **how: Any) -> Any:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_each_step_gets_the_correct_batch_regardless_of_prefetching(workers: int) -> None:
+def test_each_step_gets_the_right_batches_despite_replica_count_changes_and_discarded_steps(
+    workers: int,
+) -> None:
+    """The batches are the same with and without ``DataLoader`` workers that prefetch them."""
     random, manager = Random(3), FakeManager()
     loader = ElasticLoader(manager, numbers(1_000, 2, num_workers=workers), batches_per_step=2)
     for _ in range(150):
@@ -110,7 +118,9 @@ class BadDisk:
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_batch_that_failed_to_load_is_retried(tmp_path: Path, workers: int) -> None:
+def test_a_batch_that_failed_to_load_is_loaded_again_when_the_step_is_retried(
+    tmp_path: Path, workers: int
+) -> None:
     manager = FakeManager()
     loader = ElasticLoader(manager, DataLoader(BadDisk(tmp_path / "failed"), 2, num_workers=workers))
     seen = []
@@ -142,7 +152,8 @@ def test_a_loop_over_epochs_sees_each_sample_once_per_epoch() -> None:
     assert seen == dict.fromkeys(range(10), 2)
 
 
-def test_zero_grad_at_the_end_of_the_loop_body_begins_the_next_step() -> None:
+def test_zero_grad_at_the_end_of_the_loop_body_does_not_cause_an_extra_step_per_batch() -> None:
+    """``optimizer.zero_grad()`` begins a step, so fetching the next batch must not begin another one."""
     manager = FakeManager()
     weight = torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0))
@@ -155,8 +166,12 @@ def test_zero_grad_at_the_end_of_the_loop_body_begins_the_next_step() -> None:
     assert manager.begun == 3
 
 
-def test_a_healing_replica_gets_a_placeholder_and_a_failed_heal_discards_the_step() -> None:
-    """A replica that is still loading a peer's state (healing) gets a placeholder batch."""
+def test_a_catching_up_replica_gets_a_placeholder_batch_and_a_failed_catch_up_reports_an_error() -> None:
+    """A replica that is still loading a peer's state gets a dummy batch, whose gradients are not used.
+
+    If the replica is due to train on real samples but has failed to load that state, the loader reports an
+    error, which discards the step.
+    """
     manager = FakeManager(rank=None, participants=2)
     loader = ElasticLoader(manager, numbers(10, 5))
     assert loader.take().tolist() == [0, 1, 2, 3, 4] and not manager.errors
@@ -166,7 +181,7 @@ def test_a_healing_replica_gets_a_placeholder_and_a_failed_heal_discards_the_ste
     assert "could not heal" in str(manager.errors[0])
 
 
-def test_the_sampler_rejects_a_prefetching_data_loader() -> None:
+def test_elastic_sampler_raises_a_usage_error_in_a_plain_data_loader_with_workers() -> None:
     manager = FakeManager()
     sampler = ElasticSampler(manager, range(10), 2, shuffle=False)
     assert next(iter(DataLoader(range(10), batch_sampler=sampler))).tolist() == [0, 1]
@@ -174,7 +189,11 @@ def test_the_sampler_rejects_a_prefetching_data_loader() -> None:
         iter(DataLoader(range(10), batch_sampler=sampler, num_workers=1))
 
 
-def test_loops_that_would_lose_samples_are_rejected() -> None:
+def test_the_loader_raises_a_usage_error_for_training_loops_that_would_skip_samples() -> None:
+    """One loop commits after one of its two batches. Another calls ``start_quorum()`` to restart a step.
+
+    In both, the error is raised when the next batch is taken.
+    """
     manager = FakeManager()
     loader = ElasticLoader(manager, numbers(10, 1), batches_per_step=2)
     loader.take()
@@ -191,6 +210,8 @@ def test_loops_that_would_lose_samples_are_rejected() -> None:
 
 
 class Unrepeatable:
+    """A sampler that returns a different order on each pass and has no ``set_epoch``."""
+
     def __init__(self):
         self.random = Random(0)
 
@@ -219,13 +240,17 @@ class Endless(IterableDataset):  # type: ignore[misc]
         (lambda: numbers(0, 2), "dataset_size is 0"),
     ],
 )
-def test_unsupported_loaders_are_rejected(loader: Callable[[], Any], pattern: str) -> None:
+def test_elastic_loader_rejects_unsupported_data_loaders_datasets_and_samplers(
+    loader: Callable[[], Any], pattern: str
+) -> None:
     with pytest.raises(UsageError, match=pattern):
         ElasticLoader(FakeManager(), loader())
 
 
-def test_two_real_replicas_share_an_epoch(world: World) -> None:
-    """The second step is discarded and retried."""
+def test_two_replicas_split_an_epoch_evenly_and_train_on_each_sample_once_despite_a_failed_step(
+    world: World,
+) -> None:
+    """The replicas run in threads and communicate over Gloo. The second step is discarded and retried."""
 
     def train(rank: int, replica: Replica) -> list[int]:
         model = torch.nn.Linear(1, 1)
