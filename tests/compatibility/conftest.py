@@ -53,7 +53,7 @@ def source(tmp_path_factory):
 
 @pytest.fixture
 def start(source, tmp_path):
-    """Start Python with a release name or a source directory."""
+    """Return a function that starts a Python process with the code of a release or a source directory."""
     processes = []
 
     def start(release, *arguments, **environment):
@@ -70,7 +70,7 @@ def start(source, tmp_path):
 
 @pytest.fixture
 def lighthouse(start, monkeypatch):
-    """Start a lighthouse and point ``PROCGUARD_LIGHTHOUSE`` at it."""
+    """Return a function that starts a lighthouse and points ``PROCGUARD_LIGHTHOUSE`` at it."""
 
     def lighthouse(release, *flags, port=0):
         common = f"--port={port}", "--state-dir=lighthouse", "--heartbeat-timeout-ms=5000"

@@ -1,6 +1,6 @@
 """Trains a one-weight model with Lightning and Transformers up to a given step, resuming from any checkpoint.
 
-Runs with any release since 25e89d7. Writes the samples of each step and the final weight to a JSON file.
+Runs with any release since 25e89d7. Writes the samples used in each step and the final weight to a JSON file.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ REPOSITORY = HERE.parent.parent
 RECORDS = HERE / "releases"
 RELEASES = sorted(path.name for path in RECORDS.iterdir())
 LEGACY = "b3093b4"
-"""The only release without wire compatibility."""
+"""The only release whose wire protocol is incompatible with the current code."""
 OLDER, PREVIOUS = "25e89d7", "cbe6172f"
 
 

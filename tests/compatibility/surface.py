@@ -29,7 +29,7 @@ DOCUMENTED = """
 """
 """Modules without ``__all__`` that the docs or examples of a release import."""
 INTERNAL = {"Size", "book_of", "with_book", "with_workers", "optional_fields"}
-"""Undocumented implementation details in those modules."""
+"""Names in the ``DOCUMENTED`` modules that are implementation details, not public API."""
 COMMANDS = {"procguard": "main", "procguard-lighthouse": "lighthouse.cli", "procguard-worker": "launcher.cli"}
 
 

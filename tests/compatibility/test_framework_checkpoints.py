@@ -9,11 +9,12 @@ import pytest
 from tests.compatibility.release import HERE, OLDER, PREVIOUS
 
 
-@pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+@pytest.mark.filterwarnings("ignore")  # Lightning and Transformers emit unrelated warnings.
 @pytest.mark.parametrize("release", [pytest.param(OLDER, marks=pytest.mark.chaos), PREVIOUS])
 def test_checkpoints_of_an_earlier_release_resume_mid_epoch(
     release, start, lighthouse, tmp_path, monkeypatch
 ):
+    """The current code resumes at step 3 of 7, uses each sample once, and reaches the expected weight."""
     for name in ("lightning", "transformers"):
         pytest.importorskip(name)
     from tests.compatibility import framework_trainer

@@ -1,6 +1,8 @@
 """Processes that run the current code communicate with real processes that run earlier releases.
 
-"Legacy" means release b3093b4, the only release whose wire protocol is incompatible with the current code.
+Trainers connect to the lighthouse, the server that decides which replicas take part in each step. Workers
+send heartbeats to the guard, the process supervisor. "Legacy" means the one old release whose wire protocol
+is incompatible with the current code.
 """
 
 from __future__ import annotations
@@ -49,14 +51,16 @@ def commits(trainer):
 
 
 @pytest.mark.parametrize(("before", "after"), PAIRS)
-def test_replacing_the_lighthouse_loses_no_step(before, after, start, lighthouse, tmp_path):
+def test_upgrading_or_downgrading_the_lighthouse_during_training_loses_no_step(
+    before, after, start, lighthouse, tmp_path
+):
     port = free_ports()
     first = lighthouse(before, port=port)
     trainers = [start(before, TRAINER, 2, REPLICA_GROUP_ID=name) for name in "13"]
     trainers[0].expect("committed 5 ")
     first.terminate()
     first.finish()
-    # Without a quorum lease, every step needs a reply from the new lighthouse.
+    # Disable quorum caching, so that every step needs a reply from the new lighthouse.
     lighthouse(after, "--standing-lease-ms=0", port=port)
 
     def both_rejoined():
@@ -80,7 +84,9 @@ def start_guard_and_worker(start, guard_release, worker_release):
 
 
 @pytest.mark.parametrize(("guard_release", "worker_release"), PAIRS)
-def test_guard_and_worker_exchange_heartbeats_and_commands(guard_release, worker_release, start):
+def test_guard_and_worker_of_different_releases_exchange_heartbeats_and_commands(
+    guard_release, worker_release, start
+):
     guard, worker = start_guard_and_worker(start, guard_release, worker_release)
     guard.expect("ok=True, result=42")
     guard.expect("(?s)(heartbeat from w.*){2}")
@@ -106,7 +112,7 @@ def test_guard_logs_a_version_mismatch_once_and_accepts_a_legacy_workers_heartbe
     assert guard.output.count("version mismatch: worker 'w'") == 1
 
 
-def test_legacy_guard_is_reported_by_the_worker(start):
+def test_worker_reports_a_legacy_guard_with_an_upgrade_hint(start):
     _, worker = start_guard_and_worker(start, LEGACY, "current")
     worker.expect("version mismatch: the guard.*Upgrade")
 
@@ -136,10 +142,14 @@ def next_release(tmp_path_factory):
     ("server", "survivor", "cause"),
     [("next", "next", "NEW"), ("next", PREVIOUS, "PROCESS_EXIT"), (PREVIOUS, "next", "FALLBACK")],
 )
-def test_new_failure_cause_reaches_only_peers_that_support_it(
+def test_new_failure_cause_is_replaced_with_a_known_one_for_older_releases(
     server, survivor, cause, next_release, start, lighthouse
 ):
-    """A failure cause added in a later release is replaced with a known cause for older peers."""
+    """A trainer from a simulated future release is killed, which reports a newly added failure cause.
+
+    The surviving trainer receives the new cause only if both it and the lighthouse run the future release.
+    Otherwise it receives a fallback cause that the older release knows.
+    """
     releases = {"next": next_release, PREVIOUS: PREVIOUS}
     lighthouse(releases[server], "--disconnect-grace-ms=4000")
     observer = start(releases[survivor], TRAINER, 2, REPLICA_GROUP_ID="1")

@@ -1,4 +1,8 @@
-"""The Python API, CLI flags, and HTTP routes of every release still exist."""
+"""The Python API, CLI flags, HTTP routes, and import paths of earlier releases are still supported.
+
+The current API is compared with a snapshot recorded for each release. A snapshot has one section for the CLI,
+one for the HTTP routes, and one per Python module. An import hook redirects old module paths to the new ones.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ SUPERSEDED = {
 """Patterns for the parts of each release's API that were later changed on purpose."""
 
 
-@pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
+@pytest.mark.filterwarnings("ignore")  # Importing the training frameworks emits warnings.
 @pytest.mark.parametrize(
     ("release", "section"), [(release, section) for release in RELEASES for section in SNAPSHOTS[release]]
 )
@@ -67,7 +71,7 @@ def test_public_api_of_each_release_is_still_supported(release, section):
         (lambda a, b=1, *, c: None, ["f requires 1"]),
     ],
 )
-def test_api_comparison_reports_only_breaking_changes(changed, broken):
+def test_api_comparison_reports_breaking_signature_changes_but_not_compatible_ones(changed, broken):
     released = surface.object_facts("f", lambda a, b=1: None)
     assert surface.broken_facts(released, surface.object_facts("f", changed)) == broken
 
@@ -104,6 +108,6 @@ def test_old_module_paths_can_be_imported_in_a_new_interpreter():
     )
 
 
-def test_unknown_module_is_not_found():
+def test_importing_a_nonexistent_module_raises_module_not_found_error():
     with pytest.raises(ModuleNotFoundError, match=r"procguard\.core\.missing"):
         import_module("procguard.core.missing")

@@ -1,4 +1,4 @@
-"""The examples of every release run unchanged with the current code."""
+"""The example scripts of every earlier release run unchanged with the current code."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ SLOW = [(LEGACY, *DDP), *((release, *example) for release in (OLDER, PREVIOUS) f
 SLOW.append((PREVIOUS, "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss"))
 
 
-@pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
+@pytest.mark.filterwarnings("ignore")  # Importing the training frameworks emits warnings.
 @pytest.mark.parametrize(
     ("release", "command", "package", "result"),
     [(LEGACY, *DIGITS), *(pytest.param(*case, marks=pytest.mark.chaos) for case in SLOW)],
 )
-def test_a_released_training_example_runs_to_completion(
+def test_training_example_from_an_earlier_release_runs_to_completion(
     release, command, package, result, source, start, lighthouse
 ):
     pytest.importorskip(package)
@@ -40,7 +40,7 @@ def test_a_released_training_example_runs_to_completion(
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_released_worker_example_runs_and_exits_on_sigterm(release, source, start):
+def test_worker_example_from_an_earlier_release_runs_and_exits_cleanly_on_sigterm(release, source, start):
     worker = start("current", source(release) / "examples" / "guarded_worker.py", PROCGUARD_TASKS='["a"]')
     worker.expect("working on a")
     worker.terminate()

@@ -1,6 +1,7 @@
-"""A trainer for any release: ``trainer.py REPLICAS``. Each step adds the mean of the replica IDs to a total.
+"""A training script that runs with any release. Usage: ``trainer.py NUM_REPLICAS``.
 
-It resumes from ``checkpoint.json`` if that exists, and stops when a file named ``stop`` appears.
+Each step adds the mean of the replica IDs to a total. The script resumes from ``checkpoint.json`` if that
+exists, and stops when a file named ``stop`` appears.
 """
 
 from __future__ import annotations

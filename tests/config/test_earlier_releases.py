@@ -1,4 +1,8 @@
-"""Configuration files written for earlier releases keep their meaning."""
+"""Configuration files written for earlier releases keep their meaning.
+
+The files configure the guard (the supervisor of worker processes) or the lighthouse (the coordination
+server).
+"""
 
 from __future__ import annotations
 
@@ -19,20 +23,23 @@ def load_worker(directory, **settings):
 
 
 @pytest.mark.parametrize("command", ["echo data/*.tar", "echo $HOME", "echo $(id)", "find . -exec ls {} ;"])
-def test_shell_syntax_is_passed_literally_with_a_warning(tmp_path, command):
+def test_shell_syntax_in_a_worker_command_is_passed_literally_with_a_warning(tmp_path, command):
     worker, warnings = load_worker(tmp_path, command=command)
     assert (list(worker.command), warnings) == (shlex.split(command), ["workers[0].command"])
 
 
 @pytest.mark.parametrize(("label", "warns"), [("training", False), ("notify", False), ("Notfy", True)])
-def test_worker_type_is_a_free_form_label(tmp_path, label, warns):
+def test_worker_type_accepts_any_label_but_warns_about_a_likely_typo(tmp_path, label, warns):
     worker, warnings = load_worker(tmp_path, worker_type=label)
     assert (worker.worker_type, bool(warnings)) == (label, warns)
 
 
 @pytest.mark.parametrize("key", ["keys", "state_dir"])
 @pytest.mark.parametrize(("existing", "expected"), [([], "etc/d"), (["d"], "d"), (["d", "etc/d"], "etc/d")])
-def test_lighthouse_paths_fall_back_to_the_current_directory(tmp_path, monkeypatch, key, existing, expected):
+def test_relative_lighthouse_path_uses_the_working_directory_if_it_exists_only_there(
+    tmp_path, monkeypatch, key, existing, expected
+):
+    """In all other cases, a relative path is resolved against the directory of the config file."""
     monkeypatch.chdir(tmp_path)
     for name in ("etc", *existing):
         (tmp_path / name).mkdir()
@@ -44,8 +51,13 @@ def test_lighthouse_paths_fall_back_to_the_current_directory(tmp_path, monkeypat
 @pytest.mark.parametrize(
     "recorded_hash", ["cb41b4a4f36d1bd8", "0ec4da257cf31af4"], ids=["b3093b4", "25e89d7"]
 )
-def test_adopted_worker_is_outdated_only_if_its_settings_changed(tmp_path, recorded_hash):
-    """A guard adopts a running worker whose configuration hash was recorded by an earlier release."""
+def test_config_hash_from_an_earlier_release_matches_until_the_worker_settings_change(
+    tmp_path, recorded_hash
+):
+    """A restarted guard reattaches to a running worker whose config hash an earlier release recorded.
+
+    The worker is reported as having an outdated configuration only after one of its settings changes.
+    """
     settings = {"command": "sleep 200"}
     earlier = ProcessManager(tmp_path)
     earlier.register_worker_config("w", settings)

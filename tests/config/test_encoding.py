@@ -1,4 +1,4 @@
-"""Configuration and environment files in the encodings and line endings that editors produce."""
+"""Loading YAML configuration files and ``.env`` files with various text encodings and line endings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ NEWLINES = pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 
 @NEWLINES
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
-def test_unicode_files_load_with_the_same_values(tmp_path, encoding, newline):
+def test_non_ascii_and_multiline_values_load_intact_in_every_utf_encoding_and_line_ending(
+    tmp_path, encoding, newline
+):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text, encoding, newline=newline)
     [worker] = ConfigLoader(tmp_path / "guard.yaml").load().workers

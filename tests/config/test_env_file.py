@@ -1,4 +1,7 @@
-"""Environment files: syntax, error messages and precedence."""
+"""Parsing, error messages, and precedence of the ``.env`` files that set a worker's environment variables.
+
+A worker's configuration lists these files under ``env_file`` and can also set variables inline under ``env``.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ from procguard.errors import UsageError
         ("A=${HOME}/$x", {"A": "${HOME}/$x"}),
     ],
 )
-def test_valid_syntax_is_parsed(text: str, variables: dict[str, str]) -> None:
+def test_valid_env_file_syntax_is_parsed_into_the_expected_variables(
+    text: str, variables: dict[str, str]
+) -> None:
     assert parse_env_text(text) == (variables, [])
 
 
@@ -50,7 +55,9 @@ def test_valid_syntax_is_parsed(text: str, variables: dict[str, str]) -> None:
         ("A='1'secret", 1, "unexpected text"),
     ],
 )
-def test_error_names_the_line_without_revealing_its_content(text: str, line: int, wrong: str) -> None:
+def test_syntax_error_gives_the_line_number_without_revealing_the_line_content(
+    text: str, line: int, wrong: str
+) -> None:
     variables, [message] = parse_env_text(text + "\nLAST=1")
     assert message.startswith(f"has an error on line {line}: {wrong}")
     assert "secret" not in message
@@ -58,7 +65,7 @@ def test_error_names_the_line_without_revealing_its_content(text: str, line: int
 
 
 @given(st.dictionaries(st.from_regex(r"[A-Za-z_][A-Za-z0-9_]{0,5}", fullmatch=True), st.text()))
-def test_any_value_round_trips_in_double_quotes(variables: dict[str, str]) -> None:
+def test_any_escaped_value_in_double_quotes_is_parsed_back_unchanged(variables: dict[str, str]) -> None:
     variables = {name: value.replace("\0", "").replace("\r", "") for name, value in variables.items()}
     escaped = {
         n: v.replace("\\", "\\\\").replace('"', '\\"').replace("$", "\\$") for n, v in variables.items()
@@ -70,7 +77,7 @@ def test_any_value_round_trips_in_double_quotes(variables: dict[str, str]) -> No
 
 
 @given(st.text(alphabet="A=#'\"\\ \n$x\t"))
-def test_parser_reaches_the_end_of_any_input(text: str) -> None:
+def test_parser_does_not_lose_the_last_line_after_arbitrary_malformed_input(text: str) -> None:
     variables, _ = parse_env_text(f"{text}\n'\n\"\nLAST=1")
     assert variables.get("LAST") == "1" or "LAST=1" in "".join(variables.values())
 
@@ -88,7 +95,7 @@ def test_bom_and_crlf_are_accepted_and_binary_or_oversized_files_are_rejected(tm
     assert "larger than" in read_env_file(path)[1][0]
 
 
-def test_env_overrides_env_files_and_later_files_override_earlier_ones(tmp_path: Path) -> None:
+def test_inline_env_overrides_env_files_and_later_files_override_earlier_ones(tmp_path: Path) -> None:
     (tmp_path / "sub").mkdir()
     (tmp_path / "one.env").write_text("A=one\nB=one\nC=one")
     (tmp_path / "sub" / "two.env").write_text("B=two\nC=two")
@@ -104,7 +111,11 @@ def test_env_overrides_env_files_and_later_files_override_earlier_ones(tmp_path:
     assert b.env == {"A": "one", "B": "one", "C": "one"}
 
 
-def test_all_errors_name_the_config_line_and_the_env_file_line(tmp_path: Path) -> None:
+def test_every_env_file_error_is_reported_with_its_config_line_number(tmp_path: Path) -> None:
+    """Syntax errors also give the line number in the ``.env`` file.
+
+    With checks against the local machine disabled, only an ``env_file`` value of the wrong type is reported.
+    """
     (tmp_path / "x.env").write_text("A=1\nhello\n\nB='")
     config = tmp_path / "g.yaml"
     config.write_text(
@@ -133,7 +144,7 @@ def test_all_errors_name_the_config_line_and_the_env_file_line(tmp_path: Path) -
     assert [problem.key for problem in problems] == ["workers[3].env_file"]
 
 
-def test_check_config_prints_variable_names_but_no_values(tmp_path: Path) -> None:
+def test_check_config_command_prints_environment_variable_names_but_not_their_values(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("TOKEN=secret")
     config = tmp_path / "g.yaml"
     config.write_text("workers: [{worker_id: a, command: 'true', env_file: .env}]")

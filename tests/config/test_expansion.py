@@ -27,7 +27,9 @@ ENVIRON = {"HOME": "/home/ada", "RUN": "run", "EMPTY": "", "NESTED": "${RUN}"}
         ("${NESTED}", "${RUN}"),
     ],
 )
-def test_variables_are_expanded(text: str, expected: str) -> None:
+def test_braced_variables_are_expanded_once_with_support_for_defaults_and_escaping(
+    text: str, expected: str
+) -> None:
     assert expand_variables(text, ENVIRON) == expected
 
 
@@ -53,12 +55,14 @@ def test_unset_or_malformed_variable_is_rejected(text: str, message: str) -> Non
         (".", "/etc/pg"),
     ],
 )
-def test_paths_are_expanded_and_made_absolute(text: str, expected: str) -> None:
+def test_paths_expand_variables_and_tilde_and_resolve_against_the_base_directory(
+    text: str, expected: str
+) -> None:
     assert expand_path(text, Path("/etc/pg"), ENVIRON) == expected
 
 
 @given(st.text(alphabet="${}:-~/RUN \0x", max_size=20))
-def test_any_input_expands_or_raises_a_clear_error(text: str) -> None:
+def test_arbitrary_input_expands_to_a_string_or_raises_a_descriptive_value_error(text: str) -> None:
     for expand in (
         lambda: expand_variables(text, ENVIRON),
         lambda: expand_path(text, Path("/etc/pg"), ENVIRON),

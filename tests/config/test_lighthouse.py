@@ -1,7 +1,8 @@
-"""Loading and validating the lighthouse configuration from a file, the environment and flags.
+"""Loading and validating the lighthouse configuration from a YAML file, the environment, and CLI flags.
 
-The source of a value is the file, environment variable or flag that sets it. The shipped file is
-``configs/lighthouse.yaml``.
+The lighthouse is the server that coordinates the replicas, and ``bind`` is the address that it listens on.
+The source of a value is the file, environment variable, or flag that sets it. The shipped file is the sample
+configuration ``configs/lighthouse.yaml``.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ def problem_of(
     overrides: dict[str, object] | None = None,
     environ: dict[str, str] | None = None,
 ) -> str:
+    """Load a configuration that must be invalid, and return the error message."""
     with pytest.raises(ConfigError) as caught:
         load_lighthouse_config(path, overrides, environ or {})
     return str(caught.value)
@@ -46,7 +48,7 @@ def problem_of(
 # --- valid configurations ---
 
 
-def test_the_shipped_file_holds_the_defaults_of_every_key() -> None:
+def test_shipped_file_sets_every_key_to_its_default_value() -> None:
     content = read_yaml(SHIPPED, hint="").content
     assert sorted(content) == sorted(LighthouseConfig.model_fields)
     assert load_lighthouse_config(SHIPPED, {}, {}) == LighthouseConfig() == load_lighthouse_config(environ={})
@@ -73,7 +75,7 @@ def test_flags_override_the_environment_which_overrides_the_file(write_yaml: Wri
     assert config.bind == "127.0.0.1"
 
 
-def test_every_key_has_an_environment_variable() -> None:
+def test_every_config_key_can_be_set_with_an_environment_variable() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE_BIND": "0.0.0.0",
         "PROCGUARD_LIGHTHOUSE_PORT": "0",
@@ -135,7 +137,10 @@ def test_tilde_expands_to_the_home_directory(write_yaml: WriteYaml, monkeypatch:
     assert load_lighthouse_config(write_yaml("state_dir: ~/lh"), environ={}).state_dir == Path("/home/ada/lh")
 
 
-def test_path_in_the_file_is_relative_to_its_directory(write_yaml: WriteYaml, tmp_path: Path) -> None:
+def test_relative_paths_in_the_config_file_resolve_against_the_directory_of_that_file(
+    write_yaml: WriteYaml, tmp_path: Path
+) -> None:
+    """``${VAR}`` in such a path is expanded and must be set. A path given as a flag is left relative."""
     path = write_yaml("keys: keys\nstate_dir: ../${JOB}/state\n")
     config = load_lighthouse_config(path, environ={"JOB": "a"})
     assert (config.keys, config.state_dir) == (tmp_path / "keys", tmp_path.parent / "a" / "state")
@@ -161,7 +166,9 @@ def test_loopback_bind_does_not_require_the_insecure_option(text: str, address: 
         ("::1", "::1", 29510),
     ],
 )
-def test_bind_may_include_the_port(write_yaml: WriteYaml, text: str, bind: str, port: int) -> None:
+def test_bind_address_with_an_optional_port_is_split_into_host_and_port(
+    write_yaml: WriteYaml, text: str, bind: str, port: int
+) -> None:
     for config in (
         load_lighthouse_config(None, {"bind": text}, {}),
         load_lighthouse_config(None, None, {"TORCHFT_LIGHTHOUSE_BIND": text}),
@@ -170,14 +177,14 @@ def test_bind_may_include_the_port(write_yaml: WriteYaml, text: str, bind: str, 
         assert (config.bind, config.port) == (bind, port)
 
 
-def test_port_is_taken_from_the_source_with_the_highest_priority(write_yaml: WriteYaml) -> None:
+def test_port_flag_overrides_a_port_from_the_config_file_or_the_environment(write_yaml: WriteYaml) -> None:
     path = write_yaml("bind: 127.0.0.1:1\n")
     assert load_lighthouse_config(path, {"port": 2}, {}).port == 2
     flags = {"bind": "127.0.0.1:4", "port": 4}
     assert load_lighthouse_config(path, flags, {"PROCGUARD_LIGHTHOUSE_PORT": "3"}).port == 4
 
 
-def test_configuration_is_frozen() -> None:
+def test_assigning_to_a_configuration_field_raises() -> None:
     with pytest.raises(ValueError, match="frozen"):
         LighthouseConfig().port = 1  # type: ignore[misc]
 
@@ -220,14 +227,16 @@ def test_unknown_key_without_a_close_match_lists_the_valid_keys(write_yaml: Writ
         ("state_dir: 5", "state_dir = 5 must be the path of a directory"),
     ],
 )
-def test_invalid_value_is_reported_with_its_line(write_yaml: WriteYaml, line: str, message: str) -> None:
+def test_invalid_value_in_the_file_is_reported_with_its_line_number(
+    write_yaml: WriteYaml, line: str, message: str
+) -> None:
     path = write_yaml(f"# a comment\n{line}\n")
     problem = problem_of(path)
     assert problem.startswith(f"{path}, line 2: {message}")
     assert len(problem.splitlines()) == 1
 
 
-def test_invalid_value_is_reported_with_its_source() -> None:
+def test_invalid_value_is_reported_with_the_environment_variable_or_flag_that_set_it() -> None:
     assert problem_of(environ={"PROCGUARD_LIGHTHOUSE_PORT": "http"}) == (
         "PROCGUARD_LIGHTHOUSE_PORT: port = 'http' must be an integer"
     )
@@ -237,7 +246,7 @@ def test_invalid_value_is_reported_with_its_source() -> None:
     assert problem_of(overrides={"min_replicas": 0}).startswith("--min-replicas: min_replicas = 0 must be")
 
 
-def test_all_errors_are_reported_together(write_yaml: WriteYaml) -> None:
+def test_errors_from_the_file_environment_and_flags_are_reported_together(write_yaml: WriteYaml) -> None:
     path = write_yaml("min_replica: 3\nlog_format: xml\n")
     problem = problem_of(path, {"bind": "nowhere"}, {"PROCGUARD_LIGHTHOUSE_PORT": "x"})
     assert sorted(line.split(":")[0] for line in problem.splitlines()) == sorted(
@@ -253,12 +262,16 @@ def test_invalid_value_is_reported_even_if_overridden(write_yaml: WriteYaml) -> 
     ]
 
 
-def test_constraints_between_keys_are_checked_after_overrides(write_yaml: WriteYaml) -> None:
+def test_conflict_between_keys_in_the_file_is_not_an_error_if_a_flag_resolves_it(
+    write_yaml: WriteYaml,
+) -> None:
     path = write_yaml("heartbeat_timeout_ms: 100\ndisconnect_grace_ms: 50\n")
     assert load_lighthouse_config(path, {"heartbeat_timeout_ms": 300}, {}).heartbeat_timeout_ms == 300
 
 
-def test_conflicting_keys_are_reported_with_values_and_sources(write_yaml: WriteYaml) -> None:
+def test_conflicting_heartbeat_settings_are_reported_with_their_values_and_sources(
+    write_yaml: WriteYaml,
+) -> None:
     path = write_yaml("heartbeat_timeout_ms: 299\ndisconnect_grace_ms: 100\n")
     assert problem_of(path).endswith(" 300")
     assert problem_of(path).startswith(
@@ -273,13 +286,15 @@ def test_conflicting_keys_are_reported_with_values_and_sources(write_yaml: Write
         ("disconnect_grace_ms", 1000, "--disconnect-grace-ms", "lower it below 1000"),
     ],
 )
-def test_each_key_conflict_suggests_a_fix(key: str, value: int, flag: str, remedy: str) -> None:
+def test_error_for_conflicting_timeouts_suggests_a_valid_value(
+    key: str, value: int, flag: str, remedy: str
+) -> None:
     problem = problem_of(overrides={key: value})
     assert problem.startswith(f"{key} = {value} ({flag}) and heartbeat_timeout_ms = 1000 (default): ")
     assert problem.endswith(remedy)
 
 
-def test_all_key_conflicts_are_reported() -> None:
+def test_multiple_conflicts_between_timeouts_are_all_reported() -> None:
     problem = problem_of(overrides={"heartbeat_timeout_ms": 100, "thread_heartbeat_timeout_ms": 50})
     assert len(problem.splitlines()) == 3
 
@@ -311,7 +326,7 @@ def test_different_ports_in_the_bind_and_port_flags_are_rejected() -> None:
         ("127.0.0.1:٣", "--bind: bind = '127.0.0.1:٣' must be an IP address of this machine"),
     ],
 )
-def test_invalid_bind_is_rejected(bind: str, message: str) -> None:
+def test_invalid_bind_address_is_rejected_with_a_one_line_error(bind: str, message: str) -> None:
     problem = problem_of(overrides={"bind": bind})
     assert problem.startswith(message)
     assert len(problem.splitlines()) == 1
@@ -333,7 +348,7 @@ def test_missing_file_is_reported(tmp_path: Path) -> None:
     )
 
 
-def test_directory_is_rejected(tmp_path: Path) -> None:
+def test_directory_given_as_the_config_file_is_rejected(tmp_path: Path) -> None:
     assert "cannot be read (Is a directory)" in problem_of(tmp_path)
 
 
@@ -406,13 +421,15 @@ def test_oversized_file_is_rejected(tmp_path: Path) -> None:
     )
 
 
-def test_alias_bomb_yields_a_bounded_error_message(write_yaml: WriteYaml) -> None:
+def test_exponentially_expanding_yaml_aliases_yield_an_error_message_of_bounded_length(
+    write_yaml: WriteYaml,
+) -> None:
     levels = ["l0: &l0 [x, x, x, x, x, x, x, x, x, x]"]
     levels += [f"l{n}: &l{n} [{', '.join([f'*l{n - 1}'] * 10)}]" for n in range(1, 30)]
     assert len(problem_of(write_yaml("\n".join(levels)))) < 20_000
 
 
-def test_recursive_value_is_rejected(write_yaml: WriteYaml) -> None:
+def test_self_referencing_yaml_value_is_rejected(write_yaml: WriteYaml) -> None:
     assert "port = [[" in problem_of(write_yaml("port: &a [*a]\n"))
 
 

@@ -1,8 +1,9 @@
-"""A worker's heartbeats with a guard, without one, and across guard restarts.
+"""Tests for ``Heart``, the client with which a worker sends heartbeats to the guard and runs its commands.
 
-A guard is the supervisor process that monitors and restarts workers.
-
-A worker registers by sending a hello message, and the guard replies with a welcome message or a rejection.
+The guard is the supervisor process that monitors and restarts workers. A worker registers by sending a hello
+message, and the guard replies with a welcome message or a rejection. The worker's loop calls ``beat()``,
+which reads incoming messages and sends a heartbeat when one is due. ``Heart`` can also do this in a
+background thread.
 """
 
 from __future__ import annotations
@@ -120,7 +121,7 @@ def test_the_guard_address_and_worker_id_must_be_set_together(environ, message) 
         Heart(environ=environ)
 
 
-def test_an_invalid_guard_address_is_named_in_the_error() -> None:
+def test_an_invalid_guard_address_raises_an_error_that_names_the_variable_or_argument() -> None:
     with pytest.raises(ConfigError, match="PROCGUARD_GUARD: 'nowhere:' is not an address"):
         Heart(environ={"PROCGUARD_GUARD": "nowhere:", "PROCGUARD_WORKER_ID": "a"})
     with pytest.raises(UsageError, match="guard: '' is not an address"):
@@ -130,7 +131,7 @@ def test_an_invalid_guard_address_is_named_in_the_error() -> None:
 # --- heartbeats
 
 
-def test_heartbeats_follow_the_hello_and_welcome(harness: Harness) -> None:
+def test_the_worker_sends_a_hello_first_and_heartbeats_after_the_welcome(harness: Harness) -> None:
     [hello] = harness.beat()
     assert isinstance(hello, Hello)
     assert (hello.replica_id, hello.process.pid) == ("a", os.getpid())
@@ -141,7 +142,7 @@ def test_heartbeats_follow_the_hello_and_welcome(harness: Harness) -> None:
     assert isinstance(beat, Heartbeat)
 
 
-def test_frequent_beat_calls_poll_the_connection_once_per_interval(harness: Harness) -> None:
+def test_frequent_beat_calls_poll_the_connection_at_most_once_per_polling_interval(harness: Harness) -> None:
     harness.beat()
     harness.connection.deliver(WELCOME)
     assert harness.beat(EXCHANGE_INTERVAL_S / 2) == []
@@ -151,9 +152,10 @@ def test_frequent_beat_calls_poll_the_connection_once_per_interval(harness: Harn
 
 
 def test_a_reentrant_beat_does_not_block(harness: Harness) -> None:
+    """A nested ``beat()`` call, as from a signal handler that interrupts a send, returns normally."""
     inner = []
 
-    def interrupted(frame: bytes) -> bool:  # like a signal handler in the same thread
+    def interrupted(frame: bytes) -> bool:
         harness.clock.advance(1.0)
         inner.append(harness.heart.beat())
         return True
@@ -173,7 +175,7 @@ def test_a_restarted_guard_receives_a_new_hello(harness: Harness) -> None:
     assert isinstance(hello, Hello)
 
 
-def test_a_second_welcome_does_not_delay_the_heartbeat(harness):
+def test_a_duplicate_welcome_message_does_not_reset_the_heartbeat_timer(harness):
     harness.beat()
     harness.connection.deliver(WELCOME)
     harness.beat(0.1)
@@ -182,14 +184,14 @@ def test_a_second_welcome_does_not_delay_the_heartbeat(harness):
     assert [type(message) for message in harness.beat(0.2)] == [Heartbeat]
 
 
-def test_a_rejection_is_logged_once_and_the_hello_is_repeated(harness, caplog):
+def test_repeated_rejections_are_logged_once_and_the_worker_keeps_sending_hellos(harness, caplog):
     for _ in range(2):
         harness.connection.deliver(Rejected(Rejection.UNSUPPORTED, "no worker a", "", 0))
         assert [type(message) for message in harness.beat()] == [Hello]
     assert caplog.text.count("no worker a") == 1
 
 
-def test_an_invalid_frame_from_the_guard_is_dropped(
+def test_malformed_messages_are_logged_and_dropped_and_the_next_valid_one_is_processed(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.connection.incoming += [b"", b"\xc1", GUARD.encode(WELCOME)]
@@ -198,7 +200,7 @@ def test_an_invalid_frame_from_the_guard_is_dropped(
     assert "was dropped" in caplog.text
 
 
-def test_a_command_runs_in_the_thread_that_calls_beat() -> None:
+def test_commands_run_in_the_thread_that_calls_beat_and_return_a_result_or_an_error() -> None:
     threads = []
     harness = Harness(
         lambda command, arguments: threads.append(threading.current_thread()) or [command, arguments]
@@ -228,7 +230,8 @@ def test_an_oversized_command_result_gets_an_error_response() -> None:
     harness.heart.close()
 
 
-def test_close_drops_undelivered_messages_and_is_idempotent(harness: Harness) -> None:
+def test_close_before_the_welcome_drops_queued_messages_and_is_idempotent(harness: Harness) -> None:
+    """If the guard has not replied, ``close()`` reconnects to discard unsent messages, then closes once."""
     harness.beat()
     harness.heart.close()
     harness.heart.close()
@@ -236,7 +239,8 @@ def test_close_drops_undelivered_messages_and_is_idempotent(harness: Harness) ->
     assert harness.heart.beat() is False
 
 
-def test_close_does_not_reconnect_to_a_guard_whose_welcome_is_unread(harness):
+def test_close_does_not_reconnect_if_the_welcome_has_arrived_but_is_still_unread(harness):
+    """Reconnecting would discard unsent messages, which is unnecessary once the guard has replied."""
     harness.beat()
     harness.connection.deliver(WELCOME)
     harness.heart.close()
@@ -251,7 +255,7 @@ def test_close_does_not_drop_queued_messages_if_the_guard_is_connected(harness: 
 
 
 def test_a_forked_child_does_not_use_its_parents_connection(harness: Harness) -> None:
-    harness.heart._pid = -1  # as seen from a child
+    harness.heart._pid = -1  # A PID mismatch makes the object behave as it would in a forked child.
     assert harness.heart.beat() is False
     harness.heart.close()
     assert harness.connection.calls == []
@@ -279,8 +283,8 @@ def test_the_heartbeat_thread_keeps_sending_during_a_long_command() -> None:
 
 def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
     received: list[str] = []
-    # The adapter needs two consecutive ports. If the kernel chose the first, another process could take the
-    # second.
+    # The guard listens on two consecutive ports, so find a free pair. With a port chosen by the kernel,
+    # another process could be using the next one.
     port = free_ports()
     first = ZMQCommunicationAdapter(port_base=port, heartbeat_interval_s=0.02)
     first.initialize()
@@ -298,7 +302,7 @@ def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
         second.close()
 
 
-def test_beat_works_without_setup_both_with_and_without_a_guard() -> None:
+def test_module_level_beat_sends_heartbeats_under_a_guard_and_returns_false_without_one() -> None:
     program = (
         "import sys\nfrom procguard.client import beat\nwhile beat() and sys.stdin.readable():\n    pass\n"
     )
