@@ -1,4 +1,8 @@
-"""Loading and validating the guard's YAML file. All errors are reported together."""
+"""Loading and validating the YAML configuration of the guard, the supervisor of worker processes.
+
+The file has a list of workers and several sections of guard settings. A worker's ``env`` key sets its
+environment variables. An adapter is the plugin through which the guard receives worker heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ def write_yaml(tmp_path: Path) -> WriteYaml:
 
 
 def problems_of(path: Path, environ: dict[str, str] | None = None) -> list[str]:
-    """Return the problem messages without the file name."""
+    """Return the error messages for a configuration file, without the file name."""
     _, problems = ConfigLoader(path, environ if environ is not None else {"HOME": "/home/ada"}).check()
     return [str(problem).removeprefix(f"{path}, ") for problem in problems]
 
@@ -49,13 +53,15 @@ def test_a_file_without_workers_is_valid(write_yaml: WriteYaml, text: str) -> No
     assert config.state.state_file == state_file
 
 
-def test_a_worker_needs_an_id_and_a_command(write_yaml: WriteYaml) -> None:
+def test_a_worker_with_only_an_id_and_a_command_loads_with_default_settings(write_yaml: WriteYaml) -> None:
     [worker] = ConfigLoader(str(write_yaml(WORKER))).load().workers
     assert (worker.worker_id, worker.command) == ("a", ("sleep", "1"))
     assert (worker.max_restarts, worker.restart_delay, worker.stop_signal) == (5, 1.0, "SIGTERM")
 
 
-def test_a_command_may_be_a_string_or_a_list(write_yaml: WriteYaml) -> None:
+def test_a_command_string_and_the_equivalent_list_yield_the_same_unexpanded_arguments(
+    write_yaml: WriteYaml,
+) -> None:
     text = """workers:
 - {worker_id: line, command: "sh -c 'echo ${RANK} ~'"}
 - {worker_id: list, command: [sh, -c, "echo ${RANK} ~"]}
@@ -85,19 +91,21 @@ web: {enabled: true, host: localhost, port: 1}
     assert (config.web.enabled, config.web.port) == (True, 1)
 
 
-def test_custom_adapter_accepts_any_adapter_config(write_yaml: WriteYaml) -> None:
+def test_a_user_defined_adapter_accepts_arbitrary_keys_in_adapter_config(write_yaml: WriteYaml) -> None:
     text = "communication: {adapter_type: 'my.place:Adapter', adapter_config: {colour: red, depth: [1]}}\n"
     config = ConfigLoader(write_yaml(text)).load().communication
     assert config.adapter_config.model_extra == {"colour": "red", "depth": [1]}
 
 
 @pytest.mark.parametrize(("written", "taken"), [("TERM", "SIGTERM"), ("sigint", "SIGINT"), ("SIGUSR1",) * 2])
-def test_stop_signal_names_are_normalized(write_yaml: WriteYaml, written: str, taken: str) -> None:
+def test_stop_signal_names_are_normalized_to_uppercase_with_the_sig_prefix(
+    write_yaml: WriteYaml, written: str, taken: str
+) -> None:
     [worker] = ConfigLoader(write_yaml(WORKER + f"  stop_signal: {written}\n")).load().workers
     assert worker.stop_signal == taken
 
 
-def test_configuration_is_frozen(write_yaml: WriteYaml) -> None:
+def test_assigning_to_a_field_of_a_loaded_configuration_raises(write_yaml: WriteYaml) -> None:
     config = ConfigLoader(write_yaml(WORKER)).load()
     with pytest.raises(ValueError, match="frozen"):
         config.workers[0].max_restarts = 1  # type: ignore[misc]
@@ -106,7 +114,7 @@ def test_configuration_is_frozen(write_yaml: WriteYaml) -> None:
 # --- paths and variables ---
 
 
-def test_a_relative_path_is_relative_to_the_files_directory(
+def test_relative_paths_resolve_against_the_directory_of_the_config_file(
     write_yaml: WriteYaml, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = write_yaml(WORKER + "  pid_file: a.pid\n  log_file: ../a.log\n  working_dir: .\n")
@@ -118,7 +126,7 @@ def test_a_relative_path_is_relative_to_the_files_directory(
         assert worker.working_dir == str(path.parent)
 
 
-def test_workers_share_settings_through_merge_keys(write_yaml: WriteYaml) -> None:
+def test_workers_can_inherit_and_override_shared_settings_with_yaml_merge_keys(write_yaml: WriteYaml) -> None:
     text = """
 x-trainer: &trainer
   command: sleep 60
@@ -137,7 +145,7 @@ workers:
     assert second.env == {"NCCL_DEBUG": "WARN"} and second.stop_timeout == 30
 
 
-def test_numbers_in_env_are_taken_as_they_are_written(write_yaml: WriteYaml) -> None:
+def test_numeric_env_values_become_strings_that_keep_their_original_spelling(write_yaml: WriteYaml) -> None:
     env = {"DEVICE": "0", "LR": "1e-3", "MOMENTUM": "0.10", "MODE": "0123", "PORT": "29500", "MASK": "0x1F"}
     written = ", ".join(f"{name}: {value}" for name, value in env.items())
     text = f"workers: [{{worker_id: a, command: sleep 1, env: {{{written}}}}}]"
@@ -158,14 +166,20 @@ def test_paths_expand_variables_and_tilde_but_env_expands_only_variables(write_y
     assert worker.env == {"X": "~/run", "Y": "$RUN ${RUN}", "Z": "z", "E": ""}
 
 
-def test_values_are_expanded_only_once(write_yaml: WriteYaml) -> None:
+def test_an_escaped_variable_in_a_path_is_kept_literally_and_not_expanded_again(
+    write_yaml: WriteYaml,
+) -> None:
     path = write_yaml("state: {state_file: 'a$${HOME}/s.json'}\n" + WORKER + "  log_file: 'a$${HOME}/l'\n")
     config = ConfigLoader(path, {"HOME": "/x"}).load()
     assert config.state.state_file == str(path.parent / "a${HOME}/s.json")
     assert config.workers[0].log_file == str(path.parent / "a${HOME}/l")
 
 
-def test_state_file_path_is_resolved_despite_errors_in_other_keys(write_yaml: WriteYaml) -> None:
+def test_state_file_path_can_be_resolved_even_if_other_keys_are_invalid(write_yaml: WriteYaml) -> None:
+    """An invalid ``state_file`` value falls back to the default path.
+
+    An unset variable in the path, or an unreadable config file, raises ``ConfigError``.
+    """
     for text, file in [
         ("state: {state_file: ~/s.json}\nworkers: 5\n", Path("/home/ada/s.json")),
         ("state: {state_file: a/s.json, auto_save: 7}\n", None),
@@ -182,7 +196,7 @@ def test_state_file_path_is_resolved_despite_errors_in_other_keys(write_yaml: Wr
         ConfigLoader(path.parent / "no.yaml").state_file()
 
 
-def test_values_shared_through_an_alias_are_expanded_once_per_worker(write_yaml: WriteYaml) -> None:
+def test_env_shared_by_two_workers_through_a_yaml_alias_is_not_expanded_twice(write_yaml: WriteYaml) -> None:
     text = """workers:
 - {worker_id: a, command: sleep 1, env: &env {X: "${HOME}"}}
 - {worker_id: b, command: sleep 1, env: *env}
@@ -203,7 +217,9 @@ def test_values_shared_through_an_alias_are_expanded_once_per_worker(write_yaml:
         ("pid_file: '${EMPTY:-}'", "pid_file = '${EMPTY:-}' is empty"),
     ],
 )
-def test_expansion_errors_are_reported(write_yaml: WriteYaml, line: str, message: str) -> None:
+def test_variable_expansion_errors_are_reported_with_the_line_and_key(
+    write_yaml: WriteYaml, line: str, message: str
+) -> None:
     [problem] = problems_of(write_yaml(WORKER + f"  {line}\n"))
     assert problem.startswith(f"line 4: workers[0].{message}")
 
@@ -309,18 +325,22 @@ def test_invalid_guard_setting_is_reported(write_yaml: WriteYaml, text: str, mes
     assert problem.startswith(f"line 1: {message}")
 
 
-def test_a_heartbeat_timeout_below_three_intervals_is_reported_with_both_keys(write_yaml: WriteYaml) -> None:
+def test_a_heartbeat_timeout_below_three_monitoring_intervals_is_rejected(write_yaml: WriteYaml) -> None:
+    """The error names both ``heartbeat_timeout`` and ``interval``, and gives the minimum timeout."""
     [problem] = problems_of(write_yaml("monitoring: {interval: 4}\n"))
     assert re.match(r"line 1: monitoring.heartbeat_timeout = 10.0 .*monitoring.interval = 4 .* 12$", problem)
 
 
-def test_task_reassignment_requires_auto_save(write_yaml: WriteYaml) -> None:
+def test_enabling_task_reassignment_while_state_auto_save_is_off_is_rejected(write_yaml: WriteYaml) -> None:
     text = "recovery: {task_reassignment: true}\nstate: {auto_save: false}\n"
     [problem] = problems_of(write_yaml(text))
     assert re.match(r"line 2: state.auto_save = False .*recovery.task_reassignment", problem)
 
 
-def test_lighthouse_adapter_settings_are_validated(write_yaml: WriteYaml) -> None:
+def test_invalid_values_and_unknown_keys_in_the_lighthouse_adapter_config_are_reported(
+    write_yaml: WriteYaml,
+) -> None:
+    """The lighthouse adapter connects the guard to the server that coordinates the replicas."""
     text = "communication: {adapter_type: lighthouse, adapter_config: {job_id: 7, keys: '', jobs: x}}\n"
     assert [problem.split(";")[0] for problem in problems_of(write_yaml(text))] == [
         "line 1: communication.adapter_config.job_id = 7 must be a job name of 1 to 255 bytes",
@@ -329,7 +349,7 @@ def test_lighthouse_adapter_settings_are_validated(write_yaml: WriteYaml) -> Non
     ]
 
 
-def test_duplicate_ids_tasks_and_files_are_rejected(write_yaml: WriteYaml) -> None:
+def test_workers_that_share_an_id_a_task_a_pid_file_or_a_log_file_are_rejected(write_yaml: WriteYaml) -> None:
     text = """workers:
 - {worker_id: a, command: sleep 1, tasks: [t], pid_file: p, log_file: l}
 - {worker_id: b, command: sleep 1, tasks: [u, t], pid_file: p, log_file: l}
@@ -353,7 +373,10 @@ def test_duplicate_ids_tasks_and_files_are_rejected(write_yaml: WriteYaml) -> No
         ("w", "w.log", "sends stderr to '{directory}/w.err', which is also the stderr file of a"),
     ],
 )
-def test_shared_stderr_file_is_rejected(write_yaml: WriteYaml, first: str, second: str, phrase: str) -> None:
+def test_a_stderr_file_that_collides_with_another_workers_log_or_stderr_file_is_rejected(
+    write_yaml: WriteYaml, first: str, second: str, phrase: str
+) -> None:
+    """A worker's stderr file is derived from its ``log_file``: ``w.log`` yields ``w.err``."""
     text = f"""workers:
 - {{worker_id: a, command: sleep 1, log_file: {first}}}
 - {{worker_id: b, command: sleep 1, log_file: {second}}}
@@ -377,7 +400,7 @@ def test_each_dependency_cycle_is_reported_once_with_only_its_members(write_yaml
     assert circles[1] in ("d -> e -> d", "e -> d -> e")
 
 
-def test_dependency_on_an_invalid_worker_is_not_reported_as_unknown(write_yaml: WriteYaml) -> None:
+def test_depending_on_a_misconfigured_worker_adds_no_unknown_dependency_error(write_yaml: WriteYaml) -> None:
     text = "workers:\n- {worker_id: a, command: sleep 1, depends_on: [b]}\n- {worker_id: b}\n"
     assert problems_of(write_yaml(text)) == [
         "line 3: workers[1].command is missing; write command: python train.py"
@@ -403,7 +426,9 @@ def test_an_invalid_value_does_not_hide_other_errors_in_its_worker(write_yaml: W
 @pytest.mark.parametrize(
     "wrong", ["restart_delay: x, restart_delay_max: 0.5", "working_dir: 5, command: ./only-there"]
 )
-def test_one_invalid_value_causes_exactly_one_error(write_yaml: WriteYaml, wrong: str) -> None:
+def test_an_invalid_value_causes_no_follow_on_errors_in_settings_that_depend_on_it(
+    write_yaml: WriteYaml, wrong: str
+) -> None:
     entry = wrong if "command" in wrong else f"command: sleep 1, {wrong}"
     assert len(problems_of(write_yaml(f"workers: [{{worker_id: a, {entry}}}]\n"))) == 1
 
@@ -437,13 +462,15 @@ logging: {level: loud}
         "state: &x {state_file: *x}\n",
     ],
 )
-def test_recursive_values_are_rejected(write_yaml: WriteYaml, text: str) -> None:
+def test_self_referencing_yaml_values_are_rejected_with_errors_of_bounded_length(
+    write_yaml: WriteYaml, text: str
+) -> None:
     config, problems = ConfigLoader(write_yaml(text)).check()
     assert config is None
     assert all(len(str(problem)) < 2000 for problem in problems)
 
 
-def test_too_many_workers_are_rejected(write_yaml: WriteYaml) -> None:
+def test_a_file_with_more_than_10000_workers_is_rejected(write_yaml: WriteYaml) -> None:
     [problem] = problems_of(write_yaml("workers:\n" + "- {}\n" * 10_001))
     assert "has 10001 workers, but the limit is 10000" in problem
 
@@ -480,8 +507,9 @@ WORDS = ["workers", "worker_id", "command", "env", "state", "a", "${X}", "~", "5
         ),
     )
 )
-def test_any_file_loads_or_yields_located_errors(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
-    """For arbitrary file content, loading either succeeds or reports errors that name the file."""
+def test_any_workers_value_loads_or_yields_errors_that_name_the_file(
+    tmp_path_factory: pytest.TempPathFactory, text: str
+) -> None:
     path = tmp_path_factory.getbasetemp() / "any_guard.yaml"
     path.write_text(f"workers: {text}\n", encoding="utf-8")
     config, problems = ConfigLoader(path, {}).check()

@@ -1,4 +1,7 @@
-"""Translating pydantic errors into ProcGuard's messages, and locating keys in a model."""
+"""Helpers that turn pydantic validation errors into ProcGuard's configuration error messages.
+
+A ``Problem`` is one such error. A key path, such as ``("workers", 3)``, identifies a nested value.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ def messages_for(content: object, path: KeyPath = ()) -> list[str]:
     return [str(problem) for problem in problems]
 
 
-def test_valid_content_yields_the_model() -> None:
+def test_valid_input_yields_a_model_instance_and_no_errors() -> None:
     model, problems = validated(Outer, {"inner": {"name": "x"}}, place)
     assert (model, problems) == (Outer(inner=Inner(name="x")), [])
 
@@ -70,29 +73,31 @@ def test_valid_content_yields_the_model() -> None:
         ({"inner": {"name": "x", "size": True}}, "at inner.size: inner.size = True must be an integer"),
     ],
 )
-def test_each_validation_error_is_one_line(content: object, message: str) -> None:
+def test_each_kind_of_validation_error_becomes_a_one_line_message_that_names_the_key(
+    content: object, message: str
+) -> None:
     assert messages_for(content) == [message]
 
 
-def test_parent_path_is_prefixed_to_the_key() -> None:
+def test_error_in_a_nested_section_names_the_key_by_its_full_path() -> None:
     assert messages_for({"ratio": None}, ("workers", 3)) == [
         "at workers[3].ratio: workers[3].ratio = None must be a number"
     ]
 
 
-def test_all_problems_are_reported_without_pydantic_wording() -> None:
+def test_all_validation_errors_are_reported_and_none_contains_raw_pydantic_text() -> None:
     found = messages_for({"ratio": "x", "inner": {"size": "y"}, "other": 1, "many": ({"name": "x"},) * 3})
     assert len(found) == 5
     assert not any("pydantic" in line or "Input" in line or "type=" in line for line in found)
 
 
-def test_a_long_value_is_shown_as_one_short_line() -> None:
+def test_short_repr_truncates_a_large_value_to_one_short_line() -> None:
     value = {"a\n" * 100: ["x" * 1000] * 1000}
     assert len(short_repr(value)) < 1000
     assert "\n" not in short_repr(value)
 
 
-def test_model_at_returns_the_model_for_a_key_path() -> None:
+def test_model_at_returns_the_nested_model_class_at_a_key_path_or_none() -> None:
     assert model_at(Outer, ()) is Outer
     assert model_at(Outer, ("inner",)) is Inner
     assert model_at(Outer, ("many", 5)) is Inner
@@ -100,11 +105,11 @@ def test_model_at_returns_the_model_for_a_key_path() -> None:
         assert model_at(Outer, path) is None
 
 
-def test_nearest_suggests_a_close_match_or_lists_all_choices() -> None:
+def test_did_you_mean_suggests_a_close_match_or_lists_all_choices() -> None:
     assert did_you_mean("tiem", ["time", "space"]) == "did you mean time?"
     assert did_you_mean("zebra", ["time", "space"], "there are") == "there are time, space"
 
 
-def test_problem_without_a_location_has_no_prefix() -> None:
+def test_formatted_errors_start_with_their_file_location_only_if_they_have_one() -> None:
     problems = [Problem("", "a", "a = 1 is wrong"), Problem("f, line 2", "b", "b = 2 is too")]
     assert format_problems(problems) == "a = 1 is wrong\nf, line 2: b = 2 is too"

@@ -1,4 +1,4 @@
-"""Detecting commands that contain shell syntax."""
+"""Detecting shell syntax, such as pipes and redirects, in worker commands, which run without a shell."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from procguard.config.shell_syntax import shell_syntax_problem
         ("make data\npython3 train.py", "'python3'"),
     ],
 )
-def test_shell_syntax_is_detected(command: str, words: str) -> None:
+def test_shell_syntax_in_a_command_yields_a_message_that_identifies_it(command: str, words: str) -> None:
     assert words in shell_syntax_problem(command)
 
 
@@ -61,5 +61,5 @@ def test_shell_syntax_is_detected(command: str, words: str) -> None:
         r"cat my\ file",
     ],
 )
-def test_command_without_shell_syntax_is_accepted(command: str) -> None:
+def test_plain_commands_and_quoted_or_harmless_special_characters_are_not_flagged(command: str) -> None:
     assert shell_syntax_problem(command) == ""

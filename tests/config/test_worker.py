@@ -1,4 +1,4 @@
-"""Parsing worker settings from Python, and checking their paths on this machine."""
+"""Parsing a worker's settings from a Python dict, and checking its paths against the local file system."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.permissions import deny_access
 COMMAND = {"command": "sleep 1"}
 
 
-def test_parse_worker_accepts_a_mapping_with_the_yaml_keys() -> None:
+def test_parse_worker_converts_a_dict_to_a_worker_config_and_passes_a_config_through() -> None:
     worker = parse_worker(
         "a", {"command": "sleep '1 2'", "max_restarts": 0, "depends_on": ["b"], "stop_timeout": 3}
     )
@@ -75,18 +75,21 @@ def test_all_errors_are_reported_together() -> None:
 
 
 def missing(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
+    """Return the key and the explanation of each path check that fails for these worker settings."""
     worker = parse_worker("a", {**COMMAND, "working_dir": str(tmp_path), **settings})
     return [(found.key, found.explanation) for found in unmet_requirements(worker)]
 
 
-def test_path_checks_create_no_files(tmp_path: Path) -> None:
+def test_path_checks_create_no_files_or_directories(tmp_path: Path) -> None:
+    """A log file's directory need not exist yet, but a missing directory for the PID file is reported."""
     assert missing(tmp_path, pid_file=f"{tmp_path}/a.pid", log_file="logs/today/a.log") == []
     assert list(tmp_path.iterdir()) == []
     [(key, phrase)] = missing(tmp_path, pid_file="run/a.pid")
     assert (key, f"{tmp_path}/run does not exist" in phrase) == ("pid_file", True)
 
 
-def test_executable_is_resolved_with_the_workers_directory_and_path(tmp_path: Path) -> None:
+def test_executable_is_looked_up_in_the_workers_own_working_dir_and_path_variable(tmp_path: Path) -> None:
+    """A program that is not found there, or is not executable, is reported."""
     program = tmp_path / "bin" / "mine"
     program.parent.mkdir()
     program.write_text("#!/bin/sh\n")
@@ -101,7 +104,7 @@ def test_executable_is_resolved_with_the_workers_directory_and_path(tmp_path: Pa
     assert "not executable" in phrase
 
 
-def test_invalid_working_dir_is_reported(tmp_path: Path) -> None:
+def test_a_working_dir_that_is_missing_or_not_a_directory_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("")
     assert "not a directory" in dict(missing(tmp_path, working_dir=str(file)))["working_dir"]
@@ -109,7 +112,9 @@ def test_invalid_working_dir_is_reported(tmp_path: Path) -> None:
     assert (key, phrase.startswith("does not exist")) == ("working_dir", True)
 
 
-def test_unwritable_pid_and_log_files_are_reported(tmp_path: Path) -> None:
+def test_pid_or_log_file_path_that_is_a_directory_or_is_under_a_regular_file_is_reported(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "file").write_text("")
     found = missing(tmp_path, pid_file="file/a.pid", log_file=".")
     assert [key for key, _ in found] == ["pid_file", "log_file"]
@@ -118,13 +123,15 @@ def test_unwritable_pid_and_log_files_are_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
-def test_unwritable_directory_is_reported(tmp_path: Path) -> None:
+def test_pid_file_in_a_read_only_directory_is_reported(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     [(key, phrase)] = missing(tmp_path, pid_file="a.pid")
     assert (key, "not writable" in phrase) == ("pid_file", True)
 
 
-def test_inaccessible_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_inside_a_directory_without_access_permission_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shut = tmp_path / "shut"
     deny_access(shut, monkeypatch)
     [(key, phrase)] = missing(tmp_path, working_dir=str(shut / "job"))

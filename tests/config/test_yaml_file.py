@@ -1,4 +1,7 @@
-"""YAML parsing and the line numbers of keys. More invalid files are tested in test_lighthouse.py."""
+"""Parsing YAML configuration files, and finding the line number of a key for error messages.
+
+``locate`` takes a key path, such as ``("list", 0, "name")``, and returns the file name and line number.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def file(tmp_path: Path) -> YamlFile:
         (("last",), 11),
     ],
 )
-def test_place_returns_the_line_of_a_key_or_list_item(file: YamlFile, path: KeyPath, line: int) -> None:
+def test_locate_returns_the_line_of_a_key_or_list_item(file: YamlFile, path: KeyPath, line: int) -> None:
     assert file.locate(path) == f"{file.path}, line {line}"
 
 
@@ -58,7 +61,9 @@ def test_place_returns_the_line_of_a_key_or_list_item(file: YamlFile, path: KeyP
     ("path", "line"),
     [(("list", 0, "nothing"), 4), (("list", 9), 3), (("first", "x"), 2), (("nothing",), 2), ((), 2)],
 )
-def test_missing_key_has_the_line_of_its_parent(file: YamlFile, path: KeyPath, line: int) -> None:
+def test_locate_returns_the_line_of_the_parent_for_a_missing_key(
+    file: YamlFile, path: KeyPath, line: int
+) -> None:
     assert file.locate(path) == f"{file.path}, line {line}"
 
 
@@ -78,25 +83,29 @@ def test_missing_key_has_the_line_of_its_parent(file: YamlFile, path: KeyPath, l
         ("a: [b\n", "line 2: expected ',' or ']', but got '<stream end>'"),
     ],
 )
-def test_yaml_syntax_error_includes_a_hint(tmp_path: Path, text: str, words: str) -> None:
+def test_yaml_syntax_error_gives_the_line_number_and_a_hint_for_common_mistakes(
+    tmp_path: Path, text: str, words: str
+) -> None:
     with pytest.raises(ConfigError, match=re.escape(words)):
         read(tmp_path, text)
 
 
-def test_an_empty_file_has_no_lines(tmp_path: Path) -> None:
+def test_an_empty_file_loads_as_an_empty_mapping_and_locate_returns_only_the_file_name(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "f.yaml"
     path.write_text("", encoding="utf-8")
     assert read_yaml(path, hint="") == YamlFile(path, {}, None)
     assert read_yaml(path, hint="").locate(("a",)) == str(path)
 
 
-def test_key_path_through_a_recursive_alias_terminates(tmp_path: Path) -> None:
+def test_locate_resolves_a_very_long_key_path_through_a_self_referencing_yaml_alias(tmp_path: Path) -> None:
     path = tmp_path / "f.yaml"
     path.write_text("a: &x [*x]\n", encoding="utf-8")
     assert read_yaml(path, hint="").locate(("a", *(0,) * 1000)) == f"{path}, line 1"
 
 
-def test_merge_keys_fill_in_unset_keys_and_the_first_source_wins(tmp_path: Path) -> None:
+def test_yaml_merge_keys_fill_in_only_unset_keys_and_the_first_merged_mapping_wins(tmp_path: Path) -> None:
     """With ``<<: [*a, *b]``, a key that is set in both ``a`` and ``b`` takes its value from ``a``."""
     text = (
         "a: &a {x: 1, y: 1}\nb: &b {y: 2, z: 2}\nc: {<<: [*a, *b], z: 3}\nd: &d {<<: *a, w: 4}\ne: {<<: *d}\n"
@@ -119,7 +128,7 @@ def test_merge_keys_fill_in_unset_keys_and_the_first_source_wins(tmp_path: Path)
         ),
     ],
 )  # fmt: skip
-def test_invalid_merge_keys_are_rejected(tmp_path: Path, text: str, words: str) -> None:
+def test_invalid_or_excessively_large_yaml_merges_are_rejected(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(words)):
         read(tmp_path, text)
 
@@ -129,12 +138,16 @@ def test_invalid_merge_keys_are_rejected(tmp_path: Path, text: str, words: str) 
     ["- a\n" * 250_000, "workers: [" + "1," * 500_000, "".join(f"k{n}: 1\n" for n in range(90_000))],
     ids=["block list", "flow list", "mapping"],
 )
-def test_oversized_collection_is_rejected_before_the_rest_is_parsed(tmp_path: Path, text: str) -> None:
+def test_oversized_list_or_mapping_is_rejected_before_the_rest_of_the_file_is_parsed(
+    tmp_path: Path, text: str
+) -> None:
     with pytest.raises(ConfigError, match=r"line 1: .*20000"):
         read(tmp_path, text + "@syntax error")
 
 
-def test_large_files_are_parsed_and_validated_like_small_files(tmp_path: Path, file: YamlFile) -> None:
+def test_large_files_get_the_same_content_line_numbers_and_errors_as_small_files(
+    tmp_path: Path, file: YamlFile
+) -> None:
     padding = "#" * 100_000
     large = read(tmp_path, TEXT + padding)
     assert large.content == file.content

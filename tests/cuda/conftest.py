@@ -1,4 +1,4 @@
-"""These tests run only under the emulator, which ``python -m tests.cuda`` loads."""
+"""Fixtures for the CUDA tests, which run only under the emulator that ``python -m tests.cuda`` loads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ collect_ignore_glob = [] if emulator.is_loaded() else ["test_*"]
 
 @pytest.fixture
 def cuda():
-    """The emulator's kernels, in this process. Faults are cleared afterward."""
+    """Install the emulator's kernels in this process, and clear injected faults after the test."""
     from tests.cuda.emulator import kernels
 
     kernels.install()
@@ -29,6 +29,7 @@ def cuda():
 
 @pytest.fixture(scope="module")
 def cluster(request):
+    """Start a fork server for the test module's training programs, and a lighthouse."""
     long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
     forkserver = ForkServer(getattr(request.module, "PROGRAMS", "tests.cuda.programs"), environ={})
     with closing(forkserver), lighthouse(*long_timeouts) as address:

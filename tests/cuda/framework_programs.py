@@ -27,7 +27,7 @@ def seed_of(role):
 
 
 def armed(loss, role, manager):
-    """Kill the victim in the backward pass of its third step."""
+    """Return ``loss``. In the victim's third step, add a hook that kills its last rank during backward."""
     if role == "victim" and manager.current_step() == 2 and is_last_rank():
         loss.register_hook(die)
     return loss

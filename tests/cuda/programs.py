@@ -71,7 +71,7 @@ def clip(model):
 
 
 def train_step(model, optimizer, loader, scaler=None):
-    """Return whether the step committed."""
+    """Run one training step, and return whether it committed."""
     optimizer.zero_grad()
     batches = loader.micro_batches()
     for batch in batches:
@@ -155,8 +155,8 @@ def with_checkpoints(mode, steps, dies_at=None):
         train_step(model, optimizer, loader)
         saved = manager.checkpoint_status().checkpoint_step or 0
         if dies_at is not None and saved >= dies_at and dist.get_rank() == 0:
-            # Only rank 0 exits. The test waits for that rank, and ranks learn of a checkpoint at different
-            # times.
+            # Only rank 0 exits, because ranks learn of a checkpoint at different times and the test waits for
+            # rank 0.
             die()
     result = {"weights": weights(model), "first": first}
     manager.shutdown()
@@ -164,7 +164,10 @@ def with_checkpoints(mode, steps, dies_at=None):
 
 
 def slow_peer(fault):
-    """Replica 1 heals slowly, or hangs in its backward pass. Return the participants of each attempt."""
+    """Train while replica 1 heals slowly or hangs in backward.
+
+    Return the outcome and participant count of each attempted step, and the IDs of the failed replicas.
+    """
     net = Net()
     loss_of(net.cuda(), torch.arange(1)).backward()  # so that the first step is as short as the others
 
@@ -200,7 +203,7 @@ def slow_peer(fault):
 
 
 def stops_while_waiting():
-    """Replica 0 gets a stop signal while its device waits for replica 1, which does not continue."""
+    """Send replica 0 a stop signal while its GPU waits for replica 1, which is stalled."""
     manager, model, optimizer, loader = prepared(Net(), "plain", min_replica_size=2, stop_signals=["SIGUSR1"])
     timer = threading.Timer(1, os.kill, (os.getpid(), signal.SIGUSR1))
     while not manager.should_stop():
@@ -231,7 +234,7 @@ def costs(mode):
 
 
 def nonfinite(mode, poisoned):
-    """In the listed steps, a gradient on the last rank of replica 1 is NaN."""
+    """Train with a NaN gradient on the last rank of replica 1 in each of the given steps."""
     net = Net()
     model = distribute(net, mode)
     sgd, scheduler = optimizer_of(model)

@@ -1,4 +1,7 @@
-"""The CUDA emulator exposes the bugs that a GPU would. The other CUDA tests rely on this."""
+"""The CUDA emulator, which runs CUDA code on a CPU, reproduces the asynchronous behavior of a real GPU.
+
+The other CUDA tests rely on it to expose the same bugs that a GPU would.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from tests.adapters.torch import reference
 from tests.cuda.emulator import variable
 
 
-def test_a_busy_device_computes_what_the_cpu_does_without_blocking_the_host(cuda):
+def test_a_training_step_queued_on_a_blocked_stream_needs_no_host_sync_and_matches_the_cpu(cuda):
     inputs = torch.randn(4, reference.WIDTH).pin_memory()
     models = reference.Net(), reference.Net().cuda()
     release, synchronizations = cuda.block(), variable("host_synchronizations").value
@@ -21,7 +24,7 @@ def test_a_busy_device_computes_what_the_cpu_does_without_blocking_the_host(cuda
     torch.testing.assert_close(*(each.state_dict() for each in models), check_device=False)
 
 
-def test_another_stream_sees_a_result_only_after_waiting(cuda):
+def test_a_write_on_a_side_stream_is_visible_to_the_default_stream_only_after_wait_stream(cuda):
     values, side = torch.zeros(1, device="cuda"), torch.cuda.Stream()
     with torch.cuda.stream(side):
         release = cuda.block()
@@ -32,7 +35,7 @@ def test_another_stream_sees_a_result_only_after_waiting(cuda):
     assert values.item() == 1
 
 
-def test_memory_that_is_freed_too_early_is_overwritten(cuda):
+def test_a_queued_kernel_reads_overwritten_data_if_its_input_is_freed_and_reallocated(cuda):
     values, side = torch.ones(1 << 20, device="cuda"), torch.cuda.Stream()
     with torch.cuda.stream(side):
         release = cuda.block()

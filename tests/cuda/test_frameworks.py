@@ -1,6 +1,7 @@
-"""Two replicas that use a framework's FSDP2 support survive a kill.
+"""FSDP2 training with Accelerate, Transformers, and Lightning on two replicas with emulated GPUs.
 
-They reach the same weights as a single plain PyTorch process.
+One replica is killed during backward and restarted. The final weights must match those of a single plain
+PyTorch process.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from tests.cuda.test_training import assert_weights, kill_and_rejoin
 
 PROGRAMS = "tests.cuda.framework_programs"
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers
+pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers emits unrelated warnings.
 
 
 @pytest.mark.parametrize("framework", ["accelerate", "transformers", "lightning"])
 def test_weights_match_single_process_training_after_a_kill_and_a_rejoin(job, framework):
-    from tests.adapters import framework_reference  # slow to import
+    from tests.adapters import framework_reference  # Imported here because the import is slow.
 
     train = (framework_reference if framework == "transformers" else reference).train
     assert_weights(kill_and_rejoin(job, f"with_{framework}"), 4, 2e-5, train)

@@ -1,4 +1,8 @@
-"""``ProcessGroupNCCL`` over PyTorch's own NCCL backend. Each rank is a thread with its own device."""
+"""ProcGuard's abortable process groups, mainly ``ProcessGroupNCCL``, with tensors on emulated GPUs.
+
+All ranks run in the test process. Each rank represents one replica (a data-parallel copy of the model). A
+step commits, meaning that its update may be applied, only if it succeeded on the participating replicas.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ from tests.cuda.emulator import variable
 from tests.replicas import World
 
 LARGE = 1 << 15
-"""A collective of this many elements uses another algorithm, for which NCCL connects again."""
+"""A tensor size for which NCCL selects a different algorithm, and therefore opens new connections."""
 
 
 def full(rank, value, size=2):
@@ -58,7 +62,7 @@ class Ranks(GroupRanks):
         return full(int(value) - 1, value, size)
 
     def warm(self):
-        """Return two groups that have connected, so that a small collective starts without its peer."""
+        """Return two process groups that have run an all-reduce, so small collectives launch immediately."""
         groups = self.connected(2)
         assert self.reduce(groups, [[full(rank, 0)] for rank in range(2)]) == [True, True]
         return groups
@@ -82,7 +86,7 @@ def ranks():
 
 @pytest.fixture
 def world():
-    """Two replicas within a step, connected for small collectives."""
+    """Two replicas in the middle of a step, whose NCCL connections for small collectives are open."""
     with closing(World([group_on(rank) for rank in range(2)])) as world:
         world.gather()
         world.run_on_all(
@@ -91,7 +95,7 @@ def world():
         yield world
 
 
-def test_a_collective_waits_for_earlier_kernels_in_its_cuda_stream(cuda, ranks):
+def test_allreduce_completes_only_after_earlier_kernels_in_a_peers_cuda_stream_finish(cuda, ranks):
     groups, release = ranks.warm(), blocked(cuda, 1)
     values = [full(0, 1), full(1, 2)]
     works = [group.allreduce([each]) for group, each in zip(groups, values, strict=True)]
@@ -102,20 +106,19 @@ def test_a_collective_waits_for_earlier_kernels_in_its_cuda_stream(cuda, ranks):
 
 @pytest.mark.parametrize("size", [2, LARGE])
 def test_abort_unblocks_a_collective_that_waits_to_connect_to_a_late_peer(ranks, size):
-    """NCCL connects to its peers the first time that it uses each algorithm.
-
-    The tensor size selects the algorithm.
-    """
+    """NCCL opens connections lazily, and does so again when the tensor size selects a new algorithm."""
     group, _ = ranks.warm() if size == LARGE else ranks.connected(2)
     trainer = ranks.start(lambda: group.allreduce([full(0, 1, size)]).wait())
-    until(group._ring._quorum.head)  # the barrier that precedes the first collective
+    # Wait until the rank is blocked in the barrier that precedes NCCL's connection setup.
+    until(group._ring._quorum.head)
     assert not trainer.done()
     group.abort(1)
     assert isinstance(trainer.exception(DEADLINE_S), CollectiveAborted)
 
 
-def test_an_abort_during_a_launch_fails_the_collective(ranks, monkeypatch):
-    monkeypatch.setattr(nccl, "LAUNCH_GRACE_S", DEADLINE_S)  # a launch may be slow under load
+def test_abort_during_the_kernel_launch_of_a_collective_raises_collective_aborted(ranks, monkeypatch):
+    # Allow extra time, because a kernel launch can be slow on a loaded machine.
+    monkeypatch.setattr(nccl, "LAUNCH_GRACE_S", DEADLINE_S)
     group, _ = ranks.warm()
     variable("launch_delay_ms").value, launched = 300, variable("nonblocking_collectives").value
     trainer = ranks.start(lambda: group.allreduce([full(0, 1)]).wait())
@@ -124,7 +127,7 @@ def test_an_abort_during_a_launch_fails_the_collective(ranks, monkeypatch):
     assert isinstance(trainer.exception(DEADLINE_S), CollectiveAborted)
 
 
-def test_abort_unblocks_the_device_and_leaves_the_input_tensor_unchanged(ranks):
+def test_aborting_a_pending_allreduce_unblocks_the_stream_and_leaves_the_input_unchanged(ranks):
     (group, _), values = ranks.warm(), full(0, 1)
     assert group.allreduce([full(0, 1)], in_place=True).synchronize()
     work = group.allreduce([values])
@@ -134,16 +137,17 @@ def test_abort_unblocks_the_device_and_leaves_the_input_tensor_unchanged(ranks):
     assert values.tolist() == [1, 1]
 
 
-def test_python_threads_run_during_a_slow_abort(ranks):
+def test_a_slow_nccl_abort_releases_the_gil_so_that_other_python_threads_run(ranks):
     group, _ = ranks.warm()
-    variable("abort_delay_ms").value = 20_000  # elapses only if the GIL is held during the abort
+    # The test cancels this 20 s abort delay, which it can do only if the abort releases the GIL.
+    variable("abort_delay_ms").value = 20_000
     for _ in range(3):
         group.allreduce([full(0, 1)])
     time.sleep(0.02)
     group.abort(1)
     aborts = variable("aborts_in_progress")
     until(lambda: aborts.value)
-    time.sleep(0.1)  # many polling intervals
+    time.sleep(0.1)  # Give background threads time to call into NCCL during the abort.
     is_aborting, variable("abort_delay_ms").value = aborts.value, 0
     assert is_aborting, "this thread must run before the abort ends"
 
@@ -154,14 +158,14 @@ def test_a_collective_that_times_out_fails_and_leaves_its_input_unchanged(ranks,
         group, _ = ranks.connected(2, timeout=timedelta(seconds=1))
     else:
         group, _ = ranks.warm()
-        # Shorten the timeout only after the warm-up, which must not time out.
+        # Shorten the timeout only after the warm-up all-reduce, which must not time out.
         group._quorum._backend._timeout_s = 1.0
     values = full(0, 1)
     assert isinstance(group.allreduce([values]).get_future().exception(DEADLINE_S), CollectiveTimeout)
     assert values.tolist() == [1, 1]
 
 
-def test_a_network_error_is_reported_when_several_collectives_were_launched_together(ranks):
+def test_a_network_error_fails_the_first_of_several_pending_collectives_with_nccls_message(ranks):
     group, _ = ranks.warm()
     variable("link_is_down").value, variable("launch_delay_ms").value = 1, 20
     works = [group.allreduce([full(0, 1)]) for _ in range(3)]
@@ -173,13 +177,13 @@ def test_a_network_error_is_reported_when_several_collectives_were_launched_toge
     )
 
 
-def test_a_pytorch_that_cannot_abort_is_rejected(monkeypatch):
+def test_a_pytorch_version_without_nccl_abort_support_raises_a_usage_error(monkeypatch):
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", object)
     with pytest.raises(UsageError, match=r"2\.6"):
         ProcessGroupNCCL()
 
 
-def test_two_replicas_on_one_device_get_nccls_duplicate_gpu_error(ranks):
+def test_two_replicas_on_one_gpu_get_a_duplicate_gpu_error_that_suggests_cuda_visible_devices(ranks):
     ranks.make = lambda timeout: group_on(0, timeout)
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
@@ -193,8 +197,9 @@ def test_two_replicas_on_one_device_get_nccls_duplicate_gpu_error(ranks):
 
 
 @pytest.mark.skipif(torch.__version__ < "2.14", reason="older releases may report it in the first collective")
-def test_a_replica_that_joins_on_a_device_in_use_is_rejected(monkeypatch):
-    # Both ranks must get NCCL's error before one of them closes the connection to the other.
+def test_a_replica_that_joins_on_a_gpu_already_used_by_a_peer_gets_a_usage_error(monkeypatch):
+    """The error mentions ``CUDA_VISIBLE_DEVICES``. The existing replica only fails to commit that step."""
+    # Delay the abort, so that both ranks get NCCL's error before either one closes the connection.
     monkeypatch.setattr("procguard.adapters.torch.group.ABORT_GRACE_S", 2.0)
 
     def step(rank, replica):
@@ -212,7 +217,7 @@ def test_a_replica_that_joins_on_a_device_in_use_is_rejected(monkeypatch):
     assert committed is False and "CUDA_VISIBLE_DEVICES" in error
 
 
-def test_abort_unblocks_configure_while_a_peer_has_no_communicator(ranks, monkeypatch):
+def test_abort_unblocks_group_setup_that_waits_for_a_peer_to_create_its_nccl_communicator(ranks, monkeypatch):
     first, second = groups = ranks.add(2)
     created, release = threading.Event(), threading.Event()
     connect = nccl.NcclBackend.connect
@@ -236,23 +241,23 @@ def test_abort_unblocks_configure_while_a_peer_has_no_communicator(ranks, monkey
     release.set()
 
 
-def test_collectives_of_different_steps_fail(ranks):
+def test_allreduce_fails_on_both_ranks_if_they_are_at_different_training_steps(ranks):
     works = [group.allreduce([full(step, 1)], step=step) for step, group in enumerate(ranks.warm())]
     until(lambda: all(group.errored() for group in ranks.groups))
     assert any(isinstance(group.errored(), CollectiveMismatch) for group in ranks.groups)
-    # A group records its error first, and then fails the pending futures.
+    # A process group records its error before it fails its pending futures, so wait for the futures.
     assert all(isinstance(work.get_future().exception(DEADLINE_S), CollectiveError) for work in works)
 
 
-def test_graph_capture_can_begin_after_a_collective(ranks):
+def test_a_finished_collective_does_not_block_the_start_of_cuda_graph_capture(ranks):
     ranks.warm()
 
     def capture():
         with torch.cuda.stream(torch.cuda.Stream()):
             torch.cuda.CUDAGraph().capture_begin()
 
-    # The emulator does not support graph capture. Reaching that error shows that PyTorch no longer waits for
-    # the collective before it begins a capture.
+    # The emulator rejects graph capture as "not supported". Getting that error shows that ``capture_begin()``
+    # did not hang waiting for the earlier collective.
     assert "not supported" in str(ranks.start(capture).exception(DEADLINE_S))
 
 
@@ -265,7 +270,7 @@ def test_an_allreduce_result_is_available_while_the_stream_waits_for_a_later_col
         assert average.tolist() == [1.5, 1.5]
 
 
-def test_a_step_does_not_commit_if_a_peer_aborted_even_though_the_local_kernel_finished(cuda, world):
+def test_a_step_does_not_commit_if_a_peers_abort_silently_corrupts_the_allreduce_result(cuda, world):
     release = blocked(cuda, 1)
     works = [replica.allreduce(full(rank, 1), "sum") for rank, replica in enumerate(world.replicas)]
     backend = world.groups[1]._quorum._backend
@@ -283,8 +288,12 @@ def test_a_step_does_not_commit_if_a_peer_aborted_even_though_the_local_kernel_f
 
 
 @pytest.mark.parametrize("size", [2, LARGE])
-def test_a_wait_for_a_peer_is_reported_as_the_collective_phase(world, size):
-    """The phase is the same whether the host blocks in the all-reduce call or in a later ``item()``."""
+def test_a_replica_blocked_on_a_peers_allreduce_reports_that_it_is_in_a_collective(world, size):
+    """A replica reports its current phase, "collective" or "compute", for hang detection.
+
+    It reports "collective" whether the host blocks in the all-reduce call or in a later ``item()``, and
+    "compute" again once the all-reduce finishes.
+    """
 
     def train(rank):
         values = full(rank, 1, size)
@@ -298,7 +307,11 @@ def test_a_wait_for_a_peer_is_reported_as_the_collective_phase(world, size):
     world.memberships[0].wait_for_phase(Phase.COMPUTE)
 
 
-def test_a_wait_for_the_local_device_is_reported_as_the_compute_phase(cuda, world):
+def test_a_replica_blocked_on_its_own_gpu_reports_that_it_is_computing(cuda, world):
+    """A replica reports its current phase, "collective" or "compute", for hang detection.
+
+    The replica whose GPU is busy reports "compute", while the peer that waits for it reports "collective".
+    """
     release = blocked(cuda, 1)
     for rank, replica in enumerate(world.replicas):
         replica.allreduce(full(rank, 1), "sum")
@@ -313,7 +326,8 @@ def test_a_wait_for_the_local_device_is_reported_as_the_compute_phase(cuda, worl
 
 
 @pytest.mark.parametrize("aborts", [False, True])
-def test_backward_does_not_block_the_host(world, aborts):
+def test_ddp_backward_returns_while_the_gradient_allreduce_is_still_pending(world, aborts):
+    """The gradients are then averaged when the peer runs backward, or zeroed if the step is aborted."""
     layers = [torch.nn.Linear(2, 1, bias=False, device=rank) for rank in range(2)]
     wrappers = [*map(DistributedDataParallel, world.replicas, layers)]
     wrappers[0](full(0, 1)).backward()
@@ -327,7 +341,7 @@ def test_backward_does_not_block_the_host(world, aborts):
     assert layers[0].weight.grad.tolist() == [[0.0 if aborts else 1.5] * 2]
 
 
-def test_gloo_reduces_cuda_tensors_through_host_copies(cuda, ranks):
+def test_gloo_process_group_sums_cuda_tensors_in_place_while_the_gpu_is_busy(cuda, ranks):
     ranks.make = ProcessGroupGloo
     groups = ranks.connected(2)
     cuda.occupy(0.1)

@@ -1,4 +1,4 @@
-"""Reading a state from a device, and loading one into it."""
+"""Sending model state from an emulated GPU to another replica over HTTP."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from procguard.client.checkpoint.transport import HTTPTransport
 from tests.adapters.ranks import LONG
 
 
-def test_a_transfer_waits_for_a_queued_weight_update_but_not_for_a_later_collective(cuda):
+def test_state_transfer_waits_for_a_queued_weight_update_but_not_for_a_later_collective(cuda):
+    """The receiver gets the updated weights even though later work in the sender's stream is blocked."""
     source, target = HTTPTransport(LONG, "127.0.0.1"), HTTPTransport(LONG, "127.0.0.1")
     with torch.cuda.device(3):
         weights = torch.zeros(1000, device="cuda")

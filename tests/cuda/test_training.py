@@ -1,4 +1,9 @@
-"""Two replicas, each with two emulated GPUs, reach the same weights as a plain PyTorch process on a CPU."""
+"""End-to-end fault-tolerant training in real processes on emulated GPUs.
+
+A replica is a group of ranks that holds one copy of the model. A replica that is behind heals by copying a
+peer's state. A replica that stops making progress is evicted (removed from the job). ``mode`` selects how the
+model is wrapped: DDP, FSDP2, or no wrapper ("plain").
+"""
 
 from __future__ import annotations
 
@@ -50,7 +55,7 @@ ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
     ],
     ids=lambda options: "-".join([options["mode"], *list(options)[1:]]),
 )
-def test_weights_match_single_process_training_after_a_kill_and_a_rejoin(job, options):
+def test_weights_match_single_process_training_after_a_replica_is_killed_and_rejoins(job, options):
     results = kill_and_rejoin(job, "kill_and_rejoin", **options)
     assert_weights(results, results[0]["steps"], 1e-2 if "bf16" in options["mode"] else 1e-5)
     assert not any(each["diverged"] for each in results)
@@ -59,7 +64,7 @@ def test_weights_match_single_process_training_after_a_kill_and_a_rejoin(job, op
 
 
 @pytest.mark.parametrize("mode", ["plain", "fsdp", "fsdp-offload"])
-def test_a_killed_job_resumes_from_its_checkpoint(job, mode):
+def test_a_killed_job_resumes_from_its_checkpoint_and_matches_uninterrupted_training(job, mode):
     killed = job.start("with_checkpoints", 0, 2, mode=mode, steps=1000, dies_at=2)
     job.wait(killed[:1])
     job.kill(killed)
@@ -78,7 +83,7 @@ def test_a_steady_state_step_has_one_host_sync_and_one_collective_per_gradient_b
 
 
 @pytest.mark.parametrize("mode", ["plain", "fsdp"])
-def test_a_replica_with_nonfinite_gradients_is_left_out_of_the_average(job, mode):
+def test_a_replica_with_nan_gradients_is_excluded_from_the_gradient_average(job, mode):
     steps = [each[: GLOBAL_BATCH // 2] if step in (2, 3) else each for step, each in enumerate(batches(6))]
     results = job.run("nonfinite", 2, 2, mode=mode, poisoned=[2, 3])
     assert_weights(results, 6, train=lambda _: reference.train(steps))
@@ -86,7 +91,8 @@ def test_a_replica_with_nonfinite_gradients_is_left_out_of_the_average(job, mode
 
 
 @pytest.mark.parametrize("mode", ["fsdp", "plain"])
-def test_healing_and_failed_steps_stay_near_the_peak_memory_of_plain_pytorch(job, mode):
+def test_peak_gpu_memory_stays_within_20_percent_of_plain_pytorch_in_failed_and_healing_steps(job, mode):
+    """In steady-state steps, peak memory must stay within 10% of training without ProcGuard."""
     native = job.run("peak_memory", 1, 2, mode=mode, is_native=True)[0]["peaks"]["steady"]
     results = job.run("peak_memory", 2, 2, mode=mode)
     ratios = {kind: max(each["peaks"][kind] for each in results) / native for kind in results[0]["peaks"]}
@@ -95,12 +101,12 @@ def test_healing_and_failed_steps_stay_near_the_peak_memory_of_plain_pytorch(job
     assert len({each["weights"] for each in results}) == 1
 
 
-def test_a_replica_that_waits_for_a_healing_peer_is_not_evicted(job):
+def test_a_replica_that_waits_for_a_slowly_healing_peer_is_not_evicted(job):
     for result in job.run("slow_peer", 2, 2, fault="heals"):
         assert result == {"attempts": [[True, 2]] * 4, "failed": []}
 
 
-def test_only_the_hung_replica_is_evicted(job):
+def test_a_replica_that_hangs_in_backward_is_evicted_and_its_waiting_peer_continues_alone(job):
     job.start("slow_peer", 1, 2, fault="hangs")
     for result in job.results(job.start("slow_peer", 0, 2, fault="hangs")):
         assert result["failed"] == ["1"] and result["attempts"][-3:] == [[False, 2], [True, 1], [True, 1]]
