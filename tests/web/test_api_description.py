@@ -1,6 +1,8 @@
-"""A real guard conforms to its OpenAPI schema for generated requests.
+"""Schemathesis tests: a real guard (the process supervisor) responds as its OpenAPI schema specifies.
 
-python -m pytest tests/web/test_api_description.py -m chaos      # takes a few minutes
+The longer variant takes a few minutes. Run it with::
+
+    python -m pytest tests/web/test_api_description.py -m chaos
 """
 
 from __future__ import annotations
@@ -77,7 +79,9 @@ def check_case(case: schemathesis.Case, url: str, is_known: bool) -> None:
 @schema.given(is_known=st.booleans())
 @schema.parametrize()
 @few
-def test_each_route_answers_as_described(case: schemathesis.Case, url: str, is_known: bool) -> None:
+def test_every_route_responds_to_20_generated_requests_as_the_openapi_schema_specifies(
+    case: schemathesis.Case, url: str, is_known: bool
+) -> None:
     check_case(case, url, is_known)
 
 
@@ -85,7 +89,7 @@ def test_each_route_answers_as_described(case: schemathesis.Case, url: str, is_k
 @schema.given(is_known=st.booleans())
 @schema.parametrize()
 @settings(few, max_examples=200)
-def test_each_route_answers_as_described_with_many_examples(
+def test_every_route_responds_to_200_generated_requests_as_the_openapi_schema_specifies(
     case: schemathesis.Case, url: str, is_known: bool
 ) -> None:
     check_case(case, url, is_known)

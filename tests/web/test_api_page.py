@@ -1,4 +1,4 @@
-"""The API documentation page, in a browser."""
+"""The interactive API documentation (Swagger UI) at ``/docs``, tested in a real browser."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ DEADLINE_MS = 60_000
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "-")
-def test_the_api_docs_execute_a_route_without_external_requests() -> None:
+def test_swagger_ui_executes_an_api_call_without_console_errors_or_requests_to_other_hosts() -> None:
     with fake_site() as (url, _), chromium() as browser, page(browser) as seen:
         seen.set_default_timeout(DEADLINE_MS)
         seen.goto(f"{url}/docs")

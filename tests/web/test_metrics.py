@@ -1,4 +1,4 @@
-"""The Prometheus metrics of a job."""
+"""The Prometheus metrics that the web server exports for a training job."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from tests.cli.incident_views import job
 from tests.lighthouse.scenario import SETTINGS
 
 
-def test_the_lost_seconds_counter_excludes_provisional_losses_of_training_time() -> None:
-    """A provisional loss may still be revised, but a Prometheus counter must never decrease."""
+def test_the_lost_training_seconds_counter_excludes_the_estimate_for_an_ongoing_outage() -> None:
+    """The estimate may later be revised downward, but a Prometheus counter must never decrease."""
     train = job(cost=CostView(1, 0, 0, 5.0, 60.0, 0.9, 2.0))
     text = render_metrics(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_lost_seconds_total{job_id="train"} 2.0' in text

@@ -1,4 +1,4 @@
-"""Requests from a non-loopback address, sent from another network namespace."""
+"""Authentication of HTTP requests from another machine, which is simulated with a network namespace."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ print(json.dumps(statuses))
 
 
 @pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "-")
-def test_all_routes_except_health_probes_need_the_token() -> None:
+def test_remote_requests_need_the_api_token_on_every_route_except_healthz_and_readyz() -> None:
     with Network("here", "there") as network:
         here = network.address("here")
         with fake_site(host=here, token=TOKEN) as (url, _):

@@ -1,7 +1,8 @@
-"""Behavior specific to the ZeroMQ adapter, including its handling of misbehaving peers.
+"""The ZeroMQ transports of the lighthouse (the quorum server) and of its clients, called members.
 
-The lighthouse listens on two ports. Members (its clients) send frames to the main port, and subscribe to
-failure notifications on the notice port.
+The lighthouse listens on two ports. Members send frames (encoded messages) to the main port, and subscribe by
+topic to failure notifications on the notice port. The lighthouse's transport reports incoming frames,
+subscriptions and failed handshakes to its caller as events.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ def raw_socket() -> Iterator[Callable[..., zmq.Socket]]:
 def arrived(
     lighthouse: ZmqLighthouseTransport, wanted: Inbound | type, count_max: int = 100
 ) -> list[Inbound]:
-    """Return all events until one equals ``wanted`` or is an instance of it."""
+    """Collect the lighthouse's events until one equals ``wanted`` or is an instance of it."""
     found: list[Inbound] = []
     deadline = time.monotonic() + DEADLINE_S
     while not any(at == wanted or (isinstance(wanted, type) and isinstance(at, wanted)) for at in found):
@@ -80,7 +81,7 @@ def arrived(
 
 
 def several(lighthouse: ZmqLighthouseTransport, wanted: type, count: int) -> list[Inbound]:
-    """Return events until there are at least ``count``."""
+    """Collect the lighthouse's events until there are at least ``count``."""
     found: list[Inbound] = []
     while len(found) < count:
         found += arrived(lighthouse, wanted)
@@ -88,6 +89,7 @@ def several(lighthouse: ZmqLighthouseTransport, wanted: type, count: int) -> lis
 
 
 def introduce(lighthouse: ZmqLighthouseTransport, member: ZmqMemberTransport) -> bytes:
+    """Send a frame from the member, and return the routing ID under which the lighthouse receives it."""
     member.send(b"it is me")
     found: list[Inbound] = []
     while not (mine := [at.peer for at in found if isinstance(at, Frame) and at.payload == b"it is me"]):
@@ -132,7 +134,9 @@ def test_the_port_in_use_error_names_the_port_and_suggests_a_fix(lighthouse):
         ZmqLighthouseTransport("127.0.0.1", lighthouse.port)
 
 
-def test_the_port_in_use_error_mentions_the_ephemeral_range_if_it_applies(tmp_path, monkeypatch, free_port):
+def test_the_port_in_use_error_names_the_ephemeral_port_range_only_if_the_port_is_in_it(
+    tmp_path, monkeypatch, free_port
+):
     monkeypatch.setattr(sockets, "EPHEMERAL_PORTS_FILE", tmp_path / "range")
     reported = {}
     for first in (free_port, free_port + 1):
@@ -152,19 +156,19 @@ def test_a_notice_port_in_use_raises_an_error_and_the_main_port_is_released(free
 
 
 @pytest.mark.parametrize("bind", ["192.0.2.1", "no-such-interface", "", "a" * 300, "a b", "127.0.0.1:80"])
-def test_binding_to_an_address_of_another_machine_is_rejected(bind):
+def test_the_lighthouse_rejects_a_non_local_or_malformed_bind_address(bind):
     with pytest.raises(UsageError, match="--bind"):
         ZmqLighthouseTransport(bind, 0)
 
 
 @pytest.mark.parametrize("port", [-1, 65535, 65536, 1 << 40])
-def test_an_invalid_port_is_rejected(port):
+def test_the_lighthouse_rejects_an_out_of_range_port(port):
     with pytest.raises(UsageError, match=r"--port"):
         ZmqLighthouseTransport("127.0.0.1", port)
 
 
 @pytest.mark.parametrize("host", ["", "[]", "a b", "host/path"])
-def test_an_invalid_host_is_rejected(host):
+def test_a_member_rejects_an_empty_or_malformed_lighthouse_host_name(host):
     with pytest.raises(UsageError, match="cannot connect to"):
         ZmqMemberTransport(host, 29510)
 
@@ -182,7 +186,7 @@ def test_an_invalid_host_is_rejected(host):
         ("::", "127.0.0.1"),
     ],
 )
-def test_members_connect_by_host_name_ipv4_and_ipv6(bind, host):
+def test_a_member_reaches_both_lighthouse_ports_by_host_name_ipv4_or_ipv6(bind, host):
     if ":" in bind + host and not _has_ipv6():
         pytest.skip("no IPv6 here")
     lighthouse = ZmqLighthouseTransport(bind, 0)
@@ -205,7 +209,7 @@ def _has_ipv6() -> bool:
     return True
 
 
-def test_a_member_reaches_a_host_name_again_after_each_reconnect(lighthouse):
+def test_a_member_that_connects_by_host_name_reaches_the_lighthouse_after_each_reconnect(lighthouse):
     member = ZmqMemberTransport("localhost", lighthouse.port)
     try:
         for _ in range(3):
@@ -221,8 +225,8 @@ def test_a_member_reaches_a_host_name_again_after_each_reconnect(lighthouse):
         member.close()
 
 
-def test_reconnects_keep_the_address_family_on_which_the_lighthouse_answered(lighthouse):
-    """An outage is no reason to switch between IPv4 and IPv6."""
+def test_members_keep_reconnecting_over_ipv4_once_the_lighthouse_has_replied_over_ipv4(lighthouse):
+    """A member alternates between IPv4 and IPv6 only until its process has received a reply."""
     one = ZmqMemberTransport("localhost", lighthouse.port)
     lighthouse.send(introduce(lighthouse, one), b"answer")
     one.wait(DEADLINE_S)
@@ -233,14 +237,19 @@ def test_reconnects_keep_the_address_family_on_which_the_lighthouse_answered(lig
             assert member._dealer.get(zmq.IPV6) == 0
 
 
-def test_an_address_family_known_to_answer_is_tried_first(lighthouse, monkeypatch):
+def test_a_new_member_tries_ipv6_first_if_the_lighthouse_previously_replied_over_ipv6(
+    lighthouse, monkeypatch
+):
     monkeypatch.setitem(endpoints.answered_over_ipv6, ("localhost", lighthouse.port), True)
     with closing(ZmqMemberTransport("localhost", lighthouse.port)) as member:
         assert member._dealer.get(zmq.IPV6) == 1
 
 
-def test_a_tcp_self_connection_is_replaced(lighthouse, member):
-    """The kernel occasionally connects a socket to itself when the target is an unused ephemeral port."""
+def test_a_member_that_receives_its_own_frame_drops_it_and_reconnects(lighthouse, member):
+    """An echoed frame indicates that the member's TCP socket is connected to itself.
+
+    This can happen when connecting to a local ephemeral port on which nothing listens.
+    """
     peer = introduce(lighthouse, member)
     assert lighthouse.send(peer, b"it is me")
     member.wait(DEADLINE_S)
@@ -248,7 +257,9 @@ def test_a_tcp_self_connection_is_replaced(lighthouse, member):
     assert introduce(lighthouse, member) != peer
 
 
-def test_reconnect_keeps_the_old_connection_while_no_descriptor_is_free(lighthouse, member, monkeypatch):
+def test_reconnect_keeps_the_old_connection_until_a_file_descriptor_is_available(
+    lighthouse, member, monkeypatch
+):
     def too_many(*_):
         raise zmq.ZMQError(errno.EMFILE)
 
@@ -264,8 +275,8 @@ def test_reconnect_keeps_the_old_connection_while_no_descriptor_is_free(lighthou
     assert introduce(lighthouse, member) != peer
 
 
-def test_a_member_without_a_free_file_descriptor_survives_a_lighthouse_outage():
-    """libzmq aborts the process if it cannot open a descriptor that it considers essential."""
+def test_a_member_out_of_file_descriptors_does_not_crash_while_the_lighthouse_is_down():
+    """The member must keep retrying, although libzmq can abort a process that runs out of descriptors."""
     script = """
         import os, resource, zmq
         from contextlib import suppress
@@ -291,7 +302,7 @@ def test_a_member_without_a_free_file_descriptor_survives_a_lighthouse_outage():
     assert run(script) == "lives\n"
 
 
-def test_an_unresolvable_host_does_not_raise():
+def test_a_member_with_an_unresolvable_lighthouse_host_sends_and_reconnects_without_raising():
     member = ZmqMemberTransport("no-such-host.invalid", 29510)
     assert member.send(b"x")
     member.listen(29511, [b"topic"])
@@ -313,7 +324,9 @@ def test_frames_from_a_peer_that_sets_its_own_routing_id_are_dropped(lighthouse,
     assert lighthouse.drain(100) == []
 
 
-def test_a_client_cannot_take_over_the_routing_id_of_another_peer(lighthouse, member, raw_socket):
+def test_a_client_that_copies_a_members_routing_id_cannot_send_or_receive_as_that_member(
+    lighthouse, member, raw_socket
+):
     peer = introduce(lighthouse, member)
     thief = raw_socket(zmq.DEALER, lighthouse.port, routing_id=peer)
     thief.send(b"stolen")
@@ -326,7 +339,7 @@ def test_a_client_cannot_take_over_the_routing_id_of_another_peer(lighthouse, me
 
 
 @pytest.mark.parametrize("count_max", [1, 2, 3, 100])
-def test_multipart_messages_are_dropped_without_losing_other_frames(
+def test_the_lighthouse_drops_multipart_messages_without_losing_single_part_messages(
     lighthouse, member, raw_socket, count_max
 ):
     peer = introduce(lighthouse, member)
@@ -345,7 +358,7 @@ def test_multipart_messages_are_dropped_without_losing_other_frames(
     assert [at.payload for at in found if at.peer != peer] == [b"single"] * 28 + [b"rude end"]
 
 
-def test_a_member_drops_answers_of_several_parts():
+def test_a_member_drops_a_multipart_reply_and_receives_the_next_single_part_reply():
     context = zmq.Context()
     router = context.socket(zmq.ROUTER)
     member = ZmqMemberTransport("127.0.0.1", router.bind_to_random_port("tcp://127.0.0.1"))
@@ -365,7 +378,7 @@ def test_a_member_drops_answers_of_several_parts():
 
 
 def test_a_topic_with_many_subscribers_causes_one_subscribe_and_one_unsubscribe_event(lighthouse, raw_socket):
-    """The notice port is served by several independent sockets, and the subscribers are spread over them."""
+    """The notice port spreads subscribers over several sockets, which must not each report the topic."""
     listeners = [raw_socket(zmq.XSUB, lighthouse.notice_port, linger=0) for _ in range(3 * SOCKETS_COUNT)]
     for n, listener in enumerate(listeners):
         listener.send(b"\1shared")
@@ -385,7 +398,10 @@ def test_a_topic_with_many_subscribers_causes_one_subscribe_and_one_unsubscribe_
     assert not lighthouse._notices._subscribers
 
 
-def test_an_oversized_frame_disconnects_only_its_sender(lighthouse, member, raw_socket):
+def test_an_oversized_frame_cuts_off_its_sender_without_affecting_other_members(
+    lighthouse, member, raw_socket
+):
+    """The lighthouse receives neither the oversized frame nor the next frame from the same sender."""
     misbehaving = raw_socket(zmq.DEALER, lighthouse.port)
     misbehaving.send(bytes(FRAME_BYTES_MAX + 1))
     misbehaving.send(b"after")
@@ -394,7 +410,7 @@ def test_an_oversized_frame_disconnects_only_its_sender(lighthouse, member, raw_
     assert [at for at in arrived(lighthouse, Frame) if isinstance(at, Frame)] == [Frame(peer, b"still here")]
 
 
-def test_only_single_part_messages_from_subscribers_are_accepted(lighthouse, raw_socket):
+def test_the_notice_port_drops_multipart_messages_and_accepts_single_part_messages(lighthouse, raw_socket):
     misbehaving = raw_socket(zmq.XSUB, lighthouse.notice_port)
     misbehaving.send_multipart([b"hello", b"there"])
     misbehaving.send_multipart([b"one", b"two", b"three"])
@@ -406,7 +422,7 @@ def test_only_single_part_messages_from_subscribers_are_accepted(lighthouse, raw
     assert arrived(lighthouse, Unsubscribed) == [Unsubscribed(b"topic")]
 
 
-def test_an_oversized_topic_is_not_subscribed(lighthouse, raw_socket):
+def test_the_lighthouse_ignores_a_subscription_whose_topic_exceeds_the_size_limit(lighthouse, raw_socket):
     misbehaving = raw_socket(zmq.SUB, lighthouse.notice_port)
     misbehaving.subscribe(b"x" * (SUBSCRIPTION_BYTES_MAX + 1))
     fair = raw_socket(zmq.SUB, lighthouse.notice_port)
@@ -419,7 +435,7 @@ READY = b"\x04\x1c\x05READY\x0bSocket-Type\0\0\0\x06DEALER"
 
 
 @pytest.mark.parametrize("opening", [b"", GREETING, GREETING + READY], ids=["raw", "greeted", "ready"])
-def test_the_lighthouse_keeps_serving_after_garbage_input(lighthouse, opening):
+def test_a_member_can_still_connect_after_both_lighthouse_ports_receive_random_bytes(lighthouse, opening):
     rng = random.Random(3)
     for _ in range(30):
         for port in (lighthouse.port, lighthouse.notice_port):
@@ -434,7 +450,8 @@ def test_the_lighthouse_keeps_serving_after_garbage_input(lighthouse, opening):
     member.close()
 
 
-def test_a_large_answer_to_many_peers_is_stored_only_once():
+def test_sending_one_large_reply_to_many_peers_does_not_copy_it_for_each_peer():
+    """Sending the same 16 MiB to 16 peers must increase the lighthouse's RSS by less than 64 MiB."""
     output = run(
         f"""
         import resource, socket
@@ -476,26 +493,29 @@ def test_a_large_answer_to_many_peers_is_stored_only_once():
     ],
     ids=["http", "http-long", "grpc", "tls", "zeros"],
 )
-def test_a_client_of_another_protocol_is_disconnected_immediately(lighthouse, request_bytes):
+def test_a_non_zeromq_client_is_disconnected_and_reported_as_a_failed_handshake(lighthouse, request_bytes):
     with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as client:
         client.sendall(request_bytes)
         [failed] = arrived(lighthouse, HandshakeFailed)
         assert "HTTP or gRPC client" in failed.text
         assert f"port {lighthouse.port}" in failed.text
         with suppress(ConnectionError):
-            while client.recv(100):  # libzmq's greeting, then EOF
+            while client.recv(100):  # read libzmq's greeting until the lighthouse closes the connection
                 pass
 
 
-def test_a_client_that_closes_silently_is_reported_as_a_health_check(lighthouse):
+def test_a_client_that_disconnects_without_sending_is_reported_as_a_likely_health_check(lighthouse):
     socket.create_connection(("127.0.0.1", lighthouse.port)).close()
     [failed] = arrived(lighthouse, HandshakeFailed)
     assert "health check" in failed.text
 
 
-def test_a_subscriber_on_the_wrong_port_is_reported(lighthouse, raw_socket):
+def test_a_subscriber_that_connects_to_the_main_port_is_reported_as_a_failed_handshake(
+    lighthouse, raw_socket
+):
     raw_socket(zmq.SUB, lighthouse.port).subscribe(b"")
-    [failed] = arrived(lighthouse, HandshakeFailed)  # either end may disconnect first
+    # The error text depends on which side disconnects first, so check only that it names the port.
+    [failed] = arrived(lighthouse, HandshakeFailed)
     assert f"port {lighthouse.port}" in failed.text
 
 
@@ -506,16 +526,18 @@ def test_short_lived_members_are_not_reported_as_failed_handshakes(lighthouse):
         member.send(b"hello")
         found += arrived(lighthouse, Frame)
         lighthouse.send(found[-1].peer, b"answer")
-        member.wait(DEADLINE_S)  # by now its own side has finished the handshake too
+        member.wait(DEADLINE_S)  # a reply proves that the member has completed the handshake too
         member.close()
     assert [type(at) for at in found] == [Frame] * 20
 
 
 def monitored(event: zmq.Event, value: int) -> bytes:
+    """Encode an event as a ZeroMQ socket monitor does."""
     return struct.pack("=Hi", event, value)
 
 
-def test_each_handshake_failure_is_reported_once():
+def test_the_handshake_tracker_reports_each_failed_handshake_once_with_its_likely_cause():
+    """The tracker is fed simulated ZeroMQ socket monitor events. Successful handshakes are not reported."""
     handshakes = HandshakeTracker(29510, 29511)
 
     def reported(*events: tuple[zmq.Event, int]) -> list[str]:
@@ -542,7 +564,7 @@ def test_each_handshake_failure_is_reported_once():
 # --- processes, threads, signals
 
 
-def test_a_signal_handler_can_interrupt_a_wait(lighthouse):
+def test_calling_wake_from_a_signal_handler_makes_a_blocked_wait_call_return_early(lighthouse):
     before = signal.signal(signal.SIGALRM, lambda *_: lighthouse.wake())
     began = time.monotonic()
     try:
@@ -583,8 +605,8 @@ def test_closing_or_garbage_collecting_a_transport_in_a_forked_child_does_not_af
     assert output == "ok\n"
 
 
-def test_a_forked_child_holds_no_connection_and_no_port():
-    """An inherited socket would share the notice port with a restarted lighthouse and never respond."""
+def test_a_forked_child_does_not_keep_the_parents_tcp_sockets_open():
+    """A listening socket left open in the child would take connections meant for a restarted lighthouse."""
     output = run(
         """
         import os, socket, stat
@@ -628,7 +650,7 @@ def test_a_process_exits_even_if_its_transports_are_not_closed():
     )
 
 
-def test_close_returns_even_if_the_lighthouse_does_not_answer():
+def test_closing_a_member_with_unsent_frames_does_not_hang_if_the_lighthouse_is_unreachable():
     with socket.create_server(("127.0.0.1", 0)) as mute:
         for port in (mute.getsockname()[1], 1):
             member = ZmqMemberTransport("127.0.0.1", port)
@@ -654,7 +676,8 @@ def test_the_lighthouse_transport_raises_its_soft_limit_of_open_files():
     assert output == "True True\n"
 
 
-def test_a_shortage_of_file_descriptors_is_reported_once_each_time_it_occurs():
+def test_the_lighthouse_reports_low_file_descriptors_once_per_shortage():
+    """The event is not repeated while the shortage lasts, but is emitted again for a later shortage."""
     output = run(
         """
         import os, resource
@@ -681,7 +704,8 @@ def test_a_shortage_of_file_descriptors_is_reported_once_each_time_it_occurs():
     assert output == "[]\n[(94, 100)] []\n[]\n[(100, 100)]\n"
 
 
-def test_the_endpoints_module_imports_nothing_heavy():
+def test_importing_the_transports_loads_only_the_expected_procguard_modules():
+    """The import must also not load asyncio, psutil or numpy."""
     output = run(
         """
         import sys
@@ -717,7 +741,7 @@ def test_a_wait_timeout_is_rounded_up_to_milliseconds_and_capped():
     assert milliseconds(float("inf")) == WAIT_S_MAX * 1000
 
 
-def test_wait_returns_when_a_frame_arrives(lighthouse, member):
+def test_wait_on_the_lighthouse_transport_returns_early_when_a_member_sends_a_frame(lighthouse, member):
     member.send(b"x")
     began = time.monotonic()
     lighthouse.wait(DEADLINE_S)

@@ -1,6 +1,8 @@
-"""Key files: their creation and validation, and that secrets never appear in messages.
+"""Creating, validating and reloading the files that hold ZeroMQ CURVE authentication keys.
 
-A key directory holds the key files and the allow list, which names the keys that the lighthouse accepts.
+The lighthouse (the quorum server), each member (a training replica) and each operator (a user of the CLI) has
+a key file. A key directory holds these files and the allow list, which lists the public keys that the
+lighthouse accepts.
 """
 
 from __future__ import annotations
@@ -54,7 +56,9 @@ def test_key_files_and_directories_are_private_to_their_owner(tmp_path: Path) ->
     assert {mode(path) for path in (keys.directory, *keys.directory.iterdir()) if path.is_dir()} == {0o700}
 
 
-def test_keys_round_trip_through_their_files(keys: Keys) -> None:
+def test_keys_read_back_from_their_files_have_the_right_role_name_and_lighthouse_public_key(
+    keys: Keys,
+) -> None:
     server, member, operator = keys.server, keys.member(), keys.operator
     assert (member.role, member.name, member.server) == (MEMBER, "a", server.public)
     assert (operator.role, operator.name, operator.server) == (OPERATOR, "op", server.public)
@@ -66,7 +70,7 @@ def test_keys_round_trip_through_their_files(keys: Keys) -> None:
     assert again.client_options() == member.client_options()
 
 
-def test_names_and_fingerprints_are_listed(keys: Keys) -> None:
+def test_listed_keys_returns_the_role_and_name_of_every_key_in_the_directory(keys: Keys) -> None:
     add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     rows = list(listed_keys(keys.directory))
     assert [(listed.role, listed.name) for listed, _ in rows] == [
@@ -110,11 +114,11 @@ def test_a_new_key_file_is_removed_if_the_allow_list_cannot_be_updated(
     assert add_key(keys.directory, KeyIdentity(MEMBER, "c")) == keys.path("c")
 
 
-def test_a_key_that_could_not_be_written_is_not_left_behind(keys: Keys) -> None:
+def test_add_key_leaves_no_empty_key_file_if_the_write_fails(keys: Keys) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(
         resource.RLIMIT_FSIZE, (0, hard)
-    )  # like a full disk: files can be created but stay empty
+    )  # simulates a full disk: files can be created but not written
     try:
         with pytest.raises(ConfigError, match="File too large"):
             add_key(keys.directory, KeyIdentity(MEMBER, "c"))
@@ -138,7 +142,7 @@ def test_concurrent_add_key_calls_lose_no_key(keys: Keys) -> None:
     )
 
 
-def test_a_duplicate_key_name_is_rejected(tmp_path: Path) -> None:
+def test_creating_a_key_directory_with_a_duplicate_key_name_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="a: duplicate"):
         make_directory(tmp_path / "keys", ["a", "b"], ["a"])
     assert not (tmp_path / "keys").exists()
@@ -169,7 +173,7 @@ def test_the_name_of_a_revoked_key_can_be_reused(keys: Keys) -> None:
 
 
 @pytest.mark.parametrize("open_to", [0o640, 0o604, 0o660])
-def test_a_secret_readable_by_others_is_rejected(keys: Keys, open_to: int) -> None:
+def test_a_key_file_readable_by_its_group_or_by_other_users_is_rejected(keys: Keys, open_to: int) -> None:
     keys.path("a").chmod(open_to)
     with pytest.raises(ConfigError, match=f"permissions are {open_to:04o}; .*chmod 600 .*a.key"):
         keys.member()
@@ -179,9 +183,10 @@ def test_a_secret_readable_by_others_is_rejected(keys: Keys, open_to: int) -> No
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to a group")
-def test_a_group_readable_key_file_is_accepted_if_root_owns_it(
+def test_a_group_readable_key_file_is_accepted_only_if_root_owns_it(
     keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A world-readable key file is rejected even if root owns it."""
     monkeypatch.setattr(os, "geteuid", lambda: 10001)
     keys.path("a").chmod(0o440)
     assert keys.member()
@@ -194,7 +199,7 @@ def test_a_group_readable_key_file_is_accepted_if_root_owns_it(
         keys.member()
 
 
-def test_an_allow_list_writable_by_others_is_rejected(keys: Keys) -> None:
+def test_a_group_writable_allow_list_is_rejected(keys: Keys) -> None:
     allowed = keys.directory / "allowed"
     allowed.chmod(0o644)
     assert read_server(keys.directory)
@@ -231,8 +236,11 @@ def test_an_inaccessible_key_directory_raises_config_error(
     assert find_interactive_key(keys.path("a")) == keys.path("a"), "the error is left to read_member"
 
 
-def test_the_wrong_kind_of_key_file_raises_config_error(keys: Keys, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot be read"):  # a member's key file is not a directory
+def test_reading_a_path_that_holds_the_wrong_kind_of_key_raises_config_error(
+    keys: Keys, tmp_path: Path
+) -> None:
+    """The wrong paths are a member's key file, the lighthouse's key file, and the key directory."""
+    with pytest.raises(ConfigError, match="cannot be read"):  # read_server expects the key directory
         read_server(keys.path("a"))
     with pytest.raises(ConfigError, match="a line for each of role"):
         read_member(keys.directory / "lighthouse.key")
@@ -269,7 +277,7 @@ def test_errors_for_malformed_key_files_do_not_leak_secrets(keys: Keys) -> None:
 @pytest.mark.parametrize(
     "line", ["member a", "member a b c", "boss a " + "0" * 64, "member a/b " + "0" * 64, "member a zz"]
 )
-def test_the_error_for_a_malformed_allow_list_names_the_line(keys: Keys, line: str) -> None:
+def test_the_error_for_a_malformed_allow_list_gives_the_line_number(keys: Keys, line: str) -> None:
     path = keys.directory / "allowed"
     path.write_text(f"# who\n{line}\n")
     with pytest.raises(ConfigError, match="allowed, line 2: "):
@@ -283,7 +291,9 @@ def test_a_duplicate_key_in_the_allow_list_is_rejected(keys: Keys) -> None:
         read_allowed(path)
 
 
-def test_a_libzmq_without_curve_raises_config_error(keys: Keys, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_or_creating_keys_raises_config_error_if_libzmq_lacks_curve_support(
+    keys: Keys, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(zmq, "has", lambda capability: False)
     for attempt in (keys.member, lambda: keys.server, lambda: Keys(keys.directory / "more")):
         with pytest.raises(ConfigError, match="built without CURVE"):
@@ -293,7 +303,10 @@ def test_a_libzmq_without_curve_raises_config_error(keys: Keys, monkeypatch: pyt
 # --- finding a key file
 
 
-def test_find_member_accepts_a_key_file_or_the_key_directory(keys: Keys) -> None:
+def test_find_member_returns_a_given_key_file_or_looks_up_the_replica_id_in_a_key_directory(
+    keys: Keys,
+) -> None:
+    """A replica ID that has no key file in the directory raises ``ConfigError``."""
     assert find_member(keys.path("b"), "a") == keys.path("b")
     assert find_member(keys.directory, "a") == keys.path("a")
     with pytest.raises(ConfigError, match=r"no key for replica_id 'zz'.*a, b\. PROCGUARD_KEYS"):
@@ -302,7 +315,8 @@ def test_find_member_accepts_a_key_file_or_the_key_directory(keys: Keys) -> None
         find_member(keys.directory, "../operators/op")
 
 
-def test_find_interactive_key_resolves_a_directory_to_its_only_operator_key(keys: Keys) -> None:
+def test_the_cli_selects_the_only_operator_key_in_a_key_directory(keys: Keys) -> None:
+    """Several operator keys raise ``ConfigError``. If there is none, a member key is selected."""
     assert find_interactive_key(keys.path("a")) == keys.path("a")
     assert find_interactive_key(keys.directory) == keys.path("op", OPERATOR)
     second = add_key(keys.directory, KeyIdentity(OPERATOR, "ann"))
@@ -330,7 +344,7 @@ def test_the_allow_list_is_reloaded_when_it_changes(keys: Keys) -> None:
     assert allowed.refresh() == ""
 
 
-def test_a_broken_allow_list_leaves_the_previous_one_in_effect(keys: Keys) -> None:
+def test_reloading_a_malformed_allow_list_reports_an_error_and_keeps_the_previous_keys(keys: Keys) -> None:
     path = keys.directory / "allowed"
     allowed = AllowList(path)
     path.write_text("half a li")

@@ -1,7 +1,8 @@
-"""Key authentication on real sockets: accepted peers, rejected peers, and each side's diagnostics.
+"""ZeroMQ CURVE key authentication over real sockets: which peers are accepted, and how errors are reported.
 
-The allow list names the keys that the lighthouse accepts. On a member's transport, ``explain`` returns the
-likely reason why the lighthouse does not answer.
+The lighthouse (the quorum server) accepts the keys on its allow list. Its clients are members (training
+replicas) and operators (users of the CLI). A frame is one encoded message. A client's ``explain()`` returns
+the likely reason why the lighthouse does not reply.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ def lighthouse(keys: Keys) -> Iterator[ZmqLighthouseTransport]:
 
 @pytest.fixture
 def plain() -> Iterator[ZmqLighthouseTransport]:
+    """Yield a lighthouse transport with authentication disabled."""
     with closing(ZmqLighthouseTransport("127.0.0.1", 0)) as opened:
         yield opened
 
@@ -64,7 +66,7 @@ def member(lighthouse: ZmqLighthouseTransport, keys: MemberKeys | None) -> Itera
 
 
 def until(lighthouse: ZmqLighthouseTransport, enough: Callable[[list[Inbound]], object]) -> list[Inbound]:
-    """Return all events that arrive until they satisfy ``enough``."""
+    """Collect the lighthouse's events until the list of them satisfies ``enough``."""
     found: list[Inbound] = []
     deadline = time.monotonic() + DEADLINE_S
     while not enough(found):
@@ -107,9 +109,10 @@ def served(*lighthouses: ZmqLighthouseTransport) -> Iterator[list[Inbound]]:
 # --- authentication
 
 
-def test_operator_frames_are_distinguished_from_member_frames(lighthouse, keys):
+def test_a_frame_sent_with_an_operator_key_is_tagged_as_coming_from_that_operator(lighthouse, keys):
+    """A frame sent with a member key arrives as an ordinary frame."""
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.operator) as operator:
-        for _ in range(2):  # in the second iteration, the transport already knows both peers
+        for _ in range(2):  # the second iteration covers peers that the lighthouse has already identified
             a.send(b"member")
             operator.send(b"operator")
             found = until(lighthouse, lambda found: len(found) == 2)
@@ -136,7 +139,7 @@ def test_a_key_that_is_not_on_the_allow_list_is_rejected_on_both_lighthouse_port
         assert Subscribed(b"topic") not in found
 
 
-def test_no_state_is_kept_for_rejected_peers(lighthouse, keys, tmp_path):
+def test_the_lighthouse_keeps_no_state_for_peers_whose_keys_it_rejects(lighthouse, keys, tmp_path):
     make_directory(tmp_path / "other", [f"m{n}" for n in range(5)], [])
     with served(lighthouse) as found:
         for n in range(5):
@@ -179,8 +182,8 @@ PARTS_MANY = 100
 
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
-def test_frames_before_the_handshake_completes_are_not_buffered(lighthouse, keys, greeting):
-    """If they were, a client without a key could fill the memory with an endless multipart message."""
+def test_a_client_that_streams_data_without_authenticating_is_disconnected(lighthouse, keys, greeting):
+    """Otherwise, it could exhaust the lighthouse's memory with an endless multipart message."""
     part = b"\x03" + FRAME_BYTES_MAX.to_bytes(8, "big") + bytes(FRAME_BYTES_MAX)
     with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as unauthorized:
         taken = 0
@@ -195,7 +198,7 @@ def test_frames_before_the_handshake_completes_are_not_buffered(lighthouse, keys
         assert frames(until(lighthouse, frames)) == [b"member"]
 
 
-# --- a list that changes while the lighthouse runs
+# --- changes to the allow list while the lighthouse runs
 
 
 def test_a_newly_added_key_is_accepted_immediately(lighthouse, keys):
@@ -208,13 +211,13 @@ def test_a_newly_added_key_is_accepted_immediately(lighthouse, keys):
         assert "1 added (c)" in read.text
 
 
-def test_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
+def test_frames_from_a_connected_member_are_dropped_after_its_key_is_revoked(lighthouse, keys):
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.member("b")) as b:
         for one in (a, b):
             one.send(b"before")
         until(lighthouse, lambda found: len(frames(found)) == 2)
         revoke_key(keys.directory, "b")
-        lighthouse._allow_list_checked_at = float("-inf")  # a second has passed
+        lighthouse._allow_list_checked_at = float("-inf")  # force the periodic allow list check
         assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text
         b.send(b"revoked")
         refused = first(lighthouse, KeyRefused)
@@ -223,14 +226,14 @@ def test_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
         assert frames(until(lighthouse, frames)) == [b"after"]
 
 
-def test_one_way_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
+def test_frames_sent_over_the_pub_sub_connection_are_dropped_after_the_key_is_revoked(lighthouse, keys):
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.member("b")) as b:
         for one, topic in ((a, b"a"), (b, b"b")):
             one.listen(lighthouse.notice_port, [topic])
             one.send_one_way(topic + b" before")
         until(lighthouse, lambda found: {OneWayFrame(b"a before"), OneWayFrame(b"b before")} <= set(found))
         revoke_key(keys.directory, "b")
-        lighthouse._allow_list_checked_at = float("-inf")  # a second has passed
+        lighthouse._allow_list_checked_at = float("-inf")  # force the periodic allow list check
         assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text
         b.send_one_way(b"revoked")
         assert first(lighthouse, KeyRefused).counter == "frames of revoked keys"
@@ -238,7 +241,7 @@ def test_one_way_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
         assert first(lighthouse, OneWayFrame) == OneWayFrame(b"after")
 
 
-def test_the_allow_list_is_checked_once_per_second(lighthouse, keys, monkeypatch):
+def test_the_allow_list_file_is_checked_for_changes_once_per_second(lighthouse, keys, monkeypatch):
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
     lighthouse._allow_list_checked_at = now
@@ -260,7 +263,9 @@ def explanation(lighthouse: ZmqLighthouseTransport, keys: MemberKeys | None) -> 
         return asking.explain()
 
 
-def test_explain_describes_each_kind_of_key_mismatch(lighthouse, plain, keys, tmp_path):
+def test_explain_diagnoses_a_missing_unneeded_or_revoked_key_and_a_key_for_another_lighthouse(
+    lighthouse, plain, keys, tmp_path
+):
     other = Keys(tmp_path / "other")
     b = keys.member("b")
     revoke_key(keys.directory, "b")
@@ -275,7 +280,7 @@ def test_explain_describes_each_kind_of_key_mismatch(lighthouse, plain, keys, tm
         assert explanation(plain, None) == ""
 
 
-def test_explain_does_not_blame_keys_for_a_closed_port(keys):
+def test_explain_returns_an_empty_string_if_nothing_listens_on_the_lighthouse_port(keys):
     with closing(ZmqMemberTransport("127.0.0.1", 1, keys.member())) as asking:
         assert asking.explain() == ""
 
@@ -290,7 +295,8 @@ def asking_rank(server: ZmqRankServer, keys: MemberKeys | None) -> ZmqMemberTran
     return rank
 
 
-def test_only_ranks_that_hold_the_groups_key_are_served(keys):
+def test_the_server_on_rank_0_accepts_only_ranks_that_hold_the_key_of_its_replica_group(keys):
+    """All ranks of a replica group share one key pair, which they use to connect to a server on rank 0."""
     server = ZmqRankServer("127.0.0.1", keys.member())
     ranks = []
     try:

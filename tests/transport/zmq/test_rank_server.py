@@ -1,4 +1,4 @@
-"""The server that rank 0 of a replica group runs for the group's ranks, tested over real sockets."""
+"""The rank server, which rank 0 of a replica group runs for the group's ranks, tested over real sockets."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def rank(server: ZmqRankServer) -> ZmqMemberTransport:
     return ZmqMemberTransport(host, int(port))
 
 
-def test_each_rank_gets_its_own_answer(server: ZmqRankServer) -> None:
+def test_each_reply_is_delivered_to_the_rank_that_sent_the_request(server: ZmqRankServer) -> None:
     ranks = [rank(server) for _ in range(3)]
     try:
         for number, one in enumerate(ranks):
@@ -60,7 +60,7 @@ def test_send_to_an_unknown_rank_returns_false(server: ZmqRankServer) -> None:
     assert not server.send(b"\0gone", b"hello")
 
 
-def test_the_server_binds_all_interfaces_if_its_host_address_is_not_local() -> None:
+def test_the_server_listens_on_all_interfaces_if_its_advertised_address_is_not_local() -> None:
     server = ZmqRankServer("192.0.2.7")
     try:
         host, _, port = server.address.rpartition(":")
@@ -96,10 +96,11 @@ def test_the_server_uses_the_given_bind_address_and_port(server: ZmqRankServer) 
         rebound.close()
 
 
-def test_explain_sends_no_probe_to_a_rank_server(server):
-    """After a timeout, ``explain`` normally probes the lighthouse to find the reason.
+def test_explain_sends_no_diagnostic_probe_to_a_rank_server(server):
+    """A client's ``explain()`` diagnoses a timeout, normally by sending a probe message to the server.
 
-    A rank server never answers this probe, so sending it would delay each timeout error by a second.
+    Only the lighthouse (the quorum server) replies to this probe. Sending it to a rank server would delay
+    each timeout error by a second.
     """
     host, _, port = server.address.rpartition(":")
     with closing(ZmqMemberTransport(host, int(port), is_lighthouse=False)) as client:
