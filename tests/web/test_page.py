@@ -1,4 +1,7 @@
-"""The dashboard in a real browser, with a real guard and real workers."""
+"""The web dashboard, tested in a real browser.
+
+It is served by a guard (the supervisor of worker processes) or by a lighthouse (the quorum server).
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,7 @@ def row(page: Any, name: str) -> Any:
     return page.get_by_role("row").filter(has=page.get_by_role("button", name=name, exact=True))
 
 
-def test_an_externally_killed_worker_shows_its_failure_and_restart(
+def test_the_dashboard_shows_the_failure_and_restart_of_an_externally_killed_worker(
     page: Any, site: tuple[Guard, str]
 ) -> None:
     guard, _ = site
@@ -94,7 +97,9 @@ def test_an_externally_killed_worker_shows_its_failure_and_restart(
     failed.filter(has_text=re.compile(r"killed by SIGKILL.*restarted after", re.DOTALL)).wait_for()
 
 
-def test_a_worker_is_restarted_and_killed_by_click(page: Any, site: tuple[Guard, str]) -> None:
+def test_the_restart_button_restarts_a_worker_and_the_kill_button_kills_it_after_confirmation(
+    page: Any, site: tuple[Guard, str]
+) -> None:
     guard, _ = site
     before = guard.until_running("b")["b"]
     row(page, "b").get_by_role("button", name="Restart b").click()
@@ -125,7 +130,9 @@ def test_selected_workers_are_stopped_and_started_together(page: Any, site: tupl
     guard.until_running("a", "b", "c")
 
 
-def test_a_log_is_followed_as_colored_text_until_the_user_scrolls_up(page: Any) -> None:
+def test_the_log_view_shows_ansi_colors_escapes_html_and_auto_scrolls_until_the_user_scrolls_up(
+    page: Any,
+) -> None:
     row(page, "a").get_by_role("button", name="a", exact=True).click()
     log = page.get_by_role("log")
     log.get_by_text("<b>bold</b> is no tag red", exact=True).first.wait_for()
@@ -149,7 +156,9 @@ def test_a_log_is_followed_as_colored_text_until_the_user_scrolls_up(page: Any) 
     )
 
 
-def test_clicking_a_failure_opens_its_report(page: Any, site: tuple[Guard, str]) -> None:
+def test_clicking_a_failure_in_the_timeline_opens_a_report_with_the_workers_stderr(
+    page: Any, site: tuple[Guard, str]
+) -> None:
     guard, _ = site
     os.kill(guard.until_running("c")["c"], signal.SIGABRT)
     page.locator(".timeline .failure").filter(has_text="killed by SIGABRT").get_by_role("button").click()
@@ -182,8 +191,10 @@ def test_keyboard_shortcuts_filter_and_select_workers_and_open_and_close_panels(
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1440, "light"), (360, "dark")])
-def test_the_dashboard_is_accessible(browser: Any, site: tuple[Guard, str], width: int, scheme: str) -> None:
-    """axe-core finds no serious violations, and a phone needs no horizontal scrolling."""
+def test_the_dashboard_passes_accessibility_checks_and_fits_desktop_and_phone_screens(
+    browser: Any, site: tuple[Guard, str], width: int, scheme: str
+) -> None:
+    """The axe-core checker finds no serious violations, and the page needs no horizontal scrolling."""
     from axe_playwright_python.sync_playwright import Axe
 
     settings = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
@@ -204,7 +215,9 @@ def test_the_dashboard_is_accessible(browser: Any, site: tuple[Guard, str], widt
         assert page.problems == []
 
 
-def test_dashboard_recovers_from_an_aborted_module_download(browser: Any, site: tuple[Guard, str]) -> None:
+def test_the_dashboard_still_loads_if_the_first_download_of_a_javascript_module_fails(
+    browser: Any, site: tuple[Guard, str]
+) -> None:
     with browsers.page(browser) as page:
         page.route("**/static/store.js", lambda route: route.abort(), times=1)
         page.goto(site[1])
@@ -212,8 +225,8 @@ def test_dashboard_recovers_from_an_aborted_module_download(browser: Any, site: 
         assert ["ERR_FAILED" in text for text in page.problems] == [True]
 
 
-def test_the_state_column_fits_on_a_laptop_screen(browser: Any) -> None:
-    """The state does not overlap the host column, even when the lighthouse's columns are also shown."""
+def test_the_state_column_does_not_overlap_the_host_column_on_a_laptop_screen(browser: Any) -> None:
+    """The worker table is at its most crowded here, because it also has columns with lighthouse data."""
     rank = RankView(0, False, 0.1, 7, Phase.COMPUTE, Process("node1", "boot", 5, 99))
     member = MemberView("0", MemberState.ALIVE, 95.0, 7, Incarnation(7, 1), 1, (rank,), False, None)
     snapshot = as_json(Snapshot(7, 95.0, SETTINGS, (job(members=(member,)),), ()))
@@ -230,7 +243,9 @@ def test_the_state_column_fits_on_a_laptop_screen(browser: Any) -> None:
         assert age["x"] + age["width"] < host["x"] + 8, "the state does not overlap the host column"
 
 
-def test_the_dashboard_reports_a_lost_connection_and_reconnects(browser: Any, tmp_path: Path) -> None:
+def test_the_dashboard_reports_a_lost_connection_and_reconnects_when_the_guard_restarts(
+    browser: Any, tmp_path: Path
+) -> None:
     port = free_ports()
     with Guard(tmp_path, [worker("a")], web={"enabled": True, "port": port}) as guard:
         guard.start()
@@ -251,7 +266,10 @@ def test_the_dashboard_reports_a_lost_connection_and_reconnects(browser: Any, tm
             assert refused == [], "only connection errors are expected"
 
 
-def test_a_standalone_lighthouse_shows_its_replicas_and_evicts_one(browser: Any, tmp_path: Path) -> None:
+def test_the_lighthouse_dashboard_lists_a_replica_and_the_kill_button_marks_it_as_failed(
+    browser: Any, tmp_path: Path
+) -> None:
+    """The lighthouse serves the dashboard itself, without a guard."""
     keys, port = Keys(tmp_path / "keys"), free_ports()
     patient = ("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
     flags = ("--port=0", f"--http-port={port}", f"--keys={keys.directory}", *patient)
@@ -273,7 +291,7 @@ def test_a_standalone_lighthouse_shows_its_replicas_and_evicts_one(browser: Any,
 
 
 @pytest.mark.chaos  # a slow machine may exceed the limit on the CPU share
-def test_frequent_updates_of_500_workers_use_little_browser_cpu(browser: Any) -> None:
+def test_frequent_status_updates_of_500_workers_keep_the_page_below_50_percent_cpu(browser: Any) -> None:
     """This measures the CPU time of the page's thread, so load from other processes does not inflate it."""
     guard = SimulatedGuard(500)
     with fake_site(guard) as (url, _), browsers.page(browser) as page:

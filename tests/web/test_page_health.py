@@ -1,4 +1,7 @@
-"""The dashboard shows whether a job is committing steps or has stalled. Runs in a real browser."""
+"""How the web dashboard shows a stalled training job, tested in a real browser.
+
+A job is stalled when it has stopped completing training steps.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,10 @@ while True:
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1440, "light"), (360, "dark")])
-def test_page_shows_the_plot_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
+def test_the_dashboard_shows_a_stalled_jobs_throughput_plot_replica_states_and_stack_trace(
+    browser, width, scheme
+):
+    """The page must also pass accessibility checks and need no horizontal scrolling."""
     from axe_playwright_python.sync_playwright import Axe
 
     snapshot = as_json(Snapshot(7, 600.0, SETTINGS, (stalled_job(MARKUP)._replace(saved=SAVED),), ()))
@@ -56,7 +62,7 @@ def test_page_shows_the_plot_conditions_and_stack_of_a_stalled_job(browser, widt
         for text in ("goodput 62.5 %", "snapshot 2 s ago", "checkpoint 30 s ago", "checkpoints are failing"):
             assert text in summary.replace("\xa0", " ")
         assert {"blocking", "quarantined", "straggler"} <= {*page.locator("tbody .word").all_text_contents()}
-        # The stall covers the last 120 of 600 seconds.
+        # The job was stalled for the last 120 of 600 seconds, so the stall starts at 80% of the plot's width.
         plot, stall = page.locator(".plot").bounding_box(), page.get_by_label("Stall:").bounding_box()
         assert (stall["x"] - plot["x"]) / plot["width"] == pytest.approx(0.8, abs=0.01)
         assert page.locator(".mark").count() == 3
@@ -69,7 +75,7 @@ def test_page_shows_the_plot_conditions_and_stack_of_a_stalled_job(browser, widt
         assert page.problems == []
 
 
-def test_a_real_job_with_a_hung_replica_is_shown_as_stalled(browser, tmp_path):
+def test_a_real_job_is_shown_as_stalled_with_a_stack_trace_until_its_hung_replica_resumes(browser, tmp_path):
     (tmp_path / "train.py").write_text(TRAINER)
     port = free_ports()
     flags = ("--port=0", f"--http-port={port}", "--stall-timeout-ms=2000", "--heartbeat-timeout-ms=5000")

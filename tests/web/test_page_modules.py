@@ -1,4 +1,8 @@
-"""The dashboard's JavaScript modules, tested individually in a real browser."""
+"""The web dashboard's JavaScript modules, tested individually in a real browser.
+
+The dashboard shows the workers of a guard (the process supervisor). Its timeline lists their failures and
+other events.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ AT = 1000.0
 
 @pytest.fixture(scope="module")
 def call(browser: Any) -> Iterator[Call]:
-    """Yield ``call(module, expression, *arguments)``, which evaluates JavaScript in the browser.
+    """Yield a function that evaluates JavaScript in the browser, given ``module, expression, *arguments``.
 
     In the expression, ``it`` is the module and ``all`` is the list of arguments.
     """
@@ -60,12 +64,14 @@ def lines(call: Call, *parts: str) -> Any:
         (["\x1b[38;2;1;2;3mx"], [[["x", {"color": "rgb(1 2 3)"}]]]),
     ],
 )
-def test_a_log_keeps_its_colors_and_drops_other_escapes(call: Call, parts: list[str], shown: Any) -> None:
+def test_log_rendering_keeps_ansi_colors_and_drops_other_escape_sequences(
+    call: Call, parts: list[str], shown: Any
+) -> None:
     assert lines(call, *parts) == shown
 
 
 def test_the_log_view_keeps_auto_scrolling_after_a_multiline_message(call: Call) -> None:
-    """The view auto-scrolls only while it is near the end. A tall message must not count as scrolling up."""
+    """Auto-scrolling pauses when the user scrolls up. A tall message must not be mistaken for that."""
     follow = """(async () => {
         const log = new it.LogView();
         log.terminal = new (await import("/static/terminal_text.js")).TerminalText();
@@ -89,7 +95,8 @@ def failure(number: int, after_s: float, text: str = "killed by SIGKILL") -> dic
     return {"id": f"{number}", "worker_id": "a", "at": AT + after_s, "text": text}
 
 
-def test_related_events_are_merged_into_the_failure_entry(call: Call) -> None:
+def test_the_timeline_merges_a_workers_exit_and_restart_events_into_one_failure_entry(call: Call) -> None:
+    """The entry records the time until the restart. An unrelated later event gets its own entry."""
     events = [
         event(1, 0.0, "ended", "killed by SIGKILL"),
         event(2, 0.0, "health", "dead: killed by SIGKILL"),
@@ -106,8 +113,10 @@ def test_related_events_are_merged_into_the_failure_entry(call: Call) -> None:
     assert entries[1]["back_s"] == 2.0
 
 
-def test_adopting_a_worker_does_not_count_as_recovery_from_an_old_failure(call: Call) -> None:
-    """A restarted guard adopts workers that are still running. The timeline must not call this a recovery."""
+def test_the_timeline_does_not_show_reattaching_to_a_worker_as_recovery_from_an_old_failure(
+    call: Call,
+) -> None:
+    """A restarted guard reattaches to workers that are still running, which does not restart them."""
     adopted = [event(1, 82800.0, "started", "adopted, pid 7")]
     entries = call("timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", adopted, [failure(1, 0.0)])
     assert [(entry["kind"], entry["text"]) for entry in entries] == [
@@ -117,10 +126,12 @@ def test_adopting_a_worker_does_not_count_as_recovery_from_an_old_failure(call: 
     assert entries[1]["back_s"] is None
 
 
-def test_a_failure_keeps_its_incident_when_the_replica_is_forgotten(call: Call) -> None:
-    """The timeline merges a worker's failure with the lighthouse's record of it, called an incident.
+def test_guard_and_lighthouse_reports_of_one_failure_are_merged_without_a_known_replica_id(
+    call: Call,
+) -> None:
+    """The guard reports a failure by worker ID, and the lighthouse (the quorum server) by replica ID.
 
-    The two are merged even if the dashboard no longer knows which replica the worker ran.
+    The timeline must show both reports as one entry, even if it does not know which replica the worker ran.
     """
 
     def incident(replica_id: str) -> dict[str, Any]:
@@ -137,7 +148,7 @@ def test_a_failure_keeps_its_incident_when_the_replica_is_forgotten(call: Call) 
     assert (len(entries), found) == (2, {"a": "0", "b": "1"})
 
 
-def test_repeated_identical_failures_are_merged_into_one_entry(call: Call) -> None:
+def test_the_timeline_merges_repeated_identical_failures_into_one_entry(call: Call) -> None:
     failures = [failure(3, 20), failure(2, 10), failure(1, 0, "exit code 1")]
     folded = "it.folded(it.timelineOf([], all, [], new Map()))"
     entries = call("timeline.js", folded, *failures)
@@ -147,7 +158,7 @@ def test_repeated_identical_failures_are_merged_into_one_entry(call: Call) -> No
     ]
 
 
-def test_workers_that_need_attention_are_sorted_first(call: Call) -> None:
+def test_sorting_workers_by_severity_puts_failed_workers_before_running_and_finished_ones(call: Call) -> None:
     exit = {"kind": "error", "text": "exit code 1", "at": AT}
     down = {"health": "dead", "pid": None, "last_exit": exit}
     workers = [
@@ -168,7 +179,9 @@ def test_workers_that_need_attention_are_sorted_first(call: Call) -> None:
     ]
 
 
-def test_a_short_wait_for_a_quorum_is_not_shown(call: Call) -> None:
+def test_a_job_is_shown_as_waiting_for_a_quorum_only_after_several_seconds_in_the_same_step(
+    call: Call,
+) -> None:
     job = {"job_id": "j", "members": [{"step": 7}], "waiting": {"reason": "members_missing"}}
     on = {**job, "members": [{"step": 8}]}
     expression = (
@@ -178,7 +191,7 @@ def test_a_short_wait_for_a_quorum_is_not_shown(call: Call) -> None:
     assert call("jobs.js", expression, *seen) == [False, False, True, False, True]
 
 
-def test_the_status_headline_does_not_change_for_a_brief_failure(call: Call) -> None:
+def test_the_status_headline_ignores_a_brief_failure_but_shows_a_recovery_immediately(call: Call) -> None:
     good, bad = {"tone": "good", "parts": ["2 run"]}, {"tone": "bad", "parts": [{"bad": "a failed"}]}
     expression = "((calm) => all.map((one) => calm.of(one).tone))(new it.DebouncedHeadline(() => {}))"
     assert call("summary.js", expression, good, bad, good) == ["good", "good", "good"]

@@ -1,7 +1,7 @@
-"""Enum values stay decodable for peers that run an older release.
+"""Enum values in messages stay decodable for peers that run an older release.
 
-Each peer announces a capability level. An enum value that is newer than the peer's level is replaced with an
-older fallback value before it is sent. Level 0 is the release at commit 25e89d7.
+Each peer announces a capability level, a version number that starts at 0 (the release at commit 25e89d7). An
+enum value that is newer than the peer's level is replaced with an older fallback value before it is sent.
 """
 
 from __future__ import annotations
@@ -50,19 +50,19 @@ def wire_enums():
     return {enum for kind in (KINDS | GUARD_KINDS).values() for enum in enums_in(kind)}
 
 
-def test_every_enum_value_can_be_sent_to_a_level_0_peer():
+def test_no_enum_value_sent_to_a_level_0_peer_exceeds_the_highest_value_it_can_decode():
     maximum = {enum.__name__: max(downgrade(tuple(enum), 0)) for enum in wire_enums()}
     assert maximum == LEVEL_0_MAXIMUM | ONLY_IN_LATER_FIELDS
 
 
 def test_a_peer_at_the_current_level_receives_every_enum_value_unchanged():
-    """This fails if a value is added to ``ADDED_VALUES`` without raising ``CAPABILITY_LEVEL``."""
+    """This catches a new enum value that was added without incrementing the current capability level."""
     values = tuple(value for enum in wire_enums() for value in enum)
     assert downgrade(values, CAPABILITY_LEVEL) == values
 
 
-def test_enum_fallbacks_apply_transitively_and_do_not_change_plain_integers(monkeypatch):
-    """If a fallback is also too new for the peer, the fallback's own fallback is sent."""
+def test_an_enum_value_falls_back_repeatedly_until_it_is_old_enough_for_the_peer(monkeypatch):
+    """A plain integer field that happens to equal the enum value is left unchanged."""
     kinds = CauseKind.PROCESS_EXIT, CauseKind.STALLED, CauseKind.OPERATOR
     added = [AddedValue(kinds[level], level, kinds[level - 1]) for level in (1, 2)]
     monkeypatch.setattr(capabilities, "ADDED_VALUES", added)

@@ -1,6 +1,6 @@
-"""The cache that decodes a quorum only once, even if thousands of members send it.
+"""The decoder's cache for quorum claims, which avoids decoding the same claim from thousands of replicas.
 
-A claim is the quorum that a member includes in its ``Hello`` message to show which quorum it belongs to.
+A claim is the part of a replica's ``Hello`` message that describes the quorum it belongs to.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def hello(replica_id: str, number: int, quorum: QuorumClaim | None) -> Hello:
     return Hello("job", replica_id, replica_id.encode() * 16, PROCESS, claim=claim)
 
 
-def test_identical_claims_from_different_members_are_decoded_once() -> None:
+def test_identical_quorum_claims_from_different_replicas_decode_to_the_same_cached_object() -> None:
     sent = [hello("a", 1, QUORUM), hello("b", 2, QUORUM)]
     first, second = decoded = [decode(encode(each)) for each in sent]
     assert decoded == sent
@@ -31,7 +31,7 @@ def test_identical_claims_from_different_members_are_decoded_once() -> None:
     assert first.claim.quorum is second.claim.quorum
 
 
-def test_the_claim_cache_distinguishes_different_and_absent_quorums() -> None:
+def test_a_different_or_absent_quorum_claim_is_not_decoded_as_the_previously_cached_one() -> None:
     for quorum in (QUORUM, QUORUM._replace(formation=2), None, QUORUM):
         assert decode(encode(hello("a", 1, quorum))) == hello("a", 1, quorum)
 

@@ -1,4 +1,8 @@
-"""Every message round-trips, and any other input raises only ``ProtocolError``."""
+"""The msgpack codec: valid messages round-trip, and invalid input is rejected with ``ProtocolError``.
+
+A frame is one encoded message: an array of the protocol version, the kind (a number that identifies the
+message type), and the message's fields.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +90,7 @@ MESSAGES = st.one_of([built(kind) for kind in KINDS.values()])
 
 
 def rejection_of(frame: bytes) -> str:
+    """Check that decoding the frame raises ``ProtocolError`` with a short message, and return the message."""
     with pytest.raises(ProtocolError) as raised:
         decode(frame)
     text = str(raised.value)
@@ -105,6 +110,7 @@ def heartbeat_with(**fields: Any) -> bytes:
 
 
 def only_protocol_error(frame: bytes) -> None:
+    """Decode the frame, and let any exception other than ``ProtocolError`` propagate."""
     with suppress(ProtocolError):
         decode(frame)
 
@@ -131,7 +137,7 @@ def same_types(one: Any, other: Any) -> bool:
 
 
 @given(MESSAGES)
-def test_encoding_is_stable_across_a_round_trip(message):
+def test_re_encoding_a_decoded_message_produces_the_same_bytes(message):
     assert encode(decode(encode(message))) == encode(message)
 
 
@@ -171,7 +177,7 @@ def test_an_int_is_decoded_as_a_float_in_a_float_field():
 @example(b"\xc1")
 @example(b"\x90")
 @example(b"\x91\x01")
-def test_garbage_raises_only_protocol_error(frame):
+def test_decoding_random_bytes_raises_no_exception_other_than_protocol_error(frame):
     only_protocol_error(frame)
 
 
@@ -183,7 +189,7 @@ def test_truncated_frames_and_trailing_bytes_are_rejected(message, data):
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_single_byte_mutations_raise_only_protocol_error(kind, seed=7):
+def test_decoding_a_frame_with_one_corrupted_byte_raises_nothing_but_protocol_error(kind, seed=7):
     """Try all 255 other values for every byte of a valid frame."""
     frame = bytearray(encode(sample(kind, random.Random(seed))))
     for at in range(len(frame)):
@@ -217,7 +223,7 @@ def sample(kind: Any, rng: random.Random) -> Any:
 
 
 @given(MESSAGES, st.data())
-def test_multi_byte_mutations_raise_only_protocol_error(message, data):
+def test_decoding_a_frame_with_several_corrupted_bytes_raises_nothing_but_protocol_error(message, data):
     frame = bytearray(encode(message))
     for _ in range(data.draw(st.integers(1, 5))):
         frame[data.draw(st.integers(0, len(frame) - 1))] = data.draw(st.integers(0, 255))
@@ -244,7 +250,7 @@ def test_multi_byte_mutations_raise_only_protocol_error(message, data):
     ],
     ids=lambda frame: frame[:4].hex(),
 )
-def test_a_mebibyte_of_garbage_is_rejected(frame):
+def test_invalid_frames_with_a_huge_actual_or_declared_size_are_rejected_with_a_short_error(frame):
     rejection_of(frame)
 
 
@@ -295,7 +301,7 @@ def test_a_message_with_too_few_fields_is_rejected(count):
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_fields_added_by_a_later_version_are_ignored(kind):
+def test_unknown_trailing_fields_from_a_newer_release_are_ignored(kind):
     message = sample(kind, random.Random(7))
     frame = packed(PROTOCOL_VERSION, KIND_OF[kind], *with_later_fields(message))
     assert decode(frame) == WIRE.try_decode(frame) == message
@@ -309,8 +315,8 @@ def with_later_fields(value: Any) -> Any:
     return [*fields, "new"] if hasattr(value, "_fields") else fields
 
 
-def test_a_field_added_in_a_later_release_may_be_missing():
-    """An older member that does not know the field omits it."""
+def test_a_message_may_omit_an_optional_trailing_field_but_not_a_required_field():
+    """Peers that run an older release omit the fields that were added after it."""
     process = Process("host", "boot", 7, 8)
     hello = Hello("job", "a", bytes(16), process, claim=None)
     whole = msgpack.unpackb(encode(hello))
@@ -342,7 +348,7 @@ def test_an_invalid_enum_field_is_rejected(value):
 
 
 @pytest.mark.parametrize("value", [b"", b"x" * 15, b"x" * 17, b"x" * 100_000])
-def test_the_error_for_a_field_of_the_wrong_length_states_the_limit(value):
+def test_the_error_for_a_bytes_field_of_the_wrong_length_states_the_length_limit(value):
     bound = "<= 16" if len(value) > 16 else ">= 16"
     assert rejection_of(heartbeat_with(token=value)) == f"Heartbeat.token: Expected `bytes` of length {bound}"
 
@@ -350,7 +356,7 @@ def test_the_error_for_a_field_of_the_wrong_length_states_the_limit(value):
 @pytest.mark.parametrize(
     "value", ["x" * 16, 1, None, [b"x" * 16], msgpack.ExtType(5, b"x" * 16), msgpack.Timestamp(1)]
 )
-def test_an_invalid_bytes_field_is_rejected(value):
+def test_a_value_of_another_type_in_a_bytes_field_is_rejected(value):
     assert rejection_of(heartbeat_with(token=value)).startswith("Heartbeat.token: Expected `bytes`, got ")
 
 
@@ -371,7 +377,7 @@ def test_text_that_is_not_utf8_is_rejected():
     "a_map",
     [b"\x81\x01\x01", b"\x82\x01\x01\x01\x02", b"\x82\xa1a\x01\xa1a\x02", b"\x81\x90\x01", b"\x81\x80\x01"],
 )
-def test_maps_are_rejected_with_or_without_duplicate_keys(a_map):
+def test_msgpack_maps_are_rejected_with_or_without_duplicate_keys(a_map):
     rejection_of(a_map)
     rejection_of(b"\x92\x01" + a_map)
     rejection_of(b"\x99\x01\x02" + a_map + b"\0" * 6)
@@ -380,13 +386,13 @@ def test_maps_are_rejected_with_or_without_duplicate_keys(a_map):
 @pytest.mark.parametrize(
     "timestamp", [b"\xd6\xff" + bytes(4), b"\xc7\x0c\xff" + b"\xff" * 12, b"\xc7\x00\xff"]
 )
-def test_extension_types_are_rejected(timestamp):
+def test_msgpack_timestamp_extension_values_are_rejected(timestamp):
     rejection_of(timestamp)
     rejection_of(b"\x92\x01" + timestamp)
     rejection_of(b"\x99\x01\x02" + timestamp + b"\0" * 6)
 
 
-def test_the_error_for_a_nested_value_names_the_field_and_the_indices():
+def test_the_error_for_an_invalid_nested_value_gives_the_field_name_and_index_path():
     participant = ["r0", [1, 1], 0, 0, 0, 1, "a", False, 0, b"", [["handle", 7]]]
     assert rejection_of(packed(PROTOCOL_VERSION, 36, 1, [[1, 1], "job", [participant]])) == (
         "QuorumFormed.quorum[2][0][10][0][1]: Expected `str`, got `int`"
@@ -444,7 +450,9 @@ def with_an_odd_value(array: Any, data: st.DataObject) -> Any:
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_the_codec_accepts_exactly_what_an_independent_schema_check_accepts(kind):
+def test_the_decoder_accepts_a_mutated_message_exactly_when_a_reference_validator_does(kind):
+    """The reference validator is an independent implementation that checks the type annotations."""
+
     @given(built(kind), st.data())
     def check(message, data):
         fields = with_an_odd_value(msgpack.unpackb(encode(message), use_list=False)[2:], data)
@@ -457,8 +465,11 @@ def test_the_codec_accepts_exactly_what_an_independent_schema_check_accepts(kind
     check()
 
 
-def test_every_number_string_and_bytes_field_declares_bounds():
-    """Check all codecs and their nested types. A plain ``int`` would accept a negative number."""
+def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_defaults():
+    """No field may be a plain ``int``, ``float``, ``str`` or ``bytes``, because these have no bounds.
+
+    A peer may omit any field that has a default, so those fields are compared with a fixed list.
+    """
     seen: set[Any] = set()
     for codec in (WIRE, GUARD, GROUP, LINK, MANAGER):
         for kind in codec.kinds.values():
@@ -484,7 +495,7 @@ def test_every_number_string_and_bytes_field_declares_bounds():
             "health": None,
             "outcome": None,
             "saved": None,
-        },  # all fields that a frame may omit
+        },
         Vitals: {"saved": None},
         Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},
@@ -509,14 +520,14 @@ def collect_annotations(kind: Any, seen: set[Any]) -> None:
 
 
 @pytest.mark.parametrize("unknown_fields", [0, 3])
-def test_a_malformed_field_of_a_later_version_is_a_protocol_error(unknown_fields):
+def test_a_malformed_value_in_an_unknown_trailing_field_raises_protocol_error(unknown_fields):
     bad_timestamp = bytes.fromhex("c700ff")
     frame = encode(Leave(b"t" * 16, Incarnation(1, 1), 5))
     frame = bytes([frame[0] + unknown_fields + 1]) + frame[1:] + b"\x00" * unknown_fields + bad_timestamp
     assert rejection_of(frame).startswith("Leave: ")
 
 
-def test_unencodable_characters_are_replaced_without_exceeding_the_length_limit():
+def test_lone_surrogates_in_a_string_are_encoded_as_question_marks_within_the_length_limit():
     def drain(reason):
         return Drain("job", "é", Incarnation(1, 2), StopScope.JOB, reason)
 

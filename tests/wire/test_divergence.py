@@ -1,7 +1,7 @@
-"""Detection of replicas whose state has diverged: checksum encoding, majority decisions, and real trainers.
+"""Detection of replicas whose training state has diverged from that of the other replicas.
 
-Each replica reports a checksum of its state. A replica whose checksum differs from the majority's can heal,
-which means that it loads the state of another replica.
+Each replica appends a checksum of its state to the ``data`` field of its quorum request. A replica whose
+checksum differs from the majority's can heal, which means that it loads the state of another replica.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from tests.job import Job
 
 
 def reporting(name: str, *sums: int, heals: bool = True, **fields: int) -> Participant:
+    """Return a quorum participant that reports the given checksums, one per rank."""
     state = StateChecksum(heals, sums) if sums else None
     return participant(
         name, **{"step": 100, "committed_in": 7, **fields}, data=append_checksum(b"a model", state)
@@ -37,7 +38,9 @@ def found(*participants: Participant) -> Divergence | None:
 
 
 @given(st.binary(max_size=99), st.booleans(), st.lists(st.integers(0, (1 << 64) - 1), min_size=1))
-def test_a_checksum_round_trips_through_participant_data(text: bytes, heals: bool, sums: list[int]) -> None:
+def test_a_checksum_appended_to_request_data_is_split_off_again_with_both_parts_unchanged(
+    text: bytes, heals: bool, sums: list[int]
+) -> None:
     state = StateChecksum(heals, tuple(sums))
     assert split_checksum(append_checksum(text, state)) == (text, state)
 
@@ -53,7 +56,7 @@ def test_a_checksum_round_trips_through_participant_data(text: bytes, heals: boo
         CHECKSUM_MARKER + b"tell " + b"G" * 16,
     ],
 )
-def test_data_without_a_valid_checksum_is_left_unchanged(data: bytes) -> None:
+def test_split_checksum_returns_the_data_unchanged_if_it_has_no_valid_checksum(data: bytes) -> None:
     assert split_checksum(data) == (data, None)
 
 
@@ -66,7 +69,7 @@ def test_a_replica_in_the_minority_is_reported_and_heals_if_healing_is_enabled()
     )
 
 
-def test_no_replica_heals_without_a_majority() -> None:
+def test_a_tie_between_checksums_reports_all_replicas_as_diverged_and_heals_none() -> None:
     divergence = found(reporting("a", 1), reporting("b", 2))
     assert divergence == Divergence(100, ("a", "b"), (), ())
     assert str(divergence) == (
@@ -82,14 +85,16 @@ def test_the_divergence_message_abbreviates_long_replica_lists() -> None:
     assert "that of r00, r01, r02, r03, r04 and 35 more after" in str(divergence)
 
 
-def test_only_replicas_with_equal_progress_and_a_checksum_are_compared() -> None:
+def test_no_divergence_is_reported_for_a_replica_without_a_checksum_or_at_a_different_step() -> None:
+    """Replicas that committed the same step number in different quorums are not compared either."""
     assert found(reporting("a", 1), reporting("b", 1), reporting("c")) is None
     assert found(reporting("a", 1), reporting("b")) is None
     assert found(reporting("a", 1), reporting("b", 2, step=90)) is None
     assert found(reporting("a", 1), reporting("b", 2, committed_in=6)) is None
 
 
-def test_a_group_has_a_checksum_only_if_all_its_ranks_do() -> None:
+def test_a_replicas_checksum_combines_those_of_its_ranks_and_is_none_if_any_is_missing() -> None:
+    """A mismatch in a single rank's checksum marks the whole replica as diverged."""
     ranks = [reporting("a", 1), reporting("a", 2, heals=False)]
     assert combine_checksums(ranks) == StateChecksum(False, (1, 2))
     assert combine_checksums([*ranks, reporting("a")]) is None
@@ -101,8 +106,10 @@ def test_a_group_has_a_checksum_only_if_all_its_ranks_do() -> None:
 def test_real_trainers_detect_a_flipped_weight_bit_and_heal_the_replica(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
         trio = job.ensure_training("a", "b", "c", PROCGUARD_CHECK_STATE_EVERY="5", ON_DIVERGENCE="heal")
-        job.await_training(*trio)  # a replica that is still healing would overwrite the bit
-        trio[1].run_code("trainer.weights.view('i8')[3] ^= 1 << 40")  # the lowest bit may be rounded away
+        # Wait for the initial healing to finish, because it would overwrite the flipped bit.
+        job.await_training(*trio)
+        # Flip a high mantissa bit, because a change to the lowest bit could be lost to rounding.
+        trio[1].run_code("trainer.weights.view('i8')[3] ^= 1 << 40")
         job.until(lambda: all(trainer.events_of("diverged") for trainer in trio), "all know of it")
         job.await_training(*trio)
         for trainer in trio:

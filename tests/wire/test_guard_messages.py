@@ -1,6 +1,7 @@
-"""The guard protocol reuses some lighthouse messages and adds two of its own, ``Command`` and ``Answer``.
+"""The protocol between workers and the guard (the process supervisor).
 
-A kind number identifies the type of a message on the wire. Reused messages keep their kind numbers.
+It reuses some messages of the lighthouse (quorum server) protocol and adds ``Command`` and ``Answer``. A kind
+number identifies the type of a message on the wire.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ def test_command_and_answer_have_kind_numbers_that_no_lighthouse_message_uses() 
 
 
 @pytest.mark.parametrize("message", [Command(1 << 62, "save", b"{}"), Answer(b"t" * 16, 0, True, b"", "")])
-def test_commands_and_answers_round_trip_only_in_the_guard_protocol(message: Command | Answer) -> None:
+def test_command_and_answer_round_trip_in_the_guard_codec_but_the_lighthouse_codec_rejects_them(
+    message: Command | Answer,
+) -> None:
     assert GUARD.decode(GUARD.encode(message)) == message
     with pytest.raises(ProtocolError, match="unknown message kind"):
         codec.decode(GUARD.encode(message))

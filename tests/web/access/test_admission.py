@@ -1,6 +1,6 @@
-"""Authentication and origin checks for HTTP requests.
+"""``Admission``, which accepts or rejects each HTTP request based on its API token and its headers.
 
-The token is the server's API token. By default, only requests from other machines need it.
+By default, only requests from other machines need the token.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ def admission() -> Admission:
 @pytest.mark.parametrize(
     "host", ["localhost:5000", "127.0.0.1:5000", "[::1]:5000", "GPU7:5000", "a.localhost", ""]
 )
-def test_a_process_of_this_machine_needs_no_token(admission: Admission, peer: str, host: str) -> None:
+def test_a_request_from_a_loopback_address_needs_no_token(admission: Admission, peer: str, host: str) -> None:
     assert admission.check(request_from(peer, host=host), 0.0) is False
 
 
-def test_another_machine_needs_the_token(admission: Admission) -> None:
+def test_a_remote_request_needs_the_correct_token_as_a_bearer_token_or_cookie(admission: Admission) -> None:
     assert rejection_status(admission, request_from(REMOTE)) == 401
     assert rejection_status(admission, request_from(REMOTE, authorization=f"Bearer {TOKEN}x")) == 401
     assert rejection_status(admission, request_from(REMOTE, authorization=f"Basic {TOKEN}")) == 401
@@ -57,19 +57,24 @@ def test_another_machine_needs_the_token(admission: Admission) -> None:
     admission.check(request_from(REMOTE, cookie=TOKEN, host="any.name"), 0.0)
 
 
-def test_only_healthz_needs_no_token(admission: Admission) -> None:
+def test_healthz_is_the_only_path_accepted_from_another_machine_without_a_token(admission: Admission) -> None:
     admission.check(request_from(REMOTE, path="/healthz"), 0.0)
     for path in ("/healthz/", "/readyz", "/metrics", "/", "/docs", "/openapi.json", "/static/page.js"):
         assert rejection_status(admission, request_from(REMOTE, path=path)) == 401
 
 
-def test_a_rejection_names_the_token_environment_variable(admission: Admission) -> None:
+def test_the_error_for_a_missing_token_names_the_procguard_token_environment_variable(
+    admission: Admission,
+) -> None:
     with pytest.raises(ApiError) as caught:
         admission.check(request_from(REMOTE), 0.0)
     assert "PROCGUARD_TOKEN" in caught.value.fault.remedy
 
 
-def test_an_unknown_host_header_is_rejected(admission: Admission) -> None:
+def test_a_loopback_request_with_an_unknown_host_header_and_no_token_is_rejected(
+    admission: Admission,
+) -> None:
+    """This prevents DNS rebinding attacks."""
     assert rejection_status(admission, request_from(host="rebound.example:5000")) == 403
     assert rejection_status(admission, request_from(host="localhost.example:5000")) == 403
 
@@ -103,7 +108,7 @@ def test_cross_site_requests_are_rejected_unless_the_user_follows_a_link(admissi
 
 
 @pytest.mark.parametrize("header", ["x_forwarded_for", "forwarded", "via", "x_real_ip"])
-def test_proxied_requests_need_the_token(admission: Admission, header: str) -> None:
+def test_a_loopback_request_with_a_proxy_header_needs_the_token(admission: Admission, header: str) -> None:
     assert rejection_status(admission, request_from(**{header: "127.0.0.1"})) == 401
 
 
@@ -119,7 +124,7 @@ def test_a_token_in_the_url_is_accepted_for_pages_but_not_for_api_routes(admissi
     assert rejection_status(admission, request_from(REMOTE, path="/", url_token="wrong")) == 401
 
 
-def test_a_wrong_token_does_not_matter_where_none_is_needed(admission: Admission) -> None:
+def test_loopback_requests_with_wrong_tokens_are_accepted_and_not_rate_limited(admission: Admission) -> None:
     for number in range(2 * GUESSES_COUNT_MAX):
         wrong = f"guess-{number}"
         request = request_from(path="/", url_token=wrong, cookie=wrong, authorization=f"Bearer {wrong}")
@@ -131,8 +136,10 @@ def test_a_valid_token_allows_any_host_header(admission: Admission) -> None:
     admission.check(request_from(host="any.name", authorization=f"Bearer {TOKEN}"), 0.0)
 
 
-def test_only_distinct_wrong_tokens_are_rate_limited(admission: Admission) -> None:
-    """Repeating one wrong token is not guessing, so it does not trigger the rate limit."""
+def test_a_client_gets_429_after_many_different_wrong_tokens_but_not_for_repeating_one(
+    admission: Admission,
+) -> None:
+    """The rate limit targets token guessing. It applies per client address and expires after a time."""
     for _ in range(5 * GUESSES_COUNT_MAX):
         assert rejection_status(admission, request_from(REMOTE, authorization="Bearer an-old-token")) == 401
     admission.check(request_from(REMOTE, authorization=f"Bearer {TOKEN}"), 0.0)
@@ -155,7 +162,9 @@ def test_a_valid_token_is_accepted_from_a_rate_limited_address(admission: Admiss
     admission.check(request_from(REMOTE, authorization=f"Bearer {TOKEN}"), 0.0)
 
 
-def test_ipv6_clients_are_rate_limited_per_network(admission: Admission) -> None:
+def test_ipv6_addresses_with_the_same_64_bit_prefix_share_one_rate_limit_for_wrong_tokens(
+    admission: Admission,
+) -> None:
     for number in range(GUESSES_COUNT_MAX):
         peer = f"2001:db8:1:2:{number}:1:2:3"
         rejection_status(

@@ -1,4 +1,4 @@
-"""The server's resource limits, cookies and TLS, tested over real connections."""
+"""The web server's timeouts, resource limits, authentication cookie and TLS setup."""
 
 from __future__ import annotations
 
@@ -45,14 +45,18 @@ def url() -> Iterator[str]:
 @pytest.mark.parametrize(
     "content", [b"", b"GET /heal", b"POST /api/command HTTP/1.1\r\nContent-Length: 9\r\n\r\n{"]
 )
-def test_an_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str, content: bytes) -> None:
+def test_the_server_closes_the_connection_if_a_request_is_still_incomplete_at_the_timeout(
+    monkeypatch: pytest.MonkeyPatch, url: str, content: bytes
+) -> None:
     monkeypatch.setattr(connections, "RECEIVE_TIMEOUT_S", 0.1)
     with closing(connect(url)) as slow:
         slow.sendall(content)
         assert is_closed(slow)
 
 
-def test_a_request_that_arrives_too_slowly_times_out(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+def test_sending_a_request_one_byte_at_a_time_does_not_extend_the_receive_timeout(
+    monkeypatch: pytest.MonkeyPatch, url: str
+) -> None:
     monkeypatch.setattr(connections, "RECEIVE_TIMEOUT_S", 0.3)
     until = time.monotonic() + DEADLINE_S
     with closing(connect(url)) as slow, pytest.raises(ConnectionError):
@@ -61,7 +65,7 @@ def test_a_request_that_arrives_too_slowly_times_out(monkeypatch: pytest.MonkeyP
             time.sleep(0.02)
 
 
-def test_a_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_never_reads_its_responses_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "SEND_TIMEOUT_S", 0.2)
     guard = FakePageGuard()
     guard.written["w0", "stdout"] = b"x" * (1 << 20)
@@ -76,14 +80,14 @@ def test_a_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyP
                 time.sleep(0.02)
 
 
-def test_endless_headers_close_the_connection(url: str) -> None:
+def test_a_client_that_sends_an_endless_stream_of_headers_is_disconnected(url: str) -> None:
     with closing(connect(url)) as endless, pytest.raises(ConnectionError):
         endless.sendall(b"GET / HTTP/1.1\r\n")
         while True:
             endless.sendall(b"X-Long: " + b"y" * 8000 + b"\r\n")
 
 
-def test_oversized_headers_are_rejected_even_in_a_single_send(
+def test_oversized_headers_return_400_even_if_the_whole_request_arrives_in_one_read(
     monkeypatch: pytest.MonkeyPatch, url: str
 ) -> None:
     monkeypatch.setattr(connections, "HEAD_BYTES_MAX", 1000)
@@ -118,14 +122,14 @@ def test_connections_beyond_the_limit_are_closed_immediately(monkeypatch: pytest
         pytest.fail("no connection was free again")
 
 
-def test_a_json_body_is_accepted_with_curls_default_content_type(url: str) -> None:
+def test_a_json_body_is_accepted_with_the_form_content_type_that_curl_sends_by_default(url: str) -> None:
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     answer = httpx.post(f"{url}/api/workers/w0/command", content=b'{"command": "restart"}', headers=form)
     assert answer.json()["ok"] is True
 
 
-def test_a_cross_site_form_cannot_send_commands() -> None:
-    """A browser posts such a form as text, with the token cookie and without a CORS preflight."""
+def test_a_text_plain_post_of_a_worker_command_is_rejected_unless_it_is_same_origin() -> None:
+    """This prevents CSRF, because browsers submit cross-site HTML forms without a CORS preflight."""
     text = {"Content-Type": "text/plain"}
     with fake_site() as (url, guard), httpx.Client(base_url=url, headers=text) as form:
         for origin in ("http://example.org", "http://127.0.0.1:1", "null"):
@@ -149,7 +153,7 @@ def test_a_visit_with_the_token_in_the_url_stores_the_token_in_a_cookie() -> Non
 
 
 @pytest.mark.parametrize("other_cookie", ["a=foo bar", 'p={"x":1}', "procguard=x", "alone", "a@b=1"])
-def test_unrelated_cookies_do_not_hide_the_token_cookie(other_cookie: str) -> None:
+def test_the_api_token_cookie_is_accepted_alongside_unrelated_or_malformed_cookies(other_cookie: str) -> None:
     token = "a-token-of-this-guard"
     with fake_site(token=token, trust_loopback=False) as (url, _):
         kept = httpx.get(url, params={"token": token}).headers["set-cookie"].partition(";")[0]
@@ -170,7 +174,7 @@ def test_https_is_served_with_the_configured_certificate(tmp_path: Path) -> None
         assert httpx.get(f"{secure}/healthz", verify=trusting).json() == {"status": "ok"}
 
 
-def test_an_invalid_or_missing_certificate_is_reported(tmp_path: Path) -> None:
+def test_starting_with_an_invalid_or_missing_tls_certificate_raises_config_error(tmp_path: Path) -> None:
     nothing = tmp_path / "nothing.pem"
     nothing.write_text("nothing")
     for file, content in ((nothing, "invalid certificate"), (tmp_path / "missing", "cannot be read")):
@@ -178,7 +182,7 @@ def test_an_invalid_or_missing_certificate_is_reported(tmp_path: Path) -> None:
             WebServer(WebConfig(certfile=str(file)), FakePageGuard()).start()
 
 
-def test_a_port_in_use_is_reported_with_a_hint() -> None:
+def test_starting_on_a_port_in_use_raises_config_error_that_suggests_another_port() -> None:
     with (
         fake_site() as (url, _),
         pytest.raises(ConfigError, match=r"web\.port = \d+ is in use .* choose another"),

@@ -1,4 +1,7 @@
-"""Sources of the API token: the configuration, the environment and the token file."""
+"""How the web server gets its API token: from the configuration, the environment or a token file.
+
+If no token is provided, the server generates one and saves it in the token file.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ def test_a_configured_token_overrides_the_environment_variable(tmp_path: Path) -
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_generated_token_is_reused_after_the_guard_restarts(tmp_path: Path) -> None:
+def test_a_generated_token_is_saved_in_a_private_file_and_reused_on_the_next_start(tmp_path: Path) -> None:
     made = find_token(None, {}, tmp_path / "new")
     assert len(made.text) > 40
     assert not made.is_user_provided
@@ -28,20 +31,22 @@ def test_a_generated_token_is_reused_after_the_guard_restarts(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("content", ["", "short", "a token with spaces, which is none", "\xff" * 40])
-def test_a_file_that_holds_no_token_is_replaced(tmp_path: Path, content: str) -> None:
+def test_a_token_file_with_invalid_content_is_overwritten_with_a_new_token(
+    tmp_path: Path, content: str
+) -> None:
     file = tmp_path / FILE_NAME
     file.write_text(content, encoding="latin-1")
     file.chmod(0o600)
     assert find_token(None, {}, tmp_path).text == file.read_text().strip() != content
 
 
-def test_a_token_in_a_file_that_other_users_can_read_is_replaced(tmp_path: Path) -> None:
+def test_a_new_token_is_generated_if_other_users_can_read_the_token_file(tmp_path: Path) -> None:
     first = find_token(None, {}, tmp_path)
     (tmp_path / FILE_NAME).chmod(0o644)
     assert find_token(None, {}, tmp_path) != first
 
 
-def test_an_invalid_token_variable_is_rejected_without_showing_its_value() -> None:
+def test_an_invalid_token_in_the_environment_is_rejected_without_showing_its_value() -> None:
     with pytest.raises(ConfigError, match="PROCGUARD_TOKEN: its value must be 16 to 200 letters") as caught:
         find_token(None, {"PROCGUARD_TOKEN": "s3cret"}, None)
     assert "s3cret" not in str(caught.value)

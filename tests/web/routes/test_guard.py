@@ -1,4 +1,4 @@
-"""The HTTP routes of a guard (the process supervisor): its workers, their logs and their failures."""
+"""The HTTP routes of a guard (the process supervisor), tested with a real web server and a fake guard."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def client(guard: FakePageGuard) -> Iterator[httpx.Client]:
         yield client
 
 
-def test_workers_routes_return_the_status_snapshot(client: httpx.Client) -> None:
+def test_the_workers_routes_return_the_status_of_all_workers_or_of_one_worker(client: httpx.Client) -> None:
     answer = client.get("/api/workers").json()
     assert [one["worker_id"] for one in answer["workers"]] == ["w0", "w1"]
     assert answer["guard"]["pid"] == 4242
@@ -45,16 +45,17 @@ def test_workers_routes_return_the_status_snapshot(client: httpx.Client) -> None
         ({"command": "kill", "signal": "TERM"}, ("kill", ["w0"], 15), True),
     ],
 )
-def test_a_command_is_forwarded_to_the_guard(
+def test_a_posted_start_stop_restart_or_kill_command_is_forwarded_to_the_guard(
     client: httpx.Client, guard: FakePageGuard, body: object, call: object, changed: bool
 ) -> None:
+    """The response's ``changed`` field reports whether the command had any effect on the worker."""
     answer = client.post("/api/workers/w0/command", json=body)
     assert answer.status_code == 200
     assert (answer.json()["ok"], answer.json()["changed"]) == (True, changed)
     assert guard.calls == [call]
 
 
-def test_a_bulk_command_applies_to_all_workers_and_is_validated(
+def test_a_command_can_target_all_workers_and_an_invalid_command_body_returns_422(
     client: httpx.Client, guard: FakePageGuard
 ) -> None:
     answer = client.post("/api/command", json={"command": "start", "workers": "all"}).json()
@@ -85,7 +86,9 @@ def test_path_traversal_in_a_url_parameter_returns_404(client: httpx.Client) -> 
             assert (answer.status_code, answer.json()["error"]["what"] != "") == (404, True), (path, name)
 
 
-def test_a_guard_error_returns_503_with_a_hint(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_guard_error_during_a_command_returns_503_with_the_problem_and_a_suggested_fix(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     guard.refusal = GuardError("the guard is about to end; ask the next one")
     answer = client.post("/api/workers/w0/command", json={"command": "start"})
     assert answer.status_code == 503
@@ -93,7 +96,9 @@ def test_a_guard_error_returns_503_with_a_hint(client: httpx.Client, guard: Fake
     assert answer.json()["error"]["remedy"] == "ask the next one"
 
 
-def test_an_internal_error_returns_500_without_details(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unexpected_exception_returns_500_and_its_message_appears_only_in_the_server_log(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     guard = FakePageGuard()
     guard.refusal = RuntimeError("secret")
     with fake_site(guard) as (url, _):
@@ -126,7 +131,9 @@ def test_stderr_is_in_the_details_of_a_failure_but_not_in_the_failure_list(
     assert client.get("/api/failures/none").status_code == 404
 
 
-def test_a_log_is_returned_as_text_or_json(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_byte_range_of_a_worker_log_is_returned_with_its_offsets_as_text_or_json(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     guard.written["w0", "stdout"] = "one\nzwölf\n".encode()
     answer = client.get("/api/workers/w0/logs", params={"tail": 7})
     assert (answer.text, answer.headers["x-log-offset"], answer.headers["x-log-end"]) == (
@@ -141,7 +148,9 @@ def test_a_log_is_returned_as_text_or_json(client: httpx.Client, guard: FakePage
     assert (part["text"], part["offset"], part["next_offset"], part["end"]) == ("zw", 4, 6, 11)
 
 
-def test_following_a_log_waits_for_the_next_bytes(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_log_request_with_the_follow_parameter_waits_for_new_output_and_returns_it(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     guard.written["w0", "stderr"] = b"old"
     asked = {"stream": "stderr", "offset": 3, "follow": 60}
     with ThreadPoolExecutor() as threads:
@@ -163,6 +172,7 @@ def events(lines: Iterator[str], kind: str) -> Iterator[tuple[str, dict[str, obj
 
 
 def happens(guard: FakePageGuard, seq: int) -> None:
+    """Add a guard event with the sequence number ``seq``."""
     guard.happened.append({"seq": seq, "at": 1.0, "worker_id": None, "kind": "ended", "text": f"the {seq}th"})
 
 
@@ -184,7 +194,7 @@ def test_the_event_stream_resumes_from_the_last_event_id(client: httpx.Client, g
         )
 
 
-def test_the_status_stream_sends_a_snapshot_and_then_changes(
+def test_the_status_stream_sends_the_full_status_first_and_then_only_the_changed_workers(
     client: httpx.Client, guard: FakePageGuard
 ) -> None:
     with client.stream("GET", "/api/events?status=1") as answer:
@@ -197,7 +207,9 @@ def test_the_status_stream_sends_a_snapshot_and_then_changes(
     assert change["removed"] == ["w1"]
 
 
-def test_the_status_is_collected_on_demand_and_cached(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_the_server_queries_the_guards_status_only_when_requested_and_caches_it(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     client.get("/healthz")
     assert guard.status_calls == 0
     for _ in range(20):
@@ -206,12 +218,14 @@ def test_the_status_is_collected_on_demand_and_cached(client: httpx.Client, guar
 
 
 @pytest.mark.parametrize("path", ["/", "/static/app.js", "/docs/assets/swagger-ui.css"])
-def test_dashboard_files_are_served_with_no_cache(client: httpx.Client, path: str) -> None:
+def test_dashboard_files_are_served_with_a_cache_control_no_cache_header(
+    client: httpx.Client, path: str
+) -> None:
     answer = client.get(path)
     assert (answer.status_code, answer.headers["cache-control"]) == (200, "no-cache")
 
 
-def test_a_running_guard_is_ready_and_exposes_worker_metrics(
+def test_a_running_guard_returns_200_from_readyz_and_exports_worker_metrics(
     client: httpx.Client, guard: FakePageGuard
 ) -> None:
     assert client.get("/readyz").status_code == 200
@@ -220,7 +234,8 @@ def test_a_running_guard_is_ready_and_exposes_worker_metrics(
     assert 'procguard_worker_up{worker_id="w1"} 0.0' in metrics
 
 
-def test_a_guard_at_its_restart_limit_is_not_ready() -> None:
+def test_readyz_returns_503_after_the_guard_reaches_its_restart_limit() -> None:
+    """The response includes the reason only if the client is authorized."""
     guard = FakePageGuard()
     guard.guard.update(state="gave_up", reason="w0 failed 5 times")
     with fake_site(guard) as (url, _):
@@ -231,7 +246,9 @@ def test_a_guard_at_its_restart_limit_is_not_ready() -> None:
     assert (without_token.status_code, without_token.content) == (503, b"")
 
 
-def test_only_health_probes_work_without_a_token(client: httpx.Client) -> None:
+def test_a_proxied_request_without_the_api_token_can_only_get_healthz_and_readyz(
+    client: httpx.Client,
+) -> None:
     def status(path: str, method: str = "GET") -> int:
         return client.request(method, path, headers={"X-Forwarded-For": "192.0.2.1"}).status_code
 

@@ -1,6 +1,7 @@
-"""The HTTP routes for remote agents (launchers): registration, heartbeats, commands and logs.
+"""The HTTP routes for launchers: registration, heartbeats, commands and log uploads.
 
-A long poll is a heartbeat request that the server holds open until it has a command for the launcher.
+A launcher is an agent that runs a worker on a remote machine. A long poll is a heartbeat request that the
+server holds open until it has a command for the launcher.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ def test_a_second_launcher_with_the_same_worker_id_is_rejected(client: httpx.Cli
     assert answer.json()["error"]["remedy"] == "choose another name"
 
 
-def test_a_command_ends_the_long_poll(client: httpx.Client, remote: FakeRemote) -> None:
+def test_a_long_poll_returns_as_soon_as_a_command_is_queued_for_its_worker(
+    client: httpx.Client, remote: FakeRemote
+) -> None:
+    """Once the launcher acknowledges the command, it is not delivered again."""
     register(client)
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(beat, client, wait_s=60)
@@ -78,7 +82,7 @@ def test_a_command_ends_the_long_poll(client: httpx.Client, remote: FakeRemote) 
     assert beat(client, received=1, wait_s=0.01).json()["commands"] == []
 
 
-def test_a_new_long_poll_ends_the_previous_one(client: httpx.Client) -> None:
+def test_a_second_long_poll_from_the_same_launcher_makes_the_first_one_return(client: httpx.Client) -> None:
     register(client)
     with ThreadPoolExecutor() as threads:
         waits = [threads.submit(beat, client, wait_s=60), threads.submit(beat, client, wait_s=60)]
@@ -90,7 +94,7 @@ def test_a_new_long_poll_ends_the_previous_one(client: httpx.Client) -> None:
         assert all(wait.result(DEADLINE_S).status_code == 200 for wait in waits)
 
 
-def test_uploaded_logs_are_stored_as_raw_bytes_and_validated(
+def test_a_log_upload_is_stored_as_raw_bytes_unless_it_is_too_large_or_for_an_unknown_stream(
     client: httpx.Client, remote: FakeRemote
 ) -> None:
     register(client)
@@ -111,7 +115,7 @@ def test_remote_workers_can_be_listed_and_removed(client: httpx.Client) -> None:
     assert client.delete("/api/remote-workers/w1").status_code == 404
 
 
-def test_server_shutdown_answers_pending_long_polls(remote: FakeRemote) -> None:
+def test_pending_long_polls_return_200_when_the_server_shuts_down(remote: FakeRemote) -> None:
     with ThreadPoolExecutor() as threads, httpx.Client(timeout=DEADLINE_S) as client:
         with fake_site(remote=remote) as (url, _):
             client.base_url = httpx.URL(url)
@@ -125,11 +129,13 @@ def test_server_shutdown_answers_pending_long_polls(remote: FakeRemote) -> None:
         assert time.monotonic() - began < DEADLINE_S
 
 
-def test_a_worker_named_logs_is_not_confused_with_the_log_upload_route(client: httpx.Client) -> None:
-    """Log uploads have their own body size limit and parsing, which must not apply to the other routes."""
+def test_requests_for_a_worker_whose_id_is_logs_are_not_mistaken_for_log_uploads(
+    client: httpx.Client,
+) -> None:
+    """The size limit and parsing of log uploads must not apply to ``/api/workers/logs/heartbeat``."""
     register(client, "logs")
     heartbeat = json.dumps({"launcher_id": LAUNCHER, "epoch": 7, "worker": WORKER})
-    form = {"Content-Type": "application/x-www-form-urlencoded"}  # what `curl -d` sends
+    form = {"Content-Type": "application/x-www-form-urlencoded"}  # the default content type of `curl -d`
     assert client.post("/api/workers/logs/heartbeat", content=heartbeat, headers=form).status_code == 200
     padded = heartbeat + " " * LOG_PART_BYTES_MAX
     assert client.post("/api/workers/logs/heartbeat", content=padded).status_code == 200
