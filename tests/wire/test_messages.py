@@ -1,7 +1,8 @@
-"""Message types: their kind numbers, the ordering of IDs, descriptions of failure causes, and topics.
+"""The message types that the lighthouse (the quorum server) exchanges with replicas.
 
-A kind number identifies the type of a message on the wire. A notice is a notification that a replica has
-failed or left. The lighthouse publishes it under the job's topic, a prefix that subscribers filter on.
+A kind number identifies the type of a message on the wire. A ``Notice`` announces that a replica has failed
+or left, and its ``Cause`` gives the reason. The lighthouse publishes it under the job's topic, a byte prefix
+that subscribers filter on.
 """
 
 from __future__ import annotations
@@ -32,14 +33,15 @@ QUORUM_IDS = st.builds(QuorumId, EPOCHS, NUMBERS)
 JOB_IDS = st.text(min_size=1, max_size=255).filter(lambda job_id: "\0" not in job_id)
 
 
-def test_every_message_type_has_one_kind_number_and_is_sent_in_only_one_direction():
+def test_every_message_type_has_a_kind_number_and_is_sent_either_to_or_from_the_lighthouse():
+    """No message type is sent in both directions."""
     assert {KINDS[number] for number in KIND_OF.values()} == set(KINDS.values())
     assert set(get_args(FromMember)) | set(get_args(FromLighthouse)) == set(KINDS.values())
     assert not set(get_args(FromMember)) & set(get_args(FromLighthouse))
 
 
-def test_message_kind_numbers_are_never_reassigned():
-    """A number keeps its meaning within protocol version 1. Add to this list; change nothing in it."""
+def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
+    """Renumbering would break older peers. Add new message types to the list, but never change an entry."""
     names = {number: message.__name__ for number, message in KINDS.items()}
     assert names == {
         1: "Hello",
@@ -82,13 +84,17 @@ def test_message_kind_numbers_are_never_reassigned():
 
 
 @given(QUORUM_IDS, QUORUM_IDS)
-def test_quorum_ids_packed_into_integers_stay_unique_and_keep_their_order(one, other):
+def test_converting_quorum_ids_to_int64_preserves_their_order_and_uniqueness(one, other):
     assert (one.packed < other.packed) == (one < other)
     assert (one.packed == other.packed) == (one == other)
     assert 0 <= one.packed < 1 << 63
 
 
-def test_incarnations_are_ordered_by_epoch_first():
+def test_incarnation_ids_sort_by_epoch_then_number_and_print_as_epoch_dot_number():
+    """A replica gets a new incarnation ID each time it joins the job.
+
+    The epoch increases with each start of the lighthouse. Quorum IDs print in the same format.
+    """
     assert Incarnation(1, 9) < Incarnation(2, 0) < Incarnation(2, 1)
     assert (str(Incarnation(2, 1)), str(QuorumId(7, 3))) == ("2.1", "7.3")
 
@@ -108,33 +114,36 @@ def test_incarnations_are_ordered_by_epoch_first():
         ),
     ],
 )
-def test_a_cause_is_described_with_its_known_details(cause, words):
+def test_str_of_a_failure_cause_includes_any_exit_code_signal_core_dump_and_error_text(cause, words):
     assert str(cause) == words
 
 
 @pytest.mark.parametrize("kind", CauseKind)
-def test_every_cause_kind_has_a_printable_description(kind):
+def test_str_of_every_type_of_failure_cause_contains_only_printable_characters(kind):
     assert str(Cause(kind)).isprintable()
 
 
-def test_a_notice_prints_its_replica_cause_and_step():
+def test_str_of_a_notice_gives_the_replica_id_failure_cause_and_training_step():
     notice = Notice("b", Incarnation(1, 2), Cause(CauseKind.PROCESS_EXIT, signal=9), 59)
     assert str(notice) == "b: killed by SIGKILL, step 59"
 
 
-def test_the_left_property_of_a_notice_distinguishes_a_departure_from_a_failure():
+def test_the_left_property_of_a_notice_is_true_for_a_voluntary_exit_and_false_for_a_stall():
     notice = Notice("r0", Incarnation(1, 1), Cause(CauseKind.LEFT), step=3)
     assert notice.left
     assert not notice._replace(cause=Cause(CauseKind.STALLED)).left
 
 
 @given(JOB_IDS, JOB_IDS, st.binary())
-def test_a_job_topic_matches_only_the_notifications_of_that_job(job_id, other, packed):
+def test_a_jobs_topic_is_a_prefix_of_its_own_notices_but_never_of_another_jobs_notices(job_id, other, packed):
     notice = notice_topic(other) + packed
     assert notice.startswith(notice_topic(job_id)) == (job_id == other)
 
 
 @given(JOB_IDS, st.binary(min_size=1), st.binary())
-def test_no_notice_matches_the_private_topic_of_a_listener(job_id, nonce, packed):
-    """A listener is a trainer's monitor process. It subscribes to a private topic besides its job's topic."""
+def test_a_published_notice_never_starts_with_the_private_topic_of_a_monitor_process(job_id, nonce, packed):
+    """Each trainer has a monitor process, which subscribes to its job's topic and to a private topic.
+
+    The private topic is derived from a random nonce, and must not match the notices of any job.
+    """
     assert not (notice_topic(job_id) + packed).startswith(listener_topic(nonce))
