@@ -1,4 +1,8 @@
-"""Log rotation limits file sizes without losing concurrent output or failing the worker."""
+"""``LogFiles``, which opens the log files of worker processes and rotates them, tested with real files.
+
+Rotation moves the content of a log that exceeds its size limit to numbered backup files (``x.log.1`` and so
+on). The tail is the most recent output of a worker.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ def write(path: Path, content: bytes) -> None:
 
 
 def can_collapse(directory: Path) -> bool:
+    """Return whether the file system can remove blocks from the front of a file in place."""
     path = directory / "probe"
     write(path, bytes(8192))
     with path.open("r+b") as file:
@@ -47,9 +52,10 @@ def can_collapse(directory: Path) -> bool:
 
 
 @pytest.mark.parametrize("collapse", [True, False])
-def test_oversized_file_is_rotated(
+def test_oversized_log_is_rotated_into_the_configured_number_of_backup_files(
     log_files: LogFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, collapse: bool
 ) -> None:
+    """Rotation works whether or not the file system supports ``FALLOC_FL_COLLAPSE_RANGE``."""
     if not collapse:
         monkeypatch.setattr(log_file, "collapse_front", lambda descriptor, size: False)
     path = tmp_path / "x.log"
@@ -66,7 +72,7 @@ def test_oversized_file_is_rotated(
     assert sorted(file.name for file in tmp_path.glob("[!.]*")) == ["x.log", "x.log.1", "x.log.2"]
 
 
-def test_without_backups_the_oldest_content_is_discarded(log_files: LogFiles, tmp_path: Path) -> None:
+def test_rotation_with_zero_backups_discards_the_oldest_content(log_files: LogFiles, tmp_path: Path) -> None:
     path = tmp_path / "x.log"
     os.close(log_files.open(path, bytes_max=SIZE_MAX, backups=0))
     write(path, bytes(SIZE_MAX) + b"the end")
@@ -109,7 +115,9 @@ def test_rotation_of_a_fast_writing_worker_keeps_its_output(
         assert content.endswith(b"%d\n" % lines)
 
 
-def test_rotation_during_fast_writes_loses_nothing(log_files: LogFiles, tmp_path: Path) -> None:
+def test_rotation_loses_no_line_while_another_process_writes_rapidly(
+    log_files: LogFiles, tmp_path: Path
+) -> None:
     if not can_collapse(tmp_path):
         pytest.skip("this file system cannot take a range out of a file")
     path = tmp_path / "x.log"
@@ -169,7 +177,7 @@ def test_dev_null_is_not_rotated_and_a_fifo_without_a_reader_is_rejected(
         log_files.open(tmp_path / "fifo", bytes_max=4096, backups=1)
 
 
-def test_interval_between_size_checks_depends_on_how_fast_the_log_grows(
+def test_fast_growing_log_shortens_the_interval_between_size_checks(
     log_files: LogFiles, tmp_path: Path
 ) -> None:
     path = tmp_path / "x.log"
@@ -178,7 +186,9 @@ def test_interval_between_size_checks_depends_on_how_fast_the_log_grows(
     assert log_files.rotate(1.0) == pytest.approx(0.25, rel=0.1)
 
 
-def test_removed_log_file_is_tolerated(log_files: LogFiles, tmp_path: Path) -> None:
+def test_deleted_log_file_does_not_break_rotation_and_has_an_empty_tail(
+    log_files: LogFiles, tmp_path: Path
+) -> None:
     path = tmp_path / "x.log"
     os.close(log_files.open(path, bytes_max=4096, backups=1))
     path.unlink()
@@ -186,7 +196,7 @@ def test_removed_log_file_is_tolerated(log_files: LogFiles, tmp_path: Path) -> N
     assert log_files.tail(path, 100) == b""
 
 
-def test_next_size_check_is_due_before_the_log_reaches_its_size_limit() -> None:
+def test_next_size_check_is_scheduled_from_the_growth_rate_and_size_limit_of_the_log() -> None:
     assert next_check_s(0, 0, 1.0, 1000) == CHECK_INTERVAL_S
     assert next_check_s(100, 10, 1.0, 1000) == CHECK_INTERVAL_S
     assert next_check_s(600, 800, 1.0, 1000) == 0.5

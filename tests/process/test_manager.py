@@ -1,7 +1,7 @@
-"""ProcessManager with real processes: starts, exits, stops and orphan cleanup.
+"""``ProcessManager``, which starts, stops and cleans up after worker processes, tested with real processes.
 
-An orphan is a descendant of a worker that is still running after the worker has exited. The host program is
-the program that uses the ProcessManager.
+A run is one execution of a worker, from its start to its exit. An orphan is a descendant of a worker that
+keeps running after its parent has exited. The host program is the program that uses the ``ProcessManager``.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def wait_for_output(manager: ProcessManager, text: str, worker_id: str = "w0") -
 # --- starts and exits ---
 
 
-def test_exit_includes_the_termination_message_of_its_own_run(
+def test_exit_description_includes_the_exception_from_stderr_of_the_current_run_only(
     manager: ProcessManager, heard: EventRecorder
 ) -> None:
     program = python("import sys; raise ValueError(sys.argv[1]) if sys.argv[1:] else sys.exit(1)")
@@ -70,7 +70,7 @@ def test_exit_includes_the_termination_message_of_its_own_run(
     assert heard.end_of("w0").text == "exit code 1", "the previous run's stderr must be ignored"
 
 
-def test_killed_worker_is_detected_and_restarts_as_a_new_process(
+def test_killed_worker_is_reported_and_starting_it_again_creates_a_new_process(
     manager: ProcessManager, heard: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": "sleep 1000"})
@@ -92,7 +92,7 @@ def test_killed_worker_is_detected_and_restarts_as_a_new_process(
     ("command", "kind", "state"),
     [("true", ExitKind.CLEAN, WorkerState.FINISHED), ("sh -c 'exit 3'", ExitKind.ERROR, WorkerState.FAILED)],
 )
-def test_exit_code_determines_the_worker_state(
+def test_worker_is_finished_after_exit_code_0_and_failed_after_a_nonzero_exit_code(
     manager: ProcessManager, heard: EventRecorder, command: str, kind: ExitKind, state: WorkerState
 ) -> None:
     manager.register_worker_config("w0", {"command": command})
@@ -102,7 +102,9 @@ def test_exit_code_determines_the_worker_state(
     assert manager.get_worker_status("w0").pid is None
 
 
-def test_stop_reason_is_recorded_in_the_exit(manager: ProcessManager, heard: EventRecorder) -> None:
+def test_reason_passed_to_stop_worker_appears_in_the_exit_event(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     pid = pid_of(manager)
@@ -113,7 +115,9 @@ def test_stop_reason_is_recorded_in_the_exit(manager: ProcessManager, heard: Eve
     assert manager.stop_worker("w0")
 
 
-def test_worker_that_ignores_sigterm_is_killed(manager: ProcessManager, heard: EventRecorder) -> None:
+def test_stop_escalates_to_sigkill_if_the_worker_ignores_sigterm(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     manager.register_worker_config("w0", {"command": IGNORES_TERM, "stop_timeout": 0.2})
     manager.start_worker("w0")
     wait_for_output(manager, "deaf")
@@ -135,14 +139,18 @@ def test_forced_stop_does_not_wait_for_stop_timeout(manager: ProcessManager) -> 
     waiting.join()
 
 
-def test_suspended_process_handles_the_stop_signal(manager: ProcessManager) -> None:
+def test_worker_suspended_by_sigstop_is_stopped_without_waiting_for_stop_timeout(
+    manager: ProcessManager,
+) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER, "stop_timeout": 1000})
     manager.start_worker("w0")
     assert manager.kill_worker("w0", "STOP")
     assert manager.stop_worker("w0")
 
 
-def test_kill_worker_is_reported_as_a_signal_exit(manager: ProcessManager, heard: EventRecorder) -> None:
+def test_kill_worker_sends_the_given_signal_and_the_exit_event_names_it(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert not manager.kill_worker("w0", 9)
     manager.start_worker("w0")
@@ -180,7 +188,9 @@ def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
     assert manager.restart_worker("never")
 
 
-def test_delayed_start_can_be_canceled(manager: ProcessManager, heard: EventRecorder) -> None:
+def test_delayed_start_happens_after_the_delay_unless_stop_worker_cancels_it(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.start_worker("w0", delay_s=1000)
     status = manager.get_worker_status("w0")
@@ -195,7 +205,9 @@ def test_delayed_start_can_be_canceled(manager: ProcessManager, heard: EventReco
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_concurrent_starts_and_stops_never_duplicate_a_worker(manager: ProcessManager, seed: int) -> None:
+def test_concurrent_starts_and_stops_never_run_two_processes_for_one_worker(
+    manager: ProcessManager, seed: int
+) -> None:
     print(f"seed {seed}")
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     seen: list[tuple[int, list[int]]] = []
@@ -224,12 +236,13 @@ def test_concurrent_starts_and_stops_never_duplicate_a_worker(manager: ProcessMa
     assert manager.stop_worker("w0")
 
 
-def test_worker_that_survives_sigkill_is_reported_and_not_waited_for(
+def test_worker_that_survives_sigkill_is_reported_as_unkillable_and_does_not_block_stop(
     manager: ProcessManager, heard: EventRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
-    with monkeypatch.context() as patch:  # Simulates an uninterruptible system call.
+    # Simulate a worker in uninterruptible sleep, where SIGKILL has no effect.
+    with monkeypatch.context() as patch:
         patch.setattr(lifecycle, "KILL_WAIT_S", 0.05)
         patch.setattr(MainProcess, "kill_group", lambda child: None)
         assert not manager.stop_worker("w0", force=True)
@@ -262,14 +275,16 @@ def test_exits_are_detected_when_sigchld_is_ignored() -> None:
     ran = subprocess.run(
         [sys.executable, "-c", IGNORES_SIGCHLD], stdout=subprocess.PIPE, text=True, timeout=60, check=True
     )
-    assert ran.stdout.strip() in ("error", "unknown")  # Older kernels do not keep the status.
+    # If SIGCHLD is ignored, older kernels discard a child's exit status.
+    assert ran.stdout.strip() in ("error", "unknown")
 
 
-def test_forked_child_cannot_use_the_manager(manager: ProcessManager) -> None:
+def test_using_the_manager_from_a_forked_child_raises_usage_error(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # Forking with threads is intended.
+        # Python warns about fork() in a multithreaded process, which this test does on purpose.
+        warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child == 0:
         try:
@@ -281,7 +296,9 @@ def test_forked_child_cannot_use_the_manager(manager: ProcessManager) -> None:
     assert lives(pid_of(manager))
 
 
-def test_new_configuration_applies_at_the_next_start(manager: ProcessManager) -> None:
+def test_new_configuration_of_a_running_worker_takes_effect_only_at_its_next_start(
+    manager: ProcessManager,
+) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     before = manager.get_worker_status("w0")
@@ -321,9 +338,10 @@ ESCAPES = {
 
 
 @pytest.mark.parametrize("escape", ESCAPES)
-def test_escaped_descendants_are_killed(
+def test_orphans_of_a_crashed_worker_are_killed_before_the_worker_restarts(
     manager: ProcessManager, heard: EventRecorder, tmp_path: Path, escape: str
 ) -> None:
+    """Orphans are found despite a new process group or session, a double fork or a cleared environment."""
     pids = tmp_path / "pids"
     script = ESCAPES[escape].format(pids=pids) + "; echo ready; sleep 1000"
     manager.register_worker_config("w0", {"command": ["sh", "-c", script]})
@@ -337,16 +355,14 @@ def test_escaped_descendants_are_killed(
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_listener_outlives_its_trainer_and_close_waits_for_it(
+def test_monitor_process_of_a_worker_is_not_killed_as_an_orphan_and_close_waits_for_it(
     manager: ProcessManager,
     heard: EventRecorder,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
     crash: bool,
 ) -> None:
-    """The listener is the monitor process that reports a trainer's exit, so it must not be killed as an
-    orphan.
-    """
+    """The monitor process is a child of the worker that must outlive the worker to report its exit."""
     caplog.set_level("INFO")
     marker = tmp_path / "marker"
     listener = f"echo ready; while kill -0 $0; do sleep 0.01; done; sleep 0.3; echo dead > {marker}"
@@ -366,7 +382,7 @@ def test_listener_outlives_its_trainer_and_close_waits_for_it(
     assert "behind" not in caplog.text
 
 
-def test_worker_that_daemonizes_causes_a_warning(
+def test_process_left_behind_by_a_daemonizing_worker_is_terminated_with_a_warning(
     manager: ProcessManager, heard: EventRecorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "setsid sleep 1000 & exit 0"]})
@@ -388,7 +404,7 @@ def test_child_of_a_shell_wrapper_gets_the_stop_signal_and_time_to_exit(
     assert b"saved" in manager.tail("w0", stream="stdout")
 
 
-def test_child_that_ignores_the_stop_signal_is_killed_after_stop_timeout(
+def test_child_of_a_worker_that_ignores_the_stop_signal_is_killed_after_stop_timeout(
     manager: ProcessManager, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
@@ -400,7 +416,7 @@ def test_child_that_ignores_the_stop_signal_is_killed_after_stop_timeout(
     assert not lives(child)
 
 
-def test_other_children_of_the_host_program_are_not_reaped_or_killed(
+def test_children_of_the_host_program_that_are_not_workers_are_not_reaped_or_killed(
     manager: ProcessManager, heard: EventRecorder
 ) -> None:
     command = ["sh", "-c", "exit 7"]
@@ -466,7 +482,9 @@ def test_worker_gets_its_merged_environment_working_directory_and_log_files(
     assert status.error_file == str(tmp_path / "state/logs/w0.err")
 
 
-def test_worker_inherits_only_the_standard_streams(manager: ProcessManager, heard: EventRecorder) -> None:
+def test_worker_inherits_no_file_descriptors_except_stdin_stdout_and_stderr(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     read, write = os.pipe()
     os.set_inheritable(write, True)
     try:
@@ -493,7 +511,9 @@ def test_pid_file_exists_only_while_the_worker_runs(manager: ProcessManager, tmp
     assert list(tmp_path.glob("*.tmp")) == []
 
 
-def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: EventRecorder) -> None:
+def test_tail_returns_only_the_output_of_the_latest_run(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "echo $RUN >&2"]})
     for run in ("one", "two"):
         manager.start_worker("w0", environment={"RUN": run})
@@ -520,7 +540,7 @@ def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: EventR
         ({"command": "true", "log_file": "{tmp}"}, "w0: log_file: .* cannot be written"),
     ],
 )
-def test_failed_start_reports_its_cause(
+def test_start_with_an_unusable_command_or_path_raises_an_error_that_names_the_cause(
     manager: ProcessManager, heard: EventRecorder, tmp_path: Path, config: dict[str, Any], message: str
 ) -> None:
     (tmp_path / "plain").write_text("#!/bin/sh\n")
@@ -543,10 +563,10 @@ def test_failed_start_reports_its_cause(
     ("command", "path"),
     [("./script", None), ("bin/../script", None), ("script", "{tmp}"), ("script", "/nowhere:.")],
 )
-def test_missing_interpreter_is_reported_wherever_the_script_is_found(
+def test_start_reports_a_missing_shebang_interpreter_for_a_relative_script_or_one_on_path(
     manager: ProcessManager, tmp_path: Path, command: str, path: str | None
 ) -> None:
-    """The script is resolved with the worker's directory and PATH, which differ from the guard's."""
+    """The script is looked up with the worker's working directory and PATH, not the host program's."""
     (tmp_path / "bin").mkdir()
     (tmp_path / "script").write_text("#!/no/such/thing\n")
     (tmp_path / "script").chmod(0o755)
@@ -591,7 +611,9 @@ def test_running_worker_cannot_be_unregistered(manager: ProcessManager) -> None:
     assert manager.statuses() == {}
 
 
-def test_blocking_call_from_a_subscriber_raises(manager: ProcessManager, heard: EventRecorder) -> None:
+def test_calling_stop_worker_from_an_event_callback_raises_usage_error(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     message: list[str] = []
 
     def stop_from_callback(event: WorkerEvent) -> None:

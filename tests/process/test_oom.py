@@ -1,4 +1,4 @@
-"""Detection of OOM kills from the kernel's counters."""
+"""Detecting out-of-memory (OOM) kills from the kernel's ``oom_kill`` counter, tested with fake files."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ def test_each_increase_of_the_oom_kill_counter_is_reported_once(tmp_path: Path) 
     watch.close()
 
 
-def test_unusable_counter_files_report_no_oom_kill(tmp_path: Path) -> None:
+def test_malformed_or_unreadable_counter_files_report_no_oom_kill(tmp_path: Path) -> None:
     (tmp_path / "other").write_text("oom_kill many\n")
     watch = OomWatch([tmp_path / "other", tmp_path])
     assert not watch.has_risen()
     watch.close()
 
 
-def test_counter_files_are_derived_from_the_cgroups(tmp_path: Path) -> None:
+def test_counter_files_are_those_of_the_v1_and_v2_memory_cgroups_followed_by_proc_vmstat(
+    tmp_path: Path,
+) -> None:
     cgroups = tmp_path / "cgroup"
     cgroups.write_text("9:name=systemd:/\n4:cpu,memory:/job\n0::/unified\n")
     assert [str(file) for file in counter_files(cgroups)] == [

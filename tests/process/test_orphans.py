@@ -1,7 +1,8 @@
-"""Distinguishing a worker's descendants from other processes of the program that supervises the worker.
+"""Finding and reaping orphans, the descendants that a worker leaves behind, tested with real processes.
 
-That program is the host program. A token identifies one run of a worker. The worker's descendants inherit the
-token in an environment variable.
+A token identifies one run of a worker, and the worker's descendants inherit it in an environment variable.
+The host program is the program that supervises the worker. A worker is adopted if an earlier supervisor
+process started it.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def process_id(pid: int) -> ProcessId:
     return ProcessId(pid, stat.start_ticks)
 
 
-def test_tokens_are_read_from_the_environment() -> None:
+def test_tokens_of_reads_the_tokens_from_the_environment_of_a_process() -> None:
     environment = {"PATH": os.environ["PATH"], "OTHER": f"{START_VARIABLE}=c"}
     with process(SLEEP_FOREVER, "a:b", environment=environment) as child:
         assert tokens_of(child.pid) == ("a", "b")
@@ -66,7 +67,7 @@ def test_process_is_found_if_its_environment_lists_the_token_among_other_tokens(
 
 
 @pytest.mark.parametrize("adopted", [False, True])
-def test_process_without_a_token_is_found_by_session_or_parent(
+def test_descendant_that_cleared_its_environment_is_found_by_its_session_or_parent(
     finder: OrphanFinder, tmp_path: Path, adopted: bool
 ) -> None:
     pids = tmp_path / "pids"
@@ -74,9 +75,9 @@ def test_process_without_a_token_is_found_by_session_or_parent(
     with ExitStack() as kill_later, process(["sh", "-c", script], TOKEN) as main:
         children = pids_in(pids, 2)
         search = OrphanSearch(KEY, main.pid, process_id(main.pid).start_ticks, adopted)
-        for child in children:  # Without a token, the fixture's cleanup cannot find them.
+        for child in children:  # These children have no token, so the test must kill them explicitly.
             kill_later.callback(kill, child)
-        for child in children:  # Wait until setsid and env have exec'd sleep.
+        for child in children:  # Wait until each child is running ``sleep`` with an empty environment.
             until(lambda pid=child: tokens_of(pid) is None, "the cleared environment")  # type: ignore[misc]
         assert {found.pid for found in finder.find([search], [])[KEY]} == {main.pid, *children}
 
@@ -84,7 +85,7 @@ def test_process_without_a_token_is_found_by_session_or_parent(
 def test_child_whose_parent_exits_during_the_search_is_found(
     finder: OrphanFinder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The child is reparented to this process after this process's children were listed."""
+    """The child is reparented to the searching process after that process has listed its own children."""
     pids = tmp_path / "pids"
     script = f"sleep 1000 & echo $! > {pids}; wait"
     with ExitStack() as kill_later, process(["sh", "-c", script], TOKEN) as parent:
@@ -120,7 +121,9 @@ def test_find_by_token_returns_the_oldest_process_first(tmp_path: Path) -> None:
             kill(child)
 
 
-def test_zombies_of_the_host_program_are_not_reaped(finder: OrphanFinder) -> None:
+def test_zombie_children_of_the_host_program_that_are_not_orphans_are_not_reaped(
+    finder: OrphanFinder,
+) -> None:
     for own_session in (False, True):
         child = subprocess.Popen(["sh", "-c", "exit 7"], start_new_session=own_session)
         until(lambda pid=child.pid: not lives(pid), "the child exits")  # type: ignore[misc]
@@ -129,10 +132,10 @@ def test_zombies_of_the_host_program_are_not_reaped(finder: OrphanFinder) -> Non
         assert child.wait(5) == 7
 
 
-def test_an_orphan_seen_alive_is_reaped_even_if_it_leads_a_session(
+def test_orphan_that_was_seen_running_is_reaped_after_it_exits_even_if_it_is_a_session_leader(
     finder: OrphanFinder, tmp_path: Path
 ) -> None:
-    """The finder sees the orphan while it is running, and so still recognizes it once it is a zombie."""
+    """``OrphanFinder`` remembers a running orphan, and therefore still recognizes it as a zombie."""
     pids = tmp_path / "pids"
     script = f"setsid sh -c 'echo $$ > {pids}; read x < {tmp_path}/gate' & exit 0"
     os.mkfifo(tmp_path / "gate")
@@ -150,7 +153,8 @@ def test_an_orphan_seen_alive_is_reaped_even_if_it_leads_a_session(
     until(gone, "the zombie reaped")
 
 
-def test_process_stays_a_subreaper_while_another_orphan_finder_is_open() -> None:
+def test_closing_one_of_two_orphan_finders_leaves_the_process_a_child_subreaper() -> None:
+    """``PR_SET_CHILD_SUBREAPER`` must stay set, because the other ``OrphanFinder`` still needs it."""
     first = OrphanFinder()
     second = OrphanFinder()
     second.close()

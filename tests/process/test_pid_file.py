@@ -1,4 +1,4 @@
-"""PID files are written atomically, and the file of another process is never removed."""
+"""``PidFile``, which atomically writes the PID of a worker to a file and removes the file afterward."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ def test_pid_file_exists_between_write_and_remove(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_pid_file_of_another_process_is_kept(tmp_path: Path) -> None:
+def test_remove_keeps_a_pid_file_that_contains_a_different_pid(tmp_path: Path) -> None:
     file = PidFile("w0", tmp_path / "pid")
     file.write(7)
     file.remove(8)
     assert (tmp_path / "pid").read_text() == "7\n"
 
 
-def test_withdraw_removes_the_temporary_file_and_keeps_the_old_pid_file(tmp_path: Path) -> None:
+def test_abandoning_a_prepared_write_removes_the_temporary_file_and_keeps_the_old_pid_file(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "pid").write_text("1234\n")
     file = PidFile("w0", tmp_path / "pid")
     file.prepare()
@@ -36,6 +38,6 @@ def test_withdraw_removes_the_temporary_file_and_keeps_the_old_pid_file(tmp_path
     assert [path.name for path in tmp_path.iterdir()] == ["pid"]
 
 
-def test_unwritable_pid_file_is_rejected(tmp_path: Path) -> None:
+def test_pid_file_in_a_missing_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"w0: pid_file: .* writable directory"):
         PidFile("w0", tmp_path / "missing" / "pid").prepare()

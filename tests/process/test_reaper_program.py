@@ -1,6 +1,6 @@
-"""The reaper, a helper process that kills workers when their guard dies.
+"""The reaper, a helper process that kills the workers when the guard (their process supervisor) dies.
 
-These tests run the reaper alone. See ``test_adoption`` for end-to-end tests.
+These tests run the reaper without a real guard. See ``test_adoption`` for end-to-end tests.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ TIMEOUT_S = 20.0
 
 @contextmanager
 def running_reaper(guard: int, ticks: int) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a reaper that watches the process with PID ``guard`` and start time ``ticks``."""
     command = [sys.executable, "-I", "-S", str(PROGRAM), str(guard), str(ticks)]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as running:
         try:
@@ -41,6 +42,7 @@ def ticks_of(pid: int) -> int:
 
 
 def test_reaper_and_guard_use_the_same_constants_and_process_start_times() -> None:
+    """The reaper is a standalone script, so it duplicates the guard's constants and /proc parsing."""
     assert START_VARIABLE.encode() + b"=" == reaper.VARIABLE
     assert reaper.LISTENER == LISTENER_TAG
     assert reaper.KEY_LENGTH == records.KEY_LENGTH
@@ -57,7 +59,7 @@ def test_reaper_kills_workers_if_the_guard_is_already_dead() -> None:
         assert worker.wait(TIMEOUT_S) < 0
 
 
-def test_reaper_works_without_pythons_pidfd_functions() -> None:
+def test_reaper_kills_workers_on_a_python_build_without_pidfd_functions() -> None:
     program = (
         "import os, runpy, signal, sys; del os.pidfd_open, signal.pidfd_send_signal, sys.argv[0];"
         "runpy.run_path(sys.argv[0], run_name='__main__')"
@@ -74,15 +76,16 @@ def test_reaper_works_without_pythons_pidfd_functions() -> None:
 
 
 def test_reaper_spares_an_earlier_run_of_a_worker_and_kills_nothing_after_quit() -> None:
-    """The reaper kills only the latest run of each worker.
+    """The reaper leaves a worker process alive in two cases.
 
-    After the QUIT message, it exits without killing.
+    In the first, the guard dies after it has registered a newer run of the same worker. In the second, the
+    guard sends QUIT, which makes the reaper exit.
     """
     with process(SLEEP_FOREVER, TOKEN) as old, process(SLEEP_FOREVER) as guard:
         with running_reaper(guard.pid, ticks_of(guard.pid)) as first:
             assert first.stdin is not None
             first.stdin.write(f"{TOKEN}\n{NEWER}\n".encode())
-            first.stdin.close()  # EOF alone does not trigger the reaper.
+            first.stdin.close()  # Closing the reaper's stdin does not make it kill workers.
             guard.kill()
             assert first.wait(TIMEOUT_S) == 0
         with running_reaper(os.getpid(), ticks_of(os.getpid())) as second:
@@ -93,7 +96,7 @@ def test_reaper_spares_an_earlier_run_of_a_worker_and_kills_nothing_after_quit()
         assert lives(old.pid)
 
 
-def test_reaper_ignores_sigterm() -> None:
+def test_reaper_survives_sigterm_and_still_kills_workers_when_the_guard_dies() -> None:
     with process(SLEEP_FOREVER, TOKEN) as worker, process(SLEEP_FOREVER) as guard:
         with running_reaper(guard.pid, ticks_of(guard.pid)) as running:
             assert running.stdin is not None
@@ -101,7 +104,8 @@ def test_reaper_ignores_sigterm() -> None:
             def ignores() -> bool:
                 with open(f"/proc/{running.pid}/status") as status:
                     line = next(line for line in status if line.startswith("SigIgn"))
-                return bool(int(line.split()[1], 16) & 1 << 14)  # bit 14 is SIGTERM (signal 15)
+                # In the SigIgn mask, bit 14 is SIGTERM (signal 15).
+                return bool(int(line.split()[1], 16) & 1 << 14)
 
             until(ignores, "the reaper ignores SIGTERM")
             running.terminate()

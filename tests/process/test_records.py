@@ -1,4 +1,7 @@
-"""The files in which a guard records its worker processes: round trips, corrupt files and write errors."""
+"""Process records, the JSON files in which the guard (the process supervisor) tracks its running workers.
+
+Each record has a token, a string that identifies one run of a worker.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ def test_records_can_be_written_read_and_removed(tmp_path: Path) -> None:
     assert book.read_all() == {"w.0:a": RECORD}
 
 
-def test_token_prefix_identifies_the_worker_and_the_directory(tmp_path: Path) -> None:
+def test_tokens_are_unique_and_their_prefix_depends_on_the_worker_id_and_state_directory(
+    tmp_path: Path,
+) -> None:
     book = RecordBook(tmp_path)
     first, second = book.new_token("w"), book.new_token("w")
     assert first != second
@@ -63,13 +68,15 @@ GOOD: dict[str, Any] = {
     [{"version": 2}, {"pid": -1}, {"pid": True}, {"pid": "5"}, {"token": "f"}, {"boot_id": None},
      {"started_at": "now"}, {"started_at": None}, {"start_ticks": 1.5}],
 )  # fmt: skip
-def test_each_field_is_validated(change: dict[str, Any]) -> None:
+def test_parsing_a_record_with_an_invalid_field_raises_value_error(change: dict[str, Any]) -> None:
     assert parse(GOOD).pid == 5
     with pytest.raises(ValueError):
         parse({**GOOD, **change})
 
 
-def test_write_error_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_to_write_a_record_is_logged_instead_of_raised(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     book = RecordBook(tmp_path)
     (tmp_path / "processes").rmdir()
     with caplog.at_level(logging.ERROR):
@@ -77,6 +84,6 @@ def test_write_error_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     assert "process record" in caplog.text
 
 
-def test_equal_configurations_have_the_same_hash() -> None:
+def test_config_hash_ignores_key_order_and_changes_with_a_value() -> None:
     assert config_hash({"a": 1, "b": (1, 2)}) == config_hash({"b": (1, 2), "a": 1})
     assert config_hash({"a": 1}) != config_hash({"a": 2})

@@ -1,4 +1,4 @@
-"""Restart delays and limits, tested with examples and with random failure times."""
+"""``RestartPolicy``: the backoff delay before a failed worker restarts, and the limit on restarts."""
 
 from __future__ import annotations
 
@@ -59,19 +59,20 @@ SHORT_UPTIMES = (1.0,) * 8
         ),
     ],
 )
-def test_restart_delays_follow_the_policy(
+def test_restart_delay_backs_off_exponentially_until_the_restart_limit_is_reached(
     policy: RestartPolicy, uptimes: tuple[float, ...], expected: list[float | None]
 ) -> None:
+    """The worker fails after each of ``uptimes``. ``expected`` has each delay, or None for no restart."""
     assert delays(policy, *uptimes) == expected
 
 
-def test_jitter_shortens_the_delay() -> None:
+def test_backoff_delay_is_shortened_by_jitter_and_capped_at_the_maximum() -> None:
     assert backoff_delay(3, 1.0, 60.0, 0.5) == 4.0 * (1 - JITTER / 2)
     assert backoff_delay(0, 1.0, 60.0, 0.5) == 0.0
     assert backoff_delay(10_000, 1.0, 60.0, 0.0) == 60.0
 
 
-def test_limit_text_describes_the_restart_limit() -> None:
+def test_message_for_a_reached_restart_limit_states_the_limit_and_names_max_restarts() -> None:
     text = "failed again after 3 restarts within 60 s (max_restarts)"
     assert RestartPolicy(3, 60.0).limit_text == text
     assert "max_restarts 0" in RestartPolicy(0, 60.0).limit_text
@@ -100,7 +101,7 @@ def test_restarts_within_any_window_never_exceed_max_restarts(
         assert sum(last - window_s < at <= last for at in started) <= max_restarts
 
 
-def test_restart_history_is_bounded() -> None:
+def test_number_of_stored_restart_times_is_bounded() -> None:
     restarts, policy = RestartHistory(), RestartPolicy(10**9, 1e9, 0.0)
     for now in range(TIMES_COUNT_MAX + 50):
         restarts = decide_restart(restarts, policy, now, 0.0).restarts

@@ -1,4 +1,4 @@
-"""Detecting whether a SIGHUP is a terminal hangup. Signal handling is tested with real guards."""
+"""Distinguishing a SIGHUP caused by a closed terminal (a hangup) from one that a user sent."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ def test_sighup_is_a_hangup_only_if_the_terminal_has_just_disappeared() -> None:
     assert not terminal.hung_up, "the terminal disappeared long before this SIGHUP"
 
 
-def test_sighup_is_not_a_hangup_without_a_terminal() -> None:
+def test_sighup_is_not_a_hangup_if_the_process_never_had_a_terminal() -> None:
     assert not Terminal(lambda: False).hung_up

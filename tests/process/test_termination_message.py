@@ -1,6 +1,6 @@
-"""Extracting the cause of an exit from stderr.
+"""``termination_message`` extracts a one-line cause of failure from the stderr of an exited process.
 
-The inputs are real output of torchrun 2.13 and of Python, and random bytes.
+The torchrun samples are real output of torchrun 2.13.
 """
 
 from __future__ import annotations
@@ -32,18 +32,21 @@ SAMPLES = Path(__file__).parent / "stderr"
         ("one", "rank 0 exited with code 1: ValueError: loss is nan"),
     ],
 )
-def test_first_failed_rank_is_extracted_from_torchrun_output(sample: str, why: str) -> None:
+def test_first_failed_rank_and_its_exit_reason_are_extracted_from_torchrun_output(
+    sample: str, why: str
+) -> None:
     assert termination_message((SAMPLES / f"torchrun-{sample}.txt").read_bytes()) == why
 
 
-def test_host_is_included_unless_it_is_localhost() -> None:
+def test_message_names_the_host_of_the_failed_rank_if_it_is_not_localhost() -> None:
     sample = (
         (SAMPLES / "torchrun-kill.txt").read_bytes().replace(b"host      : localhost", b"host      : node7")
     )
     assert termination_message(sample) == "rank 1 on node7 killed by SIGKILL"
 
 
-def test_exception_that_may_be_from_another_rank_is_omitted() -> None:
+def test_exception_is_omitted_if_torchrun_output_has_several_tracebacks() -> None:
+    """With several tracebacks, the exception could belong to a rank other than the one that failed first."""
     sample = (SAMPLES / "torchrun-raise.txt").read_bytes()
     traceback = sample[sample.index(b"Traceback") : sample.index(b"W1217 17:25:15.463")]
     assert termination_message(sample.replace(traceback, 2 * traceback)) == "rank 1 exited with code 1"
@@ -69,7 +72,9 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_uncaught_python_exception_is_extracted(program: str) -> None:
+def test_message_is_the_error_that_terminated_a_python_program_or_empty_if_there_is_none(
+    program: str,
+) -> None:
     ended = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, timeout=60)
     assert ended.returncode != 0
     assert termination_message(ended.stderr) == PROGRAMS[program]
@@ -117,7 +122,7 @@ LINES = st.sampled_from(
 
 
 @given(st.lists(LINES | st.binary(max_size=20), max_size=12))
-def test_any_input_yields_one_printable_line(lines: list[bytes]) -> None:
+def test_any_stderr_content_yields_one_printable_line_of_bounded_length(lines: list[bytes]) -> None:
     message = termination_message(b"\n".join(lines))
     assert message.isprintable()
     assert len(message) <= LENGTH_MAX

@@ -1,6 +1,6 @@
-"""``FailureDelivery`` passes simultaneous worker failures to the failure callback in one call.
+"""``FailureDelivery`` passes worker failures to the failure callback and writes a report for each failure.
 
-It writes a report for each failure, even one that is stale and therefore not passed to the callback.
+A failure is stale if its worker has been restarted since.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def test_stale_failure_gets_a_report_but_no_callback() -> None:
     delivery.close()
 
 
-def test_stderr_is_captured_before_the_callback_and_the_report_is_written_later() -> None:
+def test_report_is_written_after_the_callback_but_contains_the_stderr_from_before_it() -> None:
+    """The callback may restart the worker, and the report must not show the new process's stderr."""
     reports, seen = FailureReports(None), []
     stderr = ["of the old process"]
 
@@ -71,7 +72,9 @@ def test_close_writes_pending_reports(tmp_path: Path, monkeypatch: pytest.Monkey
     assert reports.newest("a") is not None
 
 
-def test_unreadable_stderr_does_not_block_the_callback(caplog: pytest.LogCaptureFixture) -> None:
+def test_error_while_reading_stderr_is_logged_and_the_callback_still_runs(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     def broken(*_: object) -> str:
         raise RuntimeError("injected error")
 
@@ -113,7 +116,7 @@ def test_no_callback_starts_after_close() -> None:
     assert got == []
 
 
-def test_callback_may_close_the_delivery() -> None:
+def test_calling_close_from_the_failure_callback_does_not_deadlock() -> None:
     delivery = FailureDelivery(FailureReports(None), lambda *_: "", always)
     delivery.callback = lambda _: delivery.close()
     delivery.deliver([failure("a")])

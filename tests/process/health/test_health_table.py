@@ -1,4 +1,7 @@
-"""``HealthTable`` checks each worker at its own deadline. Heartbeats do not grow its deadline heap."""
+"""``HealthTable``, which tracks the heartbeat deadlines of many workers in a heap, tested in virtual time.
+
+A worker fails when its deadline expires.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def test_events_of_unknown_workers_are_ignored() -> None:
     assert table.tick(1e9) == []
 
 
-def test_each_worker_is_checked_at_its_own_deadline() -> None:
+def test_each_worker_fails_when_its_own_heartbeat_deadline_expires() -> None:
     table = HealthTable()
     for at, worker_id in enumerate("abc"):
         table.add(worker_id, RULES)
@@ -53,7 +56,7 @@ def test_removed_worker_has_no_deadline() -> None:
     assert failed(table, 200.0) == []
 
 
-def test_readded_worker_does_not_inherit_the_old_deadline() -> None:
+def test_adding_an_existing_worker_again_clears_its_deadline() -> None:
     table = HealthTable()
     table.add("a", RULES)
     table.step("a", Heartbeat(), 0.0)
@@ -71,7 +74,7 @@ def test_heartbeats_add_no_heap_entries() -> None:
     assert failed(table, 999 / 128 + 10.0) == ["a"]
 
 
-def test_repeated_timeout_changes_do_not_fill_the_heap() -> None:
+def test_heap_size_stays_bounded_when_a_heartbeat_timeout_is_shortened_repeatedly() -> None:
     table = HealthTable()
     table.add("a", RULES)
     table.step("a", Started(1), 0.0)
@@ -81,7 +84,7 @@ def test_repeated_timeout_changes_do_not_fill_the_heap() -> None:
     assert failed(table, 2001.0) == ["a"]
 
 
-def test_monitor_stall_resets_all_deadlines() -> None:
+def test_restart_deadlines_gives_every_worker_its_full_heartbeat_timeout_again() -> None:
     table = HealthTable()
     for worker_id in "ab":
         table.add(worker_id, RULES)
@@ -91,8 +94,8 @@ def test_monitor_stall_resets_all_deadlines() -> None:
     assert failed(table, 510.0) == ["a", "b"]
 
 
-def test_no_deadline_is_missed_under_random_events() -> None:
-    """Compare the table with a model that checks every worker at every step."""
+def test_workers_fail_exactly_at_their_deadlines_under_random_events() -> None:
+    """The failures that ``HealthTable`` reports match those of a brute-force scan of all deadlines."""
     seed = 0
     rng = random.Random(seed)
     table, ends = HealthTable(), {}
