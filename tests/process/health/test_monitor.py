@@ -1,6 +1,7 @@
-"""ProcessMonitor with real processes and a fake process manager, including its own errors.
+"""``ProcessMonitor``, which detects crashed and hung workers and reports them to a failure callback.
 
-A monitor stall is a period in which the monitor's own loop did not run. A notify worker is one that sends
+A worker is registered by its PID, or tracked through the start and exit events of a fake process manager. A
+monitor stall is a period in which the monitor's own loop did not run. A notify worker is one that sends
 sd_notify(3) messages such as ``READY=1``.
 """
 
@@ -35,7 +36,7 @@ LONG_TIMEOUT_S = 1000.0
 
 
 class MonitorRecorder:
-    """A running monitor and the callbacks that it has made."""
+    """Records the failure and status callbacks of a monitor."""
 
     def __init__(self, monitor: ProcessMonitor) -> None:
         self.monitor = monitor
@@ -139,7 +140,7 @@ def test_process_that_exited_before_registration_is_reported_as_dead() -> None:
         assert recorder.monitor.get_status("w") is HealthStatus.DEAD
 
 
-def test_pidfd_error_is_not_treated_as_an_exit(
+def test_pidfd_open_error_is_logged_and_not_treated_as_a_worker_exit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def too_many(_: int) -> int:
@@ -152,12 +153,13 @@ def test_pidfd_error_is_not_treated_as_an_exit(
         assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
 
 
-def test_workers_registered_before_start_are_monitored() -> None:
+def test_worker_registered_before_the_monitor_starts_is_monitored_across_monitor_restarts() -> None:
     monitor = ProcessMonitor([{"worker_id": "w"}], zombie_detection=False)
     recorder = MonitorRecorder(monitor)
     with process(WAIT) as worker:
         monitor.register_worker("w", {"pid": worker.pid})
-        for _ in range(2):  # The second iteration starts the monitor after a stop.
+        # Repeated start() and stop() calls are harmless, and a stopped monitor can restart.
+        for _ in range(2):
             monitor.start()
             monitor.start()
             monitor.stop()
@@ -168,7 +170,7 @@ def test_workers_registered_before_start_are_monitored() -> None:
         monitor.stop()
 
 
-def test_process_is_still_monitored_after_its_settings_change() -> None:
+def test_process_is_still_monitored_after_its_worker_is_registered_again_with_new_settings() -> None:
     with running_monitor() as recorder, process(WAIT) as worker:
         recorder.monitor.register_worker("w", {"pid": worker.pid})
         recorder.monitor.register_worker("w", {"start_period": 5, "worker_type": "notify"})
@@ -179,7 +181,7 @@ def test_process_is_still_monitored_after_its_settings_change() -> None:
         recorder.until_failed("w")
 
 
-def test_unregistered_worker_is_not_reported_as_failed() -> None:
+def test_killing_a_worker_after_unregister_worker_reports_no_failure() -> None:
     with running_monitor() as recorder, process(WAIT) as worker, process(WAIT) as other:
         recorder.monitor.register_worker("w", {"pid": worker.pid})
         recorder.monitor.register_worker("other", {"pid": other.pid})
@@ -191,7 +193,7 @@ def test_unregistered_worker_is_not_reported_as_failed() -> None:
         recorder.until_failed("other")
 
 
-def test_status_follows_process_manager_events() -> None:
+def test_health_status_follows_the_start_crash_and_stop_events_of_the_process_manager() -> None:
     processes = FakeProcesses(
         running={
             "adopted": status("adopted", os.getpid()),
@@ -220,7 +222,7 @@ def test_status_follows_process_manager_events() -> None:
         ]
 
 
-def test_late_registration_picks_up_earlier_starts_and_exits() -> None:
+def test_start_and_exit_events_that_precede_registration_are_applied_at_registration() -> None:
     processes = FakeProcesses()
     with running_monitor(process_manager=processes) as recorder:
         recorder.monitor.register_worker("first")
@@ -228,7 +230,7 @@ def test_late_registration_picks_up_earlier_starts_and_exits() -> None:
         processes.emit(started("gone", os.getpid()))
         processes.emit(ended("gone"))
         processes.emit(started("first", os.getppid()))
-        # Events are handled in order, so the earlier ones are done too.
+        # The monitor handles events in order, so waiting for the last event waits for all of them.
         recorder.until_status("first", HealthStatus.HEALTHY)
         recorder.monitor.register_worker("w")
         assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
@@ -236,7 +238,7 @@ def test_late_registration_picks_up_earlier_starts_and_exits() -> None:
         recorder.until_failed("gone")
 
 
-def test_event_overrides_an_older_status_snapshot() -> None:
+def test_exit_event_wins_over_a_concurrent_status_query_that_shows_the_worker_running() -> None:
     class Racing(FakeProcesses):
         def statuses(self) -> dict[str, WorkerStatus]:
             self.emit(ended("w", 3))
@@ -253,7 +255,8 @@ def test_failures_in_one_loop_iteration_are_passed_to_the_callback_together() ->
         names = [f"w{number}" for number in range(20)]
         for worker_id in names:
             recorder.monitor.register_worker(worker_id)
-        with recorder.monitor._inbox._lock:  # Queue all events together, as if the loop were busy.
+        # Queue all exit events at once, so that one iteration of the monitor's loop handles them.
+        with recorder.monitor._inbox._lock:
             recorder.monitor._inbox._messages += [
                 (
                     0.0,
@@ -267,7 +270,7 @@ def test_failures_in_one_loop_iteration_are_passed_to_the_callback_together() ->
         assert len(recorder.calls) == 1
 
 
-def test_details_callback_receives_the_pid_reason_and_exit() -> None:
+def test_failure_details_callback_receives_the_pid_failure_reason_and_exit_code() -> None:
     processes, failures = FakeProcesses(), []
     with running_monitor(process_manager=processes) as recorder:
         recorder.monitor.set_failure_details_callback(failures.extend)
@@ -327,7 +330,7 @@ def test_failure_is_not_passed_to_the_callback_if_the_worker_has_already_restart
         until(lambda: recorder.monitor.report("b"))
 
 
-def test_stopping_worker_may_miss_heartbeats() -> None:
+def test_worker_that_is_being_stopped_is_not_reported_as_failed_for_missing_heartbeats() -> None:
     processes = FakeProcesses()
     with running_monitor(process_manager=processes, heartbeat_timeout=0.3) as recorder:
         for worker_id in ("stopping", "hung"):
@@ -367,7 +370,7 @@ def test_callback_exception_is_logged_and_monitoring_continues(caplog: pytest.Lo
 # --- heartbeats and idle detection ---
 
 
-def test_worker_fails_when_its_heartbeats_stop() -> None:
+def test_worker_fails_when_its_heartbeats_stop_and_recovers_when_they_resume() -> None:
     with running_monitor(heartbeat_timeout=0.3) as recorder:
         recorder.monitor.register_worker("w")
         recorder.monitor.register_worker("never")
@@ -403,7 +406,7 @@ def test_idle_worker_fails_and_a_worker_that_writes_output_stays_healthy(tmp_pat
         assert recorder.monitor.get_usage("unregistered") is None
 
 
-def test_first_usage_query_includes_cpu_percent() -> None:
+def test_first_get_usage_call_for_a_worker_already_reports_its_cpu_percentage() -> None:
     jump = [0.0]
     with running_monitor(clock=lambda: time.monotonic() + jump[0]) as recorder:
         recorder.monitor.register_worker("w", {"pid": os.getpid()})
@@ -413,7 +416,9 @@ def test_first_usage_query_includes_cpu_percent() -> None:
         assert usage.cpu_percent is not None
 
 
-def test_monitor_stall_does_not_fail_workers(caplog: pytest.LogCaptureFixture) -> None:
+def test_monitor_stall_longer_than_the_heartbeat_timeout_is_logged_and_fails_no_worker(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     jump = [0.0]
     with running_monitor(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as recorder:
         recorder.monitor.register_worker("w")
@@ -426,7 +431,9 @@ def test_monitor_stall_does_not_fail_workers(caplog: pytest.LogCaptureFixture) -
         recorder.until_failed("w")
 
 
-def test_time_while_the_monitor_is_stopped_is_not_a_stall(caplog: pytest.LogCaptureFixture) -> None:
+def test_time_between_stopping_and_restarting_the_monitor_is_not_logged_as_a_stall(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     jump = [0.0]
     with running_monitor(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as recorder:
         recorder.monitor.register_worker("w")
@@ -458,7 +465,7 @@ def test_notify_worker_is_starting_until_it_sends_ready(tmp_path: Path) -> None:
             assert recorder.monitor.get_reasons("w") == ["says: step 7"]
 
 
-def test_heartbeats_count_from_a_workers_child_but_not_from_unrelated_processes(
+def test_notify_messages_are_accepted_from_a_workers_child_but_not_from_an_unrelated_process(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with running_monitor(heartbeat_timeout=0.3) as recorder:
@@ -468,7 +475,8 @@ def test_heartbeats_count_from_a_workers_child_but_not_from_unrelated_processes(
             notifying_process(recorder, "say('WATCHDOG=trigger')") as unrelated,
         ):
             recorder.monitor.register_worker("w", {"pid": worker.pid})
-            # Send only after registration: the log names just the first unknown sender.
+            # The child sends its heartbeat only after registration. Otherwise it could be logged as the first
+            # unknown sender, and the monitor logs no further ones.
             worker.stdin.write(b"\n")
             worker.stdin.flush()
             until(lambda: f"process {unrelated.pid} belongs to no worker" in caplog.text)
@@ -476,7 +484,7 @@ def test_heartbeats_count_from_a_workers_child_but_not_from_unrelated_processes(
             assert recorder.monitor.get_reasons("w") == ["no heartbeat for 0.3 s"]
 
 
-def test_environment_has_the_systemd_notify_variables(tmp_path: Path) -> None:
+def test_worker_environment_sets_notify_socket_and_watchdog_usec(tmp_path: Path) -> None:
     monitor = ProcessMonitor(heartbeat_timeout=2.5, state_dir=tmp_path)
     wanted = {"NOTIFY_SOCKET": str(tmp_path / "notify.sock"), "WATCHDOG_USEC": "2500000"}
     wanted["PROCGUARD_PROGRESS"] = wanted["NOTIFY_SOCKET"]
@@ -493,7 +501,7 @@ def test_environment_has_the_systemd_notify_variables(tmp_path: Path) -> None:
     assert not place.parent.exists()
 
 
-def test_unsupported_notify_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_unsupported_sd_notify_key_is_logged_only_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     program = "sys.stdin.readline(); [say('MAINPID=1') for _ in range(5)]; say('READY=1'); sys.stdin.read()"
     with running_monitor() as recorder, notifying_process(recorder, program) as worker:
@@ -518,7 +526,9 @@ sys.stdin.read()
 """
 
 
-def test_ready_sent_before_registration_is_applied(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_ready_message_sent_before_registration_makes_the_worker_healthy_once_registered(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """The worker's child sends READY=1 and exits before the worker is registered."""
     log = tmp_path / "log"
     with (
@@ -536,10 +546,8 @@ def test_ready_sent_before_registration_is_applied(tmp_path: Path, caplog: pytes
         assert recorder.monitor.get_status("other") is HealthStatus.STARTING
 
 
-def test_reused_pidfd_number_does_not_fail_a_worker() -> None:
-    """An exit event for a closed pidfd can arrive after a live worker's pidfd has reused the descriptor
-    number.
-    """
+def test_stale_exit_event_for_a_reused_pidfd_number_does_not_fail_a_running_worker() -> None:
+    """The event of a closed pidfd can arrive after a running worker's pidfd has reused its number."""
     with running_monitor() as recorder, process(WAIT) as worker:
         recorder.monitor.register_worker("w", {"pid": worker.pid})
         pidfd = recorder.monitor._workers._workers["w"].pidfd
@@ -567,7 +575,8 @@ def test_worker_whose_health_url_stops_responding_is_unhealthy() -> None:
         with listener.accept()[0] as connection:
             connection.recv(4096)
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        recorder.until_failed("w")  # The server still listens but accepts no more connections.
+        # The HTTP server answers only the first health check, so later checks time out.
+        recorder.until_failed("w")
         assert recorder.monitor.get_status("w") is HealthStatus.UNHEALTHY
         assert "no response within 0.1 s" in recorder.monitor.get_reasons("w")[0]
 
@@ -575,7 +584,9 @@ def test_worker_whose_health_url_stops_responding_is_unhealthy() -> None:
 # --- reports ---
 
 
-def test_crash_report_includes_the_exit_stderr_and_history(tmp_path: Path) -> None:
+def test_crash_report_includes_the_exit_code_the_end_of_stderr_and_the_workers_recent_history(
+    tmp_path: Path,
+) -> None:
     processes = FakeProcesses(stderr=b"x" * 100_000 + b"\xffTraceback: the end")
     with running_monitor(process_manager=processes, state_dir=tmp_path) as recorder:
         for worker_id in ("w", "unknown"):
@@ -604,7 +615,9 @@ def test_crash_report_includes_the_exit_stderr_and_history(tmp_path: Path) -> No
         assert report in [json.loads(file.read_text()) for file in files]
 
 
-def test_a_hang_is_reported_with_its_stacks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_report_of_a_hung_worker_includes_its_stack_traces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(stacks, "find_py_spy", lambda: None)
     program = (
         f"import faulthandler, time\nfaulthandler.register({STACK_SIGNAL})\n"
@@ -632,7 +645,8 @@ def test_worker_configs_may_be_a_list_or_a_mapping() -> None:
     config = WorkerConfig(worker_id="w", command="x", worker_type="notify")
     given = {"command": "x", "worker_type": "notify"}
     for configs in ([config], {"w": config}, [{"worker_id": "w", **given}], {"w": given}):
-        monitor = ProcessMonitor(configs)  # type: ignore[arg-type]  # a list of either kind
+        # The configs may be WorkerConfigs or dicts.
+        monitor = ProcessMonitor(configs)  # type: ignore[arg-type]
         monitor.register_worker("w", {"pid": os.getpid()})
         assert monitor.get_status("w") is HealthStatus.STARTING
 

@@ -1,4 +1,7 @@
-"""NOTIFY_SOCKET: parsing sd_notify(3) messages, and tolerating malformed or excessive input."""
+"""The Unix datagram socket (``NOTIFY_SOCKET``) that receives sd_notify(3) messages from workers.
+
+The tests cover message parsing, malformed or excessive input, and the socket file.
+"""
 
 from __future__ import annotations
 
@@ -71,22 +74,24 @@ def sender(notify: NotifySocket) -> Iterator[socket.socket]:
         (b"WATCHDOG_USEC=0", (Notified(),)),
         (b"WATCHDOG_USEC=-1", (Notified(),)),
         (b"WATCHDOG_USEC=1e9", (Notified(),)),
-        # str.isdigit() accepts this character, but int() does not.
+        # str.isdigit() accepts a superscript two, but int() does not.
         (b"WATCHDOG_USEC=\xc2\xb2", (Notified(),)),
         (b"EXTEND_TIMEOUT_USEC=" + b"9" * 5000, (TimeoutExtended(86_400.0),)),
         (random.Random(0).randbytes(4096).replace(b"=", b"-"), (Notified(),)),
     ],
 )
-def test_datagram_is_parsed_into_events(content: bytes, events: tuple[Event, ...]) -> None:
+def test_sd_notify_message_is_parsed_into_the_matching_health_events(
+    content: bytes, events: tuple[Event, ...]
+) -> None:
     assert parse(content, 7).events == events
 
 
-def test_status_stack_signal_and_unsupported_keys_are_parsed() -> None:
+def test_parser_extracts_the_status_text_the_stack_dump_signal_and_the_unsupported_keys() -> None:
     content = b"STATUS=step 7 of 9\nMAINPID=1\nFDSTORE=1\nX_PROCGUARD_STACK_SIGNAL=44\nX_OTHER=5"
     assert parse(content, 7) == Datagram(7, (Notified(),), "step 7 of 9", 44, ("MAINPID", "FDSTORE"))
 
 
-def test_status_is_sanitized_and_truncated() -> None:
+def test_status_text_is_truncated_and_its_unprintable_characters_are_replaced() -> None:
     parsed = parse(b"STATUS=\x1b[2J\x07step\x0b7 \xff" + b"x" * 1000, 7).status
     assert parsed is not None
     assert parsed.startswith("?[2J?step")
@@ -104,7 +109,9 @@ LINES = st.sampled_from(
 
 
 @given(st.one_of(st.binary(max_size=200), st.lists(LINES, max_size=20).map(b"".join)))
-def test_any_datagram_parses_to_bounded_values(content: bytes) -> None:
+def test_arbitrary_bytes_parse_to_timeouts_of_at_most_a_day_and_a_printable_status_text(
+    content: bytes,
+) -> None:
     parsed = parse(content, 7)
     for event in parsed.events:
         if isinstance(event, TimeoutExtended):
@@ -131,13 +138,14 @@ def test_empty_socket_yields_no_datagrams(notify: NotifySocket) -> None:
 def test_file_descriptors_attached_to_a_barrier_message_are_closed(
     notify: NotifySocket, sender: socket.socket
 ) -> None:
+    """A ``BARRIER=1`` message carries a pipe, and its sender waits until the receiver closes that pipe."""
     reading, writing = os.pipe()
     before = len(os.listdir("/proc/self/fd"))
     socket.send_fds(sender, [b"BARRIER=1"], [writing] * 200)
     os.close(writing)
     (datagrams,) = notify.receive()
     assert datagrams.unsupported == ("BARRIER",)
-    assert os.read(reading, 1) == b""  # EOF means that all copies of the write end are closed.
+    assert os.read(reading, 1) == b""  # EOF on the pipe means that all copies of its write end are closed.
     assert len(os.listdir("/proc/self/fd")) == before - 1
     os.close(reading)
 
@@ -148,7 +156,9 @@ def test_oversized_datagram_is_dropped(notify: NotifySocket, sender: socket.sock
     assert [each.events for each in notify.receive()] == [(Heartbeat(),)]
 
 
-def test_flood_is_received_in_bounded_batches(notify: NotifySocket, sender: socket.socket) -> None:
+def test_flood_of_datagrams_is_received_completely_in_batches_of_bounded_size(
+    notify: NotifySocket, sender: socket.socket
+) -> None:
     sender.setblocking(False)
     sent = 0
     received = 0
@@ -164,7 +174,7 @@ def test_flood_is_received_in_bounded_batches(notify: NotifySocket, sender: sock
     assert received == sent
 
 
-def test_socket_is_private_and_removed_on_close(tmp_path: Path) -> None:
+def test_socket_file_is_accessible_only_to_its_owner_and_is_removed_on_close(tmp_path: Path) -> None:
     opened = NotifySocket(tmp_path / "new" / "notify.sock")
     assert stat.S_IMODE(opened.path.stat().st_mode) == 0o600
     opened.close()
@@ -188,7 +198,7 @@ def test_unusable_socket_path_is_named_in_the_error(tmp_path: Path) -> None:
         NotifySocket(tmp_path / "file" / "notify.sock")
 
 
-def test_long_socket_path_falls_back_to_a_stable_short_path(
+def test_socket_path_that_is_too_long_falls_back_to_a_deterministic_short_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
@@ -202,7 +212,9 @@ def test_long_socket_path_falls_back_to_a_stable_short_path(
     opened.close()
 
 
-def test_directory_of_another_user_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_directory_owned_by_another_user_is_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / f"procguard-{os.getuid()}" / "x.sock"
     path.parent.mkdir()
     monkeypatch.setattr(os, "getuid", lambda: 12345)

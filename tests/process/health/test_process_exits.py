@@ -1,4 +1,4 @@
-"""Determining how a worker exited, from process manager events or from the kernel."""
+"""How the health monitor learns of a worker's start and exit, from process manager events or the kernel."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tests.guard.programs import WAIT, no_descriptor_left, process, state_letter
 
 
 @pytest.mark.parametrize("kind", ExitKind)
-def test_clean_and_guard_initiated_exits_are_not_failures(kind: ExitKind) -> None:
+def test_exit_is_a_failure_unless_it_was_clean_or_initiated_by_the_supervisor(kind: ExitKind) -> None:
     exit_ = Exit(kind, 3, text="exit reason")
     ending = from_worker_event(WorkerEnded("w", exit_, 1.5))
     no_fault = kind in (ExitKind.CLEAN, ExitKind.OPERATOR, ExitKind.WATCHDOG, ExitKind.UNKILLABLE)
     assert ending == ProcessExit(Ended(not no_fault, "exit reason"), exit_)
 
 
-def test_failed_delayed_start_is_marked_as_never_started() -> None:
+def test_exit_event_of_a_worker_that_could_not_be_launched_is_a_failure_marked_never_started() -> None:
     ending = from_worker_event(WorkerEnded("w", not_started("no such file"), 1.5))
     assert isinstance(ending, ProcessExit) and ending.event.failed and ending.event.never_started
 
 
-def test_event_subclass_is_converted_like_its_base_class() -> None:
+def test_subclass_of_the_worker_ended_event_is_also_converted_to_a_process_exit() -> None:
     class Killed(WorkerEnded):
         """A user-defined subclass of an event."""
 
@@ -36,7 +36,8 @@ def test_event_subclass_is_converted_like_its_base_class() -> None:
     assert from_worker_event(Killed("w", exit_, 1.5)) == ProcessExit(Ended(True, "exit code 3"), exit_)
 
 
-def test_worker_started_becomes_a_process_start_and_worker_unkillable_is_ignored() -> None:
+def test_worker_started_event_is_converted_and_worker_unkillable_event_is_ignored() -> None:
+    """``from_worker_event`` returns a ``ProcessStart`` for the former and None for the latter."""
     assert from_worker_event(WorkerStarted("w", 7, 1.5)) == ProcessStart(7, 1.5)
     assert from_worker_event(WorkerUnkillable("w", 7, 1.5)) is None
 
@@ -62,7 +63,7 @@ def test_exit_status_of_a_non_child_zombie_is_read() -> None:
         assert from_pid(descendants(parent.pid)[0]).event == Ended(True, "exit code 5", defunct=True)
 
 
-def test_exit_status_of_a_reaped_process_needs_a_pidfd() -> None:
+def test_exit_status_of_a_reaped_process_is_unknown_without_a_pidfd() -> None:
     with process(WAIT) as child:
         pidfd = os.pidfd_open(child.pid)
         assert child.stdin is not None

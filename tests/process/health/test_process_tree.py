@@ -1,4 +1,7 @@
-"""The process tree of a real worker: its CPU and memory use, its output, and which processes belong to it."""
+"""The process tree of a real worker: its CPU and memory use, its output, and which processes belong to it.
+
+Root usage covers the worker's main process, and tree usage also covers its running descendants.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def test_root_usage_includes_the_cpu_time_of_reaped_children() -> None:
         tree.close()
 
 
-def test_exited_process_has_no_usage() -> None:
+def test_exited_process_has_no_resource_usage_and_no_descendants() -> None:
     with process(WAIT) as gone:
         tree = ProcessTree(gone.pid)
         gone.kill()
@@ -63,7 +66,7 @@ def test_exited_process_has_no_usage() -> None:
     assert descendants(gone.pid) == []
 
 
-def test_writes_to_a_file_count_as_output(tmp_path: Path) -> None:
+def test_write_to_a_log_file_is_detected_as_output_activity(tmp_path: Path) -> None:
     program = "import sys\nfor line in sys.stdin: print(line, end='', flush=True)"
     with process(program, output=tmp_path / "log") as echo:
         tree = ProcessTree(echo.pid)
@@ -79,7 +82,7 @@ def test_writes_to_a_file_count_as_output(tmp_path: Path) -> None:
         tree.close()
 
 
-def test_writes_to_a_pipe_or_device_count_as_output() -> None:
+def test_write_to_a_stdout_that_is_not_a_regular_file_is_detected_as_output_activity() -> None:
     program = "import os, sys\nfor line in sys.stdin: os.write(1, line.encode())"
     with process(program) as echo:
         tree = ProcessTree(echo.pid)
@@ -108,7 +111,7 @@ def test_a_process_belongs_to_a_worker_if_it_is_that_worker_or_its_descendant() 
         assert owner_of(shell.pid, {}) is None
 
 
-def test_lookups_return_nothing_when_out_of_descriptors() -> None:
+def test_process_tree_queries_return_empty_results_when_out_of_file_descriptors() -> None:
     with process(WAIT) as worker, process(WAIT) as other, no_descriptor_left():
         assert owner_of(other.pid, {worker.pid: "w"}) is None
         assert descendants(worker.pid) == []
@@ -128,8 +131,10 @@ sys.stdin.read()
 """
 
 
-def test_daemonized_descendant_is_matched_by_its_start_token(tmp_path: Path) -> None:
-    """The start token is the value of ``PROCGUARD_START``, which a worker's descendants inherit."""
+def test_daemonized_descendant_is_attributed_to_its_worker_by_an_inherited_environment_variable(
+    tmp_path: Path,
+) -> None:
+    """``PROCGUARD_START`` identifies one run of a worker, and the worker's descendants inherit it."""
     log = tmp_path / "log"
     token = {"PROCGUARD_START": "a1b2"}
     with (

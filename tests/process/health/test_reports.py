@@ -1,4 +1,4 @@
-"""Failure reports are written atomically, are limited in number, and never block a recovery."""
+"""``FailureReports``, which stores a JSON report for each worker failure, in a directory or in memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from procguard.process.health.reports import FailureReports, host_load_and_memory
 
 
-def test_a_report_is_a_json_file(tmp_path: Path) -> None:
+def test_report_is_written_to_a_timestamped_json_file_that_only_its_owner_can_read(tmp_path: Path) -> None:
     path = FailureReports(tmp_path / "failures").add("w-1", 1_800_000_000.25, {"cause": "died"})
     assert path is not None
     assert path.name == "20270115T080000.250000Z-w-1.json"
@@ -27,7 +27,7 @@ def test_a_report_is_a_json_file(tmp_path: Path) -> None:
     assert [each.name for each in path.parent.iterdir()] == [path.name]
 
 
-def test_newest_report_is_found_after_a_guard_restart(tmp_path: Path) -> None:
+def test_newest_report_of_each_worker_is_found_after_the_directory_is_reopened(tmp_path: Path) -> None:
     reports = FailureReports(tmp_path)
     for at, worker_id in enumerate(["a", "b", "a-b", "a"]):
         reports.add(worker_id, float(at), {"number": at})
@@ -40,7 +40,7 @@ def test_newest_report_is_found_after_a_guard_restart(tmp_path: Path) -> None:
         ]
 
 
-def test_oldest_reports_are_deleted(tmp_path: Path) -> None:
+def test_oldest_reports_are_deleted_when_their_number_exceeds_the_limit(tmp_path: Path) -> None:
     reports = FailureReports(tmp_path, count_max=3)
     (tmp_path / "notes.txt").write_text("mine")
     for at in range(10):
@@ -87,19 +87,19 @@ def test_invalid_report_file_is_ignored(content: str, tmp_path: Path) -> None:
     assert FailureReports(tmp_path).newest("w") is None
 
 
-def test_machine_info_includes_memory_and_is_serializable() -> None:
+def test_host_load_and_memory_returns_plausible_memory_sizes_and_is_json_serializable() -> None:
     seen = host_load_and_memory()
     assert seen is not None
     assert 0 < seen["memory_available_bytes"] <= seen["memory_bytes"]
     json.dumps(seen)
 
 
-def test_failures_are_listed_newest_first_and_found_by_their_id(tmp_path: Path) -> None:
+def test_reports_are_listed_newest_first_and_found_by_their_id(tmp_path: Path) -> None:
     reports = FailureReports(tmp_path)
     for at, worker_id in enumerate(["a", "b", "a"]):
         reports.add(worker_id, float(at), {"status": "failed", "text": f"no. {at}", "stderr": "x"})
     (tmp_path / "99990101T000000.000000Z-x.json").write_text("not ours")
-    for _ in range(2):  # The second iteration reads from the cache.
+    for _ in range(2):  # The second listing is served from the cache of report summaries.
         listed = reports.latest_summaries(10)
         assert [(one["worker_id"], one["text"]) for one in listed] == [
             ("a", "no. 2"),
@@ -113,7 +113,7 @@ def test_failures_are_listed_newest_first_and_found_by_their_id(tmp_path: Path) 
     assert (found["id"], found["worker_id"], found["stderr"]) == (listed[1]["id"], "b", "x")
 
 
-def test_report_id_cannot_escape_the_directory(tmp_path: Path) -> None:
+def test_lookup_by_report_id_returns_none_for_path_traversal_and_malformed_ids(tmp_path: Path) -> None:
     (tmp_path / "secret.json").write_text('{"key": 1}')
     reports = FailureReports(tmp_path / "failures")
     assert reports.latest_summaries(10) == []

@@ -1,8 +1,9 @@
-"""The health rules of one worker, in virtual time.
+"""The rules that decide whether one worker is starting, healthy or failed, tested in virtual time.
 
 The start period is the time that a worker gets to start up. A worker is idle if it writes no output and its
 CPU and memory use are below their thresholds. A notify worker is one that sends sd_notify(3) messages such as
-``READY=1``. A monitor stall is a period in which the monitor's own loop did not run.
+``READY=1``. A URL check is a periodic HTTP request to the worker's health endpoint. A monitor stall is a
+period in which the health monitor's own loop did not run.
 """
 
 from __future__ import annotations
@@ -143,14 +144,16 @@ def test_worker_without_a_readiness_check_is_healthy_immediately() -> None:
         (Ended(False, "stopped by operator", defunct=True), HealthStatus.STOPPED, []),
     ],
 )
-def test_exit_determines_the_health_status(ended: Ended, status: HealthStatus, causes: list[Cause]) -> None:
+def test_failed_exit_makes_the_status_dead_or_zombie_and_any_other_exit_makes_it_stopped(
+    ended: Ended, status: HealthStatus, causes: list[Cause]
+) -> None:
     worker = SimulatedWorker().send(ended)
     assert worker.status is status
     assert worker.causes == causes
     assert worker.health.next_deadline() is None
 
 
-def test_worker_fails_only_once_per_run() -> None:
+def test_exit_after_a_heartbeat_timeout_is_not_reported_as_a_second_failure() -> None:
     worker = SimulatedWorker(NO_IDLE_DETECTION).send(Heartbeat()).advance(10.0)
     assert worker.causes == [Cause.NO_HEARTBEAT]
     worker.advance(100.0).send(Ended(True, "killed by SIGKILL"))
@@ -189,7 +192,7 @@ def test_events_after_an_exit_are_ignored() -> None:
 # --- heartbeats ---
 
 
-def test_failed_restart_is_reported_as_a_new_failure() -> None:
+def test_failure_to_launch_a_crashed_worker_again_is_reported_as_a_second_failure() -> None:
     worker = SimulatedWorker().send(Ended(True, "exit code 3"))
     before = len(worker.failures)
     worker.send(Ended(True, "could not be started: no such file", never_started=True))
@@ -200,7 +203,7 @@ def test_heartbeat_timeout_does_not_apply_before_the_first_heartbeat() -> None:
     assert SimulatedWorker(NO_IDLE_DETECTION).advance(10_000.0).causes == []
 
 
-def test_first_heartbeat_starts_the_timeout() -> None:
+def test_worker_becomes_unresponsive_one_heartbeat_timeout_after_its_first_heartbeat() -> None:
     worker = SimulatedWorker(NO_IDLE_DETECTION).advance(3.0).send(Heartbeat()).advance(9.999)
     assert worker.status is HealthStatus.HEALTHY
     worker.advance(0.001)
@@ -215,13 +218,13 @@ def test_each_heartbeat_renews_the_deadline() -> None:
     assert worker.causes == []
 
 
-def test_heartbeat_recovers_a_worker_and_the_next_timeout_fails_it_again() -> None:
+def test_unresponsive_worker_recovers_on_a_heartbeat_and_fails_again_at_the_next_timeout() -> None:
     worker = SimulatedWorker(NO_IDLE_DETECTION).send(Heartbeat()).advance(20.0).send(Heartbeat())
     assert (worker.status, worker.recoveries) == (HealthStatus.HEALTHY, 1)
     assert worker.advance(10.0).causes == [Cause.NO_HEARTBEAT] * 2
 
 
-def test_remote_worker_health_depends_only_on_heartbeats() -> None:
+def test_health_of_a_worker_without_a_local_process_depends_only_on_heartbeats() -> None:
     worker = SimulatedWorker(RULES, started=False).send(Heartbeat())
     assert worker.status is HealthStatus.HEALTHY
     assert worker.advance(10.0).status is HealthStatus.UNRESPONSIVE
@@ -250,7 +253,7 @@ def test_notify_worker_fails_if_not_ready_in_time() -> None:
     assert worker.send(Ready()).status is HealthStatus.HEALTHY
 
 
-def test_timeout_extension_delays_the_readiness_deadline() -> None:
+def test_extend_timeout_message_postpones_the_deadline_for_becoming_ready() -> None:
     worker = (
         SimulatedWorker(Rules(ready_expected=True, idle_fails=False))
         .advance(25.0)
@@ -260,20 +263,22 @@ def test_timeout_extension_delays_the_readiness_deadline() -> None:
     assert worker.advance(0.1).causes == [Cause.NOT_READY]
 
 
-def test_timeout_extension_delays_the_heartbeat_deadline() -> None:
+def test_extend_timeout_message_postpones_the_heartbeat_deadline() -> None:
     worker = SimulatedWorker(NO_IDLE_DETECTION).send(Heartbeat(), TimeoutExtended(60.0)).advance(59.9)
     assert worker.causes == []
     assert worker.advance(0.1).causes == [Cause.NO_HEARTBEAT]
 
 
 def test_worker_that_notifies_without_ready_is_starting_until_the_start_period_ends() -> None:
+    """A worker that need not send ``READY=1`` sends another sd_notify message, and later becomes healthy."""
     worker = SimulatedWorker(NO_IDLE_DETECTION).send(Notified())
     assert worker.status is HealthStatus.STARTING
     assert worker.advance(30.0).status is HealthStatus.HEALTHY
     assert worker.causes == []
 
 
-def test_watchdog_trigger_fails_the_worker() -> None:
+def test_watchdog_trigger_message_fails_the_worker_immediately() -> None:
+    """A worker sends the sd_notify message ``WATCHDOG=trigger`` to declare itself failed."""
     assert SimulatedWorker().send(WatchdogTriggered()).causes == [Cause.WATCHDOG_TRIGGERED]
 
 
@@ -284,6 +289,7 @@ def test_a_worker_may_set_its_own_heartbeat_timeout() -> None:
 
 
 def test_worker_that_announces_its_stop_gets_the_stop_timeout_instead_of_the_heartbeat_timeout() -> None:
+    """After sending ``STOPPING=1``, a worker fails only if it has not exited within the stop timeout."""
     worker = SimulatedWorker(Rules(stop_timeout_s=20.0)).send(Heartbeat(), Stopping()).advance(19.9)
     assert worker.causes == []
     assert worker.advance(0.1).causes == [Cause.NOT_STOPPING]
@@ -336,7 +342,7 @@ def test_worker_that_writes_output_is_not_idle() -> None:
     assert SimulatedWorker().advance(1000.0, writes=True).causes == []
 
 
-def test_worker_is_idle_once_its_output_stops() -> None:
+def test_worker_fails_as_idle_after_it_stops_writing_output() -> None:
     worker = SimulatedWorker().advance(1000.0, writes=True).advance(26.0)
     assert worker.causes == [Cause.IDLE]
 
@@ -347,7 +353,7 @@ def test_brief_activity_resets_the_idle_timer() -> None:
     assert worker.advance(7.0).causes == [Cause.IDLE]
 
 
-def test_a_shell_that_waits_for_its_trainer_is_not_hung() -> None:
+def test_worker_is_not_idle_while_its_child_process_uses_the_cpu() -> None:
     worker = SimulatedWorker().advance(1000.0, child_cpu=0.5)
     assert worker.causes == []
     assert worker.samples[True] < 200 < worker.samples[False]
@@ -361,7 +367,7 @@ def test_memory_of_child_processes_counts_as_activity_and_is_sampled_at_a_limite
     assert worker.samples[True] <= 110
 
 
-def test_worker_with_heartbeats_is_never_sampled() -> None:
+def test_cpu_and_memory_use_is_not_sampled_for_a_worker_that_sends_heartbeats() -> None:
     worker = SimulatedWorker().send(Heartbeat())
     for _ in range(100):
         worker.advance(5.0).send(Heartbeat())
@@ -369,14 +375,14 @@ def test_worker_with_heartbeats_is_never_sampled() -> None:
 
 
 @pytest.mark.parametrize("notification", [Ready(), Notified()])
-def test_notification_counts_as_activity(notification: Event) -> None:
+def test_worker_that_keeps_sending_sd_notify_messages_is_not_idle(notification: Event) -> None:
     worker = SimulatedWorker().advance(30.0)
     for _ in range(20):
         worker.advance(9.0).send(notification)
     assert worker.causes == []
 
 
-def test_worker_that_cannot_be_sampled_is_not_idle() -> None:
+def test_worker_whose_cpu_and_memory_use_cannot_be_read_is_not_considered_idle() -> None:
     worker = SimulatedWorker()
     worker.root = Usage(0.0, 0)
     health, now = worker.health, worker.now
@@ -387,7 +393,7 @@ def test_worker_that_cannot_be_sampled_is_not_idle() -> None:
         assert health.step(Sampled(None), now) == ()
 
 
-def test_idle_worker_recovers_when_it_works_again() -> None:
+def test_worker_that_failed_as_idle_recovers_when_it_uses_the_cpu_again() -> None:
     worker = SimulatedWorker().advance(60.0)
     assert worker.causes == [Cause.IDLE]
     assert worker.advance(3.0, cpu=1.0).status is HealthStatus.HEALTHY
@@ -454,7 +460,7 @@ def test_url_check_failures_during_the_start_period_do_not_count() -> None:
     assert (worker.causes, worker.now) == ([Cause.URL_FAILS], 1040.0)
 
 
-def test_url_check_timeout_is_a_failure_and_its_late_response_is_ignored() -> None:
+def test_url_check_that_times_out_counts_as_failed_and_its_late_response_is_ignored() -> None:
     worker = tick_if_due(SimulatedWorker(SERVER)).complete_url_check(True)
     worker.advance(5.0).send(UrlCheckStarted(2)).advance(2.0)
     assert worker.health.reasons() == ("1 recent health checks failed: no response within 2 s",)
@@ -463,7 +469,7 @@ def test_url_check_timeout_is_a_failure_and_its_late_response_is_ignored() -> No
     assert worker.advance(3.0).url_checks == [1, 2, 3]
 
 
-def test_url_response_from_the_previous_run_is_ignored() -> None:
+def test_response_to_a_url_check_from_before_a_worker_restart_is_ignored() -> None:
     worker = tick_if_due(SimulatedWorker(SERVER)).send(
         UrlCheckStarted(1), Ended(True, "exit code 1"), Started(78), Tick()
     )
@@ -487,7 +493,7 @@ def test_url_check_that_never_returns_counts_as_repeated_failures() -> None:
     assert worker.url_checks == [1, 2]
 
 
-def test_queued_url_check_does_not_time_out() -> None:
+def test_url_check_that_is_queued_but_not_yet_started_does_not_time_out() -> None:
     worker = tick_if_due(SimulatedWorker(SERVER)).complete_url_check(True).advance(1000.0)
     assert (worker.causes, worker.url_checks) == ([], [1, 2])
 
@@ -501,7 +507,8 @@ def test_worker_with_successful_url_checks_is_not_idle() -> None:
 
 
 @pytest.mark.parametrize("interval_s", [0.5, 2.0, 7.0])
-def test_url_checks_tolerate_any_ratio_of_interval_to_timeout(interval_s: float) -> None:
+def test_url_check_deadlines_advance_for_an_interval_below_at_or_above_the_timeout(interval_s: float) -> None:
+    """After a check times out, the next deadline must be in the future, or the monitor would busy-loop."""
     worker = tick_if_due(SimulatedWorker(Rules(idle_fails=False, url=UrlCheckRule(interval_s, 2.0, 10**9))))
     for _ in range(20):
         worker.advance(interval_s)
@@ -513,7 +520,7 @@ def test_url_checks_tolerate_any_ratio_of_interval_to_timeout(interval_s: float)
 # --- the monitor's own stall ---
 
 
-def test_monitor_stall_does_not_fail_the_worker() -> None:
+def test_monitor_stall_restarts_the_heartbeat_timeout_instead_of_failing_the_worker() -> None:
     worker = SimulatedWorker(NO_IDLE_DETECTION).send(Heartbeat())
     worker.now += 600.0
     worker.send(MonitorStalled(), Tick())
@@ -539,9 +546,9 @@ def test_monitor_stall_resets_the_idle_timer() -> None:
 
 
 def test_progress_reports_renew_and_pause_the_heartbeat_timeout_but_do_not_start_it():
-    """Only a heartbeat starts the timeout.
+    """A progress report is a message in which a worker states its training step or declares a pause.
 
-    A progress report then renews it, or suspends it if the report declares a pause.
+    Once a heartbeat has started the timeout, a new step renews it and a pause suspends it.
     """
     health = WorkerHealth(NO_IDLE_DETECTION)
     health.step(Started(1), 0.0)

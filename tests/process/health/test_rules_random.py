@@ -1,4 +1,4 @@
-"""Invariants of the health rules under random worker, server and monitor events."""
+"""Randomized test of ``WorkerHealth``, the state machine that decides whether a worker is healthy."""
 
 from __future__ import annotations
 
@@ -122,7 +122,8 @@ class Walk:
 
 
 @pytest.mark.parametrize("first", range(0, 200, 50))
-def test_invariants_hold_under_random_events(first: int) -> None:
+def test_health_state_machine_keeps_its_invariants_under_random_event_sequences(first: int) -> None:
+    """Failures and recoveries alternate, a disabled check never fails, and no deadline stays overdue."""
     seen: set[Cause] = set()
     for seed in range(first, first + 50):
         walk = Walk(seed)

@@ -37,7 +37,9 @@ def fake_py_spy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str) ->
     monkeypatch.setattr(stacks, "find_py_spy", lambda: str(tool))
 
 
-def test_stacks_are_collected_through_a_registered_faulthandler_signal(tmp_path: Path) -> None:
+def test_stacks_are_collected_by_sending_the_signal_that_the_worker_registered_with_faulthandler(
+    tmp_path: Path,
+) -> None:
     log = tmp_path / "err"
     with process(HANGS.format(signal=STACK_SIGNAL), output=log) as worker:
         until(lambda: "hanging" in log.read_text())
@@ -59,14 +61,14 @@ def test_stack_dump_signal_is_not_sent_to_a_worker_that_has_no_handler_for_it(
         assert f"process {worker.pid} wrote no stack trace after signal {number}" in taken.tool_or_error
 
 
-def test_no_stacks_are_collected_if_stderr_is_not_a_regular_file() -> None:
+def test_faulthandler_stacks_are_not_collected_if_stderr_is_not_a_regular_file() -> None:
     with process(HANGS.format(signal=STACK_SIGNAL)) as worker:
         until(lambda: signal_in_mask(worker.pid, STACK_SIGNAL))
         assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).text == ""
         assert worker.poll() is None
 
 
-def test_result_explains_that_py_spy_and_the_signal_handler_are_missing() -> None:
+def test_error_explains_that_py_spy_is_not_installed_and_the_worker_has_no_stack_dump_handler() -> None:
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid)
         assert taken.text == ""
@@ -86,6 +88,7 @@ def test_py_spy_is_preferred_over_faulthandler(tmp_path: Path, monkeypatch: pyte
 def test_command_line_is_removed_from_py_spy_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
+    """The worker's command line may contain secrets."""
     stacks = 'Python v3.11.2 (/usr/bin/python3)\n\nThread 7 (idle): "MainThread"\n    train (train.py:3)\n'
     (tmp_path / "output").write_text(f"Process 7: python {command}\n{stacks}")
     fake_py_spy(tmp_path, monkeypatch, f"cat {tmp_path}/output")
@@ -93,7 +96,9 @@ def test_command_line_is_removed_from_py_spy_output(
         assert take_stacks(worker.pid).text == f"Process 7\n{stacks}"
 
 
-def test_py_spy_finds_the_python_inside_a_shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_py_spy_dumps_the_python_child_of_a_worker_that_is_a_shell_wrapper(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fake_py_spy(tmp_path, monkeypatch, 'grep -q python /proc/$3/comm && echo "stacks of $3" || exit 1')
     with process(f"{sys.executable} -S -c 'import time; time.sleep(1000)' & wait", python=False) as shell:
         until(lambda: descendants(shell.pid))
@@ -128,7 +133,7 @@ def test_exited_worker_has_no_stacks(tmp_path: Path) -> None:
         assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).text == ""
 
 
-def test_threads_are_listed_with_their_state() -> None:
+def test_threads_of_a_process_are_listed_with_their_id_and_scheduler_state() -> None:
     program = (
         f"import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()\n{WAIT}"
     )

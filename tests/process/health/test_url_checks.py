@@ -1,4 +1,4 @@
-"""Health URL checks against real servers that succeed, fail, stall or respond byte by byte."""
+"""HTTP checks of a worker's health endpoint and the thread pool that runs them, tested with local servers."""
 
 from __future__ import annotations
 
@@ -72,12 +72,14 @@ def respond_with(text: bytes) -> Callable[[socket.socket, bytes], None]:
         (b"", False, "the connection was closed without a response"),
     ],
 )
-def test_response_determines_the_check_result(text: bytes, good: bool, message: str) -> None:
+def test_2xx_or_3xx_response_passes_the_check_and_an_error_or_non_http_response_fails_it(
+    text: bytes, good: bool, message: str
+) -> None:
     with server(respond_with(text)) as url:
         assert check_health(url, 5.0) == (good, message)
 
 
-def test_request_has_the_path_query_and_host() -> None:
+def test_request_contains_the_path_query_and_host_of_the_health_url() -> None:
     received = []
 
     def note(connection: socket.socket, request: bytes) -> None:
@@ -103,13 +105,14 @@ def hold(connection: socket.socket, _: bytes) -> None:
 
 
 @pytest.mark.parametrize("slow", [drip, hold])
-def test_slow_server_cannot_extend_the_timeout(
+def test_check_times_out_if_the_server_never_responds_or_responds_byte_by_byte(
     slow: Callable[[socket.socket, bytes], None],
 ) -> None:
     with server(slow) as url:
         begun = time.monotonic()
         assert check_health(url, 0.2) == (False, "no response within 0.2 s")
-        assert time.monotonic() - begun < 15.0  # The server would continue for 30 s.
+        # Without a total timeout, the byte-by-byte response would take 30 s.
+        assert time.monotonic() - begun < 15.0
 
 
 def test_stalled_tls_handshake_times_out() -> None:
@@ -211,7 +214,7 @@ class NoThread(threading.Thread):
         raise RuntimeError("can't start new thread")
 
 
-def test_check_that_gets_no_thread_completes_without_counting_as_a_failure(
+def test_check_for_which_no_thread_can_be_started_is_not_counted_as_a_worker_failure(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     events = CheckEvents()
