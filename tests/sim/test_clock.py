@@ -1,4 +1,4 @@
-"""The virtual clock runs callbacks in order, and only up to the requested time."""
+"""``VirtualClock``, the simulator's event scheduler, which runs callbacks in simulated time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_callback_can_schedule_and_cancel_others() -> None:
     assert seen == ["child"]
 
 
-def test_a_callback_scheduled_in_the_past_runs_now() -> None:
+def test_callback_scheduled_in_the_past_runs_at_the_current_time() -> None:
     clock, seen = VirtualClock(), list[float]()
     clock.run_until(5.0)
     clock.at(1.0, lambda: seen.append(clock.now))
@@ -33,7 +33,7 @@ def test_a_callback_scheduled_in_the_past_runs_now() -> None:
     assert seen == [5.0]
 
 
-def test_a_loop_that_never_advances_time_is_detected() -> None:
+def test_callback_that_reschedules_itself_forever_without_a_delay_raises_an_error() -> None:
     clock = VirtualClock()
 
     def spin() -> None:

@@ -1,4 +1,7 @@
-"""Corrupted state is detected at the next check and healed in that step, with no false positives."""
+"""Simulated training in which replicas periodically compare their model state to detect divergence.
+
+The simulator checks its invariants (correctness conditions) throughout each run.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ STEP_S = 0.05
 
 
 def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() -> None:
-    """A false report would be an invariant violation."""
+    """The replicas' states never differ, so the simulator treats any divergence report as an error."""
     kinds = (Kind.CRASH, Kind.LEAVE, Kind.MASS_CRASH)
     base = undisturbed(4)
     faults = tuple(
@@ -34,8 +37,8 @@ def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() ->
     assert result.commits > 4 * 1_000
 
 
-def test_a_flipped_bit_is_detected_by_all_replicas_and_healed_before_it_spreads() -> None:
-    """Using a gradient from the corrupted replica would be an invariant violation."""
+def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_not_spread() -> None:
+    """The corrupted replica must reload its state from a peer before any of its gradients is used."""
     fleet = Fleet(replace(undisturbed(3), step_s=STEP_S))
     (checker,) = fleet.checkers.values()
     commits = checker.commits

@@ -1,7 +1,7 @@
-"""Full simulations: fixed schedules keep every invariant, and a seed reproduces a run exactly.
+"""Deterministic simulations of a lighthouse (the coordination server) and its members under faults.
 
-A schedule lists the faults of one simulated run. To fail a member is to mark it as failed at the lighthouse.
-A listener is a trainer's monitor process.
+A member is a training process. A schedule is the list of faults of one run, generated from a seed or given
+explicitly. The simulator checks its invariants (correctness conditions) throughout each run.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def lines(schedule: Schedule) -> list[str]:
 
 
 @pytest.mark.parametrize("first", range(1, 31, 10))
-def test_fixed_schedules_keep_every_invariant(first: int) -> None:
+def test_no_invariant_is_violated_under_fault_schedules_generated_from_fixed_seeds(first: int) -> None:
     for seed in range(first, first + 10):
         violations = run(schedule_of(seed, 2, 8)).violations
         assert not violations, f"{violations[0]}\n{replay_line(seed, (2, 8))}"
@@ -52,7 +52,8 @@ def test_fixed_schedules_keep_every_invariant(first: int) -> None:
         pytest.param(4808, 8, id="the others are not a majority without it"),
     ],
 )
-def test_quarantine_finds_the_faulty_replica_during_other_faults(seed, most):
+def test_quarantine_of_a_faulty_replica_violates_no_invariant_when_other_faults_overlap(seed, most):
+    """Quarantine excludes a replica that keeps disrupting steps. Each seed is a regression case."""
     assert run(schedule_of(seed, 2, most)).violations == []
 
 
@@ -60,11 +61,12 @@ def test_no_step_is_lost_if_a_replica_joins_at_the_end_of_a_quorums_first_step()
     assert run(schedule_of(4596, 2, 8)).violations == []
 
 
-def test_a_delayed_quorum_request_does_not_redirect_answers_to_its_old_connection():
+def test_delayed_quorum_request_does_not_make_the_lighthouse_reply_on_an_old_connection():
+    """A request from a member's old connection arrives after the member has reconnected."""
     assert run(schedule_of(1429, 2, 8)).violations == []
 
 
-def test_a_run_without_faults_commits_and_has_no_violations() -> None:
+def test_run_without_faults_commits_training_steps_and_violates_no_invariant() -> None:
     result = run(schedule_with())
     assert result.violations == []
     assert result.commits > 3 * 15
@@ -75,28 +77,30 @@ def test_thirty_simultaneous_crashes_are_all_reported() -> None:
     assert sum(" has ended: killed by SIGKILL" in line for line in trace) == 30
 
 
-def test_a_temporary_hang_fails_no_member() -> None:
+def test_member_that_hangs_temporarily_is_not_marked_as_failed() -> None:
     assert not [line for line in lines(one_hangs()) if " has ended" in line]
 
 
-def test_a_crash_is_reported_immediately_and_the_replacement_joins() -> None:
+def test_crash_of_a_member_is_reported_within_10_ms_and_the_restarted_member_rejoins() -> None:
     trace = lines(schedule_with(fault(Kind.CRASH, "m01")))
     (over,) = [line for line in trace if " has ended" in line]
     assert float(over.split()[0]) < 5.01
     assert [line for line in trace if "m01" in line and "joined" in line and float(line.split()[0]) > 6.0]
 
 
-def test_a_listener_crash_fails_no_member() -> None:
+def test_crash_of_a_members_monitor_process_does_not_mark_any_member_as_failed() -> None:
+    """The monitor process is a helper process that watches a member and reports its exit."""
     assert not [line for line in lines(schedule_with(fault(Kind.LISTENER, "m01"))) if " has ended" in line]
 
 
-def test_a_suspended_trainer_fails_and_rejoins() -> None:
+def test_member_suspended_by_sigstop_is_marked_as_failed_and_rejoins_after_it_resumes() -> None:
     trace = lines(schedule_with(fault(Kind.STOP, "m01", length_s=3.0)))
     assert [line for line in trace if "process stopped (SIGSTOP)" in line]
     assert [line for line in trace if "m01" in line and "joined" in line and float(line.split()[0]) > 8.0]
 
 
-def test_a_lighthouse_killed_at_any_point_restarts_and_fails_no_member() -> None:
+def test_killing_and_restarting_the_lighthouse_marks_no_member_as_failed() -> None:
+    """The lighthouse restarts with its latest saved state, with an older one, or with none."""
     modes = ("while sending, own state", "after persisting, older state", "at once, none state")
     for mode in modes:
         trace = lines(schedule_with(fault(Kind.LIGHTHOUSE_KILL, mode=mode)))
@@ -104,7 +108,7 @@ def test_a_lighthouse_killed_at_any_point_restarts_and_fails_no_member() -> None
         assert [line for line in trace if "starts with epoch" in line]
 
 
-def test_the_same_seed_is_the_same_run_bit_for_bit() -> None:
+def test_same_seed_reproduces_a_run_exactly_across_processes_and_python_hash_seeds() -> None:
     code = """
 from sim.fleet import run
 from sim.schedule import schedule_of
@@ -123,7 +127,7 @@ print(*[run(schedule_of(seed)).digest for seed in (3, 5)])
     assert first == run(schedule_of(3)).digest, "earlier runs in this process must not matter"
 
 
-def test_a_run_leaves_no_process_behind() -> None:
+def test_finished_run_leaves_no_simulated_process_or_thread_alive() -> None:
     fleet = Fleet(schedule_of(2, 3, 3))
     fleet.run()
     assert fleet.processes == {}

@@ -1,6 +1,7 @@
-"""A gray failure quarantines only the faulty replica, and the simulator's invariants catch injected bugs.
+"""Simulated gray failures, in which a replica disrupts training steps although its process keeps running.
 
-In a gray failure, a replica disrupts steps although its process keeps running.
+To quarantine a replica is to exclude it from training until it works again. The simulator checks its
+invariants (correctness conditions) throughout each run.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from sim.schedule import undisturbed, with_gray
 
 @pytest.mark.parametrize("gray_kind", GrayKind, ids=lambda gray_kind: gray_kind.name.lower())
 def test_only_the_faulty_replica_is_quarantined_and_all_replicas_train_afterward(gray_kind, monkeypatch):
-    if gray_kind is GrayKind.LATE:  # Peers commit between the faulty replica's three failed steps.
+    """A replica that is merely slow, or that gets one bad batch, is not quarantined at all."""
+    # A late replica needs a longer run, because its peers commit steps between its three failed steps.
+    if gray_kind is GrayKind.LATE:
         monkeypatch.setattr("sim.fleet.GRAY_COMMITS", 20)
     ranks = 2 if gray_kind in (GrayKind.ERROR, GrayKind.CUT) else 1
     schedule = with_gray(
@@ -32,7 +35,7 @@ def test_only_the_faulty_replica_is_quarantined_and_all_replicas_train_afterward
     assert quarantined <= set(schedule.gray.culprits)
 
 
-def test_the_gray_failure_invariants_catch_injected_bugs():
+def test_simulator_invariants_catch_bugs_injected_into_the_quarantine_logic():
     mutants = ["failed probes are ignored", "a bad batch is blamed on its replica"]
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         caught = [each.invariant for each in pool.imap(run_mutant, mutants)]

@@ -1,4 +1,8 @@
-"""Whole jobs in the simulator keep their state and exit with the right code."""
+"""Deterministic simulations of whole training jobs, including their launchers and agents, under faults.
+
+The simulator checks its invariants (correctness conditions) throughout each run, for example that no training
+state is lost and that the job exits with the right code.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ def trace_of(plan):
 
 
 @pytest.mark.parametrize("seed", [*range(1, 9), 1450, 1840, 1984])
-def test_a_random_job_keeps_the_invariants(seed):
+def test_randomly_generated_job_commits_steps_and_violates_no_invariant(seed):
     result = run(plan_of(seed))
     assert result.violations == [] and result.commits
 
@@ -39,7 +43,7 @@ def test_a_job_whose_ranks_are_all_killed_resumes_and_reports_the_number_of_lost
     assert "The job lost 3 steps in total" in trace and "EXITS with 0" in trace
 
 
-def test_the_command_line_traces_a_combined_schedule():
-    """The ``--combined`` and ``--trace`` options together print the trace of a run until the job exits."""
+def test_simulator_command_with_combined_and_trace_options_prints_a_jobs_events_until_exit():
+    """``--combined`` simulates a whole job, and ``--trace`` prints its events."""
     result = CliRunner().invoke(main, ["--combined", "--seed", "2", "--trace"])
     assert result.exit_code == 0 and "EXITS with" in result.output

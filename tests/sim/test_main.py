@@ -1,4 +1,4 @@
-"""The simulator's command line: traces, failure reports and argument errors."""
+"""The command line of the fault simulator, ``python -m sim``."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from sim.invariants import Violation
 from sim.schedule import schedule_of
 
 
-def test_a_trace_shows_quorums_and_faults() -> None:
+def test_trace_option_prints_the_quorums_and_every_injected_fault() -> None:
     ran = CliRunner().invoke(front.main, ["--seed", "3", "--members", "3", "--trace"])
     assert ran.exit_code == 0
     assert "lighthouse: quorum" in ran.output
     assert ran.output.count("FAULT") == len(schedule_of(3, 3, 3).faults)
 
 
-def test_a_failing_seed_prints_its_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seed_that_violates_an_invariant_is_printed_with_the_command_that_replays_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     good = run(schedule_of(3, 2, 3))
     bad = good._replace(seed=4, violations=[Violation(1.5, "stuck", "a waits")])
 
@@ -40,5 +42,5 @@ def test_a_failing_seed_prints_its_replay_command(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("members", ["1-3", "4-2", "many"])
-def test_an_invalid_member_range_is_rejected(members: str) -> None:
+def test_invalid_value_for_the_members_option_is_a_usage_error(members: str) -> None:
     assert CliRunner().invoke(front.main, ["--members", members]).exit_code == 2

@@ -1,4 +1,7 @@
-"""Every mutant (a deliberately injected bug) still applies to the source. The simulator catches a sample."""
+"""Mutation tests, which verify that the fault simulator detects bugs in ProcGuard.
+
+A mutant is a deliberate bug, injected by replacing a piece of source text in one function.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ def names(source: str, context: type[ast.expr_context]) -> set[str]:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
-def test_each_mutant_matches_the_source_exactly_once(mutant: Mutant) -> None:
+def test_text_that_a_mutant_replaces_occurs_exactly_once_in_its_target_function(mutant: Mutant) -> None:
     module, _, qualified = mutant.where.partition(":")
     found = importlib.import_module(f"{PACKAGE}.{module}")
     known_names = {*vars(found), *vars(builtins)}
@@ -37,7 +40,8 @@ def test_each_mutant_matches_the_source_exactly_once(mutant: Mutant) -> None:
     source = textwrap.dedent(inspect.getsource(found))
     assert source.count(mutant.text) == 1
     assert mutant.text != mutant.instead
-    # A mutant that uses an outdated name would be "caught" by its own NameError.
+    # The replacement text must use only defined names. Otherwise the mutant would fail with a NameError
+    # instead of exercising its bug.
     mutated = source.replace(mutant.text, mutant.instead)
     assert names(mutated, ast.Load) <= names(mutated, ast.Store) | names(source, ast.Load) | known_names
 
@@ -46,7 +50,7 @@ def test_there_are_at_least_twenty_mutants_with_unique_names() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 20
 
 
-def test_sample_mutants_are_caught_by_the_expected_invariants() -> None:
+def test_each_of_five_sample_mutants_violates_the_expected_simulator_invariant() -> None:
     with multiprocessing.get_context("spawn").Pool(2, maxtasksperchild=1) as pool:
         caught = [each.invariant for each in pool.imap(run_mutant, QUICK)]
     assert caught == ["stuck", "same-state", "same-step", "last-copy", "true-exit"]

@@ -1,4 +1,7 @@
-"""The simulated network: delays, retransmission, disconnects, partitions and publishing."""
+"""The simulator's model of the TCP network between the lighthouse (the server) and its members (clients).
+
+A frame is one message. A notification is a frame that the lighthouse publishes to the subscribers of a topic.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,9 @@ def net() -> RecordingNetwork:
     return RecordingNetwork()
 
 
-def test_frames_are_delayed_and_queued_until_connected(net: RecordingNetwork) -> None:
+def test_frames_wait_for_the_connection_to_open_and_arrive_after_the_network_latency(
+    net: RecordingNetwork,
+) -> None:
     member = net.member()
     member.send(b"early")
     net.clock.run_until(1.0)
@@ -78,13 +83,14 @@ def test_a_lost_packet_is_retransmitted_after_200_ms_and_delays_later_packets(ne
     assert [(when, what.payload) for when, what in net.received] == [(1.21, b"first"), (1.21, b"second")]  # type: ignore[attr-defined]
 
 
-def test_retransmission_backs_off_by_doubling(net: RecordingNetwork) -> None:
+def test_retransmission_interval_doubles_after_each_lost_attempt(net: RecordingNetwork) -> None:
     path = net.path()
     member = net.member(path)
     net.clock.run_until(1.0)
     path.blocked[UP] = 1
     member.send(b"at last")
-    net.clock.run_until(2.5)  # sent again at 1.2, 1.6, 2.4
+    # The frame is retransmitted at 1.2 s, 1.6 s and 2.4 s while the link is still blocked.
+    net.clock.run_until(2.5)
     path.blocked[UP] = 0
     net.clock.run_until(10.0)
     assert net.received == [(4.01, Frame(net.received[0][1].peer, b"at last"))]  # type: ignore[attr-defined]
@@ -119,7 +125,7 @@ def test_a_disconnect_loses_frames_in_flight_and_the_member_reconnects(net: Reco
     assert list(net.lighthouse.connections) != [connection.peer]
 
 
-def test_a_disconnect_discards_the_lighthouses_unread_frames() -> None:
+def test_disconnect_discards_frames_that_the_lighthouse_has_received_but_not_read() -> None:
     clock = VirtualClock()
     network = Network(clock, Random(1))
     lighthouse = network.open(lambda: None)
@@ -148,7 +154,9 @@ def test_notifications_reach_only_current_subscribers(net: RecordingNetwork) -> 
     assert topics == [b"\0early", b"train\0"], "only a topic's first subscriber is reported"
 
 
-def test_a_published_frame_may_be_lost(net: RecordingNetwork) -> None:
+def test_about_half_of_the_notifications_are_lost_at_a_configured_loss_rate_of_50_percent(
+    net: RecordingNetwork,
+) -> None:
     member = net.member()
     member.listen(29511, [b"t"])
     net.clock.run_until(1.0)

@@ -1,4 +1,7 @@
-"""Simulated rendezvous rounds keep their invariants and are deterministic."""
+"""Simulated rendezvous of elastic agents under random faults, such as node crashes and network partitions.
+
+A round is one rendezvous, which assigns ranks to the nodes.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,12 @@ FOUND = (101, 105, 111, 277)
 
 
 @pytest.mark.parametrize("seed", [*range(1, 9), *FOUND])
-def test_rounds_keep_their_invariants(seed: int) -> None:
+def test_rendezvous_under_random_faults_violates_no_invariant(seed: int) -> None:
+    """For example, after the last fault, all live nodes except spares must end up in the same round."""
     assert Rounds(seed).run() == []
 
 
-def test_the_same_seed_gives_the_same_rounds() -> None:
+def test_same_seed_reproduces_the_rendezvous_simulation_exactly() -> None:
     def digest() -> str:
         rounds = Rounds(3)
         rounds.run()

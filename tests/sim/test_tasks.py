@@ -1,4 +1,7 @@
-"""Blocking code on the virtual clock: tasks run one at a time and are suspended or killed while waiting."""
+"""The simulator's tasks, which run blocking code in virtual time.
+
+A task is a thread of a simulated process. Only one task runs at a time.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,9 @@ def test_a_task_sleeps_in_virtual_time(process: RecordingProcess) -> None:
     assert process.events == [(10.0, "awake"), (20.0, "awake")]
 
 
-def test_a_task_waits_for_a_condition_or_its_deadline(process: RecordingProcess) -> None:
+def test_wait_until_returns_true_when_its_condition_holds_and_false_at_its_deadline(
+    process: RecordingProcess,
+) -> None:
     brought: list[str] = []
 
     def run(task: Task) -> None:
@@ -71,13 +76,17 @@ def test_a_suspended_process_does_nothing_until_resumed(process: RecordingProces
     assert process.events == [(4.0, "awake")]
 
 
-def test_a_killed_task_unwinds_even_if_it_catches_exception(process: RecordingProcess) -> None:
+def test_task_of_a_killed_process_runs_its_finally_block_and_cannot_catch_the_kill(
+    process: RecordingProcess,
+) -> None:
+    """Killing the process raises an exception in the task that ``except Exception`` does not catch."""
+
     def run(task: Task) -> None:
         try:
             while True:
                 try:
                     task.sleep(1.0)
-                except Exception:  # noqa: BLE001  # as broad as a user's may be
+                except Exception:  # noqa: BLE001 # User code may catch exceptions this broadly.
                     process.record("caught")
                 process.record("turn")
         finally:
@@ -90,7 +99,7 @@ def test_a_killed_task_unwinds_even_if_it_catches_exception(process: RecordingPr
     assert process.failed == []
 
 
-def test_an_exception_in_a_task_is_reported(process: RecordingProcess) -> None:
+def test_uncaught_exception_in_a_task_is_passed_to_its_error_callback(process: RecordingProcess) -> None:
     def run(task: Task) -> None:
         task.sleep(1.0)
         raise ValueError("so it goes")
@@ -100,7 +109,9 @@ def test_an_exception_in_a_task_is_reported(process: RecordingProcess) -> None:
     assert [str(error) for error in process.failed] == ["so it goes"]
 
 
-def test_a_worker_runs_jobs_in_order_and_a_task_can_wait_for_their_futures(process: RecordingProcess) -> None:
+def test_simulated_worker_thread_runs_jobs_in_order_and_a_task_can_wait_for_their_futures(
+    process: RecordingProcess,
+) -> None:
     worker = TaskWorker(process.os_process)
 
     def job(name: str, fails: bool) -> None:

@@ -68,7 +68,8 @@ class Job:
     def wait_for_requeue(self) -> None:
         """Wait until the job is requeued, then shorten Slurm's two-minute restart delay.
 
-        The delay cannot be zero, because a node rejects a job that restarts in the second of its requeue.
+        The delay cannot be zero, because a node rejects a job that restarts within the same second in which
+        it was requeued.
         """
         self.until(lambda: self.shown("Reason") == "BeginTime", "it is queued again")
         self._cluster.run("scontrol", "update", f"JobId={self.id}", "StartTime=now+3")

@@ -1,6 +1,7 @@
-"""When ``procguard slurm`` resubmits a replica's job and which nodes it excludes, in virtual time.
+"""The decisions of the runner (``procguard slurm``), tested with a fake Slurm in virtual time.
 
-The runner is the ``procguard slurm`` process, which submits one Slurm job per replica.
+The runner submits one Slurm job per replica, resubmits jobs that fail, and excludes faulty nodes from later
+submissions.
 """
 
 from __future__ import annotations
@@ -78,7 +79,9 @@ def test_failed_replica_restarts_with_backoff_up_to_the_limit() -> None:
 
 
 @pytest.mark.parametrize("state", ["TIMEOUT", "PREEMPTED", "NODE_FAIL"])
-def test_timeouts_preemptions_and_node_failures_do_not_count_as_restarts(state: str) -> None:
+def test_timed_out_preempted_or_node_failed_job_is_resubmitted_regardless_of_the_restart_limit(
+    state: str,
+) -> None:
     sim = Simulation()
     sim.poll()
     for _ in range(10):
@@ -86,11 +89,8 @@ def test_timeouts_preemptions_and_node_failures_do_not_count_as_restarts(state: 
         assert sim.poll() == [0]
 
 
-def test_exit_code_143_is_not_a_failure() -> None:
-    """A job exits with 143 (128 + SIGTERM) when it is stopped.
-
-    It is resubmitted, and its node is not excluded.
-    """
+def test_job_stopped_by_sigterm_is_resubmitted_without_counting_as_a_failure() -> None:
+    """Exit code 143 (128 + SIGTERM) neither counts toward the restart limit nor excludes the node."""
     sim = Simulation(replicas=4)
     sim.poll()
     for replica in range(3):
@@ -115,7 +115,9 @@ def test_resubmission_is_rate_limited_if_a_job_keeps_stopping_right_after_it_sta
 
 
 @pytest.mark.parametrize(("state", "code"), [("FAILED", 93), ("CANCELLED", 0)])
-def test_permanent_failure_or_cancellation_is_not_resubmitted(state: str, code: int) -> None:
+def test_job_that_was_canceled_or_exited_with_the_permanent_failure_code_is_not_resubmitted(
+    state: str, code: int
+) -> None:
     sim = Simulation(replicas=1)
     sim.poll()
     sim.end(0, state, code)
@@ -123,7 +125,7 @@ def test_permanent_failure_or_cancellation_is_not_resubmitted(state: str, code: 
     assert sim.status == (code or 1)
 
 
-def test_no_replica_restarts_after_one_has_completed() -> None:
+def test_failed_job_is_not_resubmitted_once_another_replica_has_completed_training() -> None:
     sim = Simulation()
     sim.poll()
     sim.end(0, "COMPLETED")
@@ -142,7 +144,8 @@ def test_node_with_repeated_failures_is_excluded() -> None:
         assert sim.excluded == excluded
 
 
-def test_exit_code_94_excludes_the_node_immediately() -> None:
+def test_node_is_excluded_after_one_job_exits_with_the_bad_node_exit_code() -> None:
+    """A job exits with code 94 to report that its node is faulty."""
     sim = Simulation(quarantine_after=5)
     sim.poll()
     sim.end(1, "FAILED", 94)
@@ -150,7 +153,7 @@ def test_exit_code_94_excludes_the_node_immediately() -> None:
     assert sim.excluded == ("node-1",)
 
 
-def test_failure_on_all_nodes_excludes_no_node() -> None:
+def test_no_node_is_excluded_if_the_jobs_on_all_nodes_fail_together() -> None:
     sim = Simulation(quarantine_after=1)
     sim.poll()
     sim.end(0, "FAILED", 1)
@@ -159,7 +162,7 @@ def test_failure_on_all_nodes_excludes_no_node() -> None:
     assert sim.excluded == ()
 
 
-def test_a_restarted_runner_finds_its_jobs() -> None:
+def test_restarted_runner_tracks_existing_jobs_and_submits_only_replicas_that_have_none() -> None:
     sim = Simulation(replicas=3)
     sim.jobs = {7: Job(7, 0, "RUNNING"), 5: Job(5, 1, "FAILED", 93), 6: Job(6, 0, "FAILED", 1)}
     assert sim.poll() == [2]
@@ -172,7 +175,7 @@ def test_a_rejected_submission_is_not_fatal_while_other_jobs_run() -> None:
     assert Exit(2) not in sim.core.step(SubmitFailed(1, "unable to contact slurm controller"), 0)
 
 
-def test_completed_jobs_of_an_earlier_run_are_ignored() -> None:
+def test_completed_job_from_an_earlier_runner_does_not_prevent_a_new_submission() -> None:
     sim = Simulation(replicas=1)
     sim.jobs = {5: Job(5, 0, "COMPLETED")}
     assert sim.poll() == [0]
@@ -195,7 +198,7 @@ def test_rejected_first_submission_is_fatal_but_a_rejected_resubmission_is_retri
 
 
 @pytest.mark.parametrize("cancels", [True, False])
-def test_signal_exits_the_runner_and_optionally_cancels_its_jobs(cancels: bool) -> None:
+def test_sigterm_makes_the_runner_exit_and_cancel_its_jobs_only_if_configured_to(cancels: bool) -> None:
     sim = Simulation()
     sim.poll()
     first, last = sim.core.step(Signaled(15, cancels), 0)

@@ -1,6 +1,7 @@
-"""The example sbatch file on a real three-node Slurm cluster.
+"""End-to-end tests of ProcGuard under Slurm, most of which run ``examples/slurm`` on a real local cluster.
 
-The agent is ``procguard-run``, which starts and supervises the workers of one node.
+The agent is ``procguard-run``, which starts and supervises the workers of one node. The lighthouse is the
+coordination server.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ def stopped(job: Job, replicas: int) -> tuple[str, list[int]]:
     return steps[0], [int(count) for count in lost]
 
 
-def test_preemption_signal_stops_all_replicas_at_one_step_and_the_job_resumes(submit: Submit) -> None:
+def test_preemption_signal_stops_all_replicas_at_the_same_step_and_the_requeued_job_resumes(
+    submit: Submit,
+) -> None:
     job = submit(*ENDLESS_JOB)
     wait_until_training(job, 3)
     job.signal("USR1")
@@ -68,13 +71,15 @@ def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit)
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
-def test_job_stops_before_its_time_limit_without_a_signal(submit: Submit) -> None:
+def test_job_stops_itself_before_its_time_limit_and_is_requeued_without_a_signal_from_slurm(
+    submit: Submit,
+) -> None:
     job = submit("--nodes=1", "--time=1", "--signal=CONT@1", *ENDLESS_JOB, PET_STOP_BEFORE_END="55")
     stopped(job, 1)
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
-def test_each_slurm_task_on_a_node_can_run_its_own_replica(submit: Submit) -> None:
+def test_two_slurm_tasks_on_one_node_train_as_two_replicas(submit: Submit) -> None:
     job = submit("--nodes=1", "--ntasks-per-node=2", *ENDLESS_JOB)
     wait_until_training(job, 2)
     job.signal("USR1")
@@ -89,14 +94,18 @@ def test_a_job_that_completes_training_exits_with_0(submit: Submit) -> None:
     assert {step for _, step, _, _ in job.log_matches(ENDS)} == {"200"}
 
 
-def test_permanent_failure_is_not_requeued(submit: Submit, directory: Path) -> None:
+def test_job_whose_script_exits_with_the_permanent_failure_code_is_not_requeued(
+    submit: Submit, directory: Path
+) -> None:
     (directory / "train.py").write_text("raise SystemExit(93)", encoding="utf-8")
     job = submit("train.sbatch")
     job.until(lambda: job.shown("JobState") == "FAILED", "it fails")
     assert (job.shown("ExitCode"), job.shown("Restarts")) == ("93:0", "0")
 
 
-def test_elastic_group_continues_without_a_lost_node(submit: Submit, directory: Path) -> None:
+def test_elastic_job_continues_on_two_of_three_nodes_after_one_agent_is_killed(
+    submit: Submit, directory: Path
+) -> None:
     (directory / "train.py").write_text(GROUP, encoding="utf-8")
     step = "srun --kill-on-bad-exit=0 --wait=0 procguard-run --from-slurm --nnodes 2:3 train.py"
     job = submit("--nodes=3", "--ntasks-per-node=1", "--output=group.log", f"--wrap={step}")
@@ -108,7 +117,9 @@ def test_elastic_group_continues_without_a_lost_node(submit: Submit, directory: 
     assert job.shown("ExitCode") == "137:0", "the highest of all tasks"
 
 
-def test_finished_file_of_an_earlier_run_is_removed_when_training_starts(directory: Path) -> None:
+def test_example_script_removes_the_completion_marker_file_of_an_earlier_run_at_startup(
+    directory: Path,
+) -> None:
     finished = directory / "finished"
     finished.touch()
     with Lighthouse("--port=0") as lighthouse:
@@ -132,7 +143,9 @@ def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: S
 
 
 @pytest.mark.chaos
-def test_a_killed_slurmstepd_affects_only_its_own_node(submit: Submit) -> None:
+def test_killing_one_nodes_slurmstepd_stops_its_processes_while_the_other_replicas_continue(
+    submit: Submit,
+) -> None:
     job = submit(*ENDLESS_JOB)
     wait_until_training(job, 3)
     agent, worker = job.process(2, "procguard-run"), job.process(2, "-u train.py")
@@ -149,7 +162,10 @@ def test_a_killed_slurmstepd_affects_only_its_own_node(submit: Submit) -> None:
 
 @pytest.mark.chaos
 @pytest.mark.skipif(bool(missing()), reason=missing())
-def test_job_survives_a_lost_node_and_is_requeued_if_the_first_node_is_lost(directory: Path) -> None:
+def test_job_continues_after_losing_its_third_node_and_is_requeued_after_losing_its_first_node(
+    directory: Path,
+) -> None:
+    """The job has three nodes, of which the first runs the batch script."""
     with running(slurmd_timeout_s=10) as own:
         job = Job(own, directory, *ENDLESS_JOB)
         wait_until_training(job, 3)
@@ -161,9 +177,10 @@ def test_job_survives_a_lost_node_and_is_requeued_if_the_first_node_is_lost(dire
 
 
 @pytest.mark.chaos
-def test_replicas_option_starts_the_lighthouse_and_heals_a_killed_worker(
+def test_agent_with_the_replicas_option_starts_its_own_lighthouse_and_restarts_a_killed_worker(
     submit: Submit, directory: Path
 ) -> None:
+    """After the restarted worker rejoins, all three replicas stop at the same step with equal weights."""
     command = "srun procguard-run --from-slurm --replicas 3 train.py --steps=1000000"
     (directory / "replicas.sbatch").write_text(
         f"#!/bin/bash\n#SBATCH --nodes=3 --output=%x-%j.log\n{command}\n"

@@ -1,4 +1,4 @@
-"""The ``procguard slurm`` command, run as a subprocess on a real Slurm cluster."""
+"""The runner (``procguard slurm``), which submits one Slurm job per replica, on a real Slurm cluster."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 @pytest.fixture
 def start(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
-    """Yield ``start(*options)``, which starts the runner with three replicas."""
+    """Yield a function that starts the runner with three replicas and the given options."""
     (tmp_path / "replica.sbatch").write_text(SCRIPT, encoding="utf-8")
     started = []
 
@@ -76,7 +76,9 @@ def until(there: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def test_runner_keeps_replicas_running_until_training_completes(start: Start, tmp_path: Path) -> None:
+def test_runner_resubmits_a_killed_job_and_a_restarted_runner_monitors_the_jobs_to_completion(
+    start: Start, tmp_path: Path
+) -> None:
     log = tmp_path / "log"
     first = start()
     until((tmp_path / "runs-0").exists)
@@ -93,7 +95,9 @@ def test_runner_keeps_replicas_running_until_training_completes(start: Start, tm
     assert "succeeded: training is complete" in log.read_text()
 
 
-def test_cancel_on_exit_cancels_the_jobs(start: Start, cluster: Cluster, tmp_path: Path) -> None:
+def test_runner_with_cancel_on_exit_cancels_its_jobs_when_it_receives_sigterm(
+    start: Start, cluster: Cluster, tmp_path: Path
+) -> None:
     runner = start("--cancel-on-exit")
     until((tmp_path / "runs-0").exists)
     runner.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""How much memory snapshots may use, computed from fake ``/proc`` and cgroup files."""
+"""How much spare memory is available for snapshots, which are in-memory copies of the training state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ V1_IN_A_CONTAINER = {
 
 @pytest.mark.parametrize(("files", "spare_mib"), [({}, 690), (V2, 50), (V1_IN_A_CONTAINER, 50)])
 def test_spare_memory_leaves_a_margin_and_room_for_the_peak_usage_of_each_rank(tmp_path, files, spare_mib):
-    """The margin is a tenth of the tightest memory limit, which is the machine's or a cgroup's."""
+    """The margin is 10% of the tightest limit, read from fake ``/proc`` and cgroup v1 or v2 files."""
     for name, content in (MACHINE | files).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)

@@ -1,7 +1,7 @@
 """When ``Schedule`` takes snapshots and checkpoints, and which buffers it may overwrite.
 
 A snapshot is a copy of the training state in a memory buffer. A checkpoint is a snapshot that one replica,
-the writer, saves to disk.
+the writer, saves to disk. The overhead budget is the fraction of training time that snapshots may take.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ NEVER = timedelta(days=1)
 
 
 def snapshot_steps(cost_s, step_s=1.0, steps=1000):
+    """Simulate training with snapshots that take ``cost_s``. Return their steps and the total time."""
     schedule, now, taken = Schedule([0, 1], None, NEVER, 0.0), 0.0, []
     for step in range(1, steps + 1):
         now += step_s
@@ -28,14 +29,15 @@ def snapshot_steps(cost_s, step_s=1.0, steps=1000):
     return taken, now
 
 
-def test_cheap_snapshots_are_taken_in_every_step():
+def test_snapshot_is_taken_in_every_step_if_its_cost_is_within_the_overhead_budget():
     assert snapshot_steps(0.029)[0] == list(range(1, 1001))
 
 
 @pytest.mark.parametrize("cost_s", [0.04, 0.5, 3.0])
 def test_expensive_snapshots_use_between_half_and_all_of_the_overhead_budget(cost_s):
     taken, total_s = snapshot_steps(cost_s)
-    assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD  # two initial snapshots are forced
+    # The first two snapshots are always taken, so they do not count toward the budget.
+    assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD
 
 
 def test_a_replica_requests_an_overdue_checkpoint_only_once_it_becomes_the_writer():
@@ -52,7 +54,7 @@ def test_a_failed_checkpoint_write_is_retried_before_the_next_checkpoint_is_due(
 
 
 @given(st.integers(2, 3), st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=40))
-def test_a_new_snapshot_never_overwrites_the_only_complete_one_or_one_being_saved(buffers, rounds):
+def test_new_snapshot_never_overwrites_the_only_complete_snapshot_or_one_being_saved_to_disk(buffers, rounds):
     schedule = Schedule(list(range(buffers)), 1, 3, 0.0)
     complete, written, last = set(), None, None
     for step, (copy_failed, is_slow) in enumerate(rounds, 1):

@@ -1,6 +1,6 @@
-"""Deadlines and timeouts: expiry, renewal, stalls and heap size, and comparison with a naive model.
+"""``Deadlines`` and ``Timeouts``, heap-based collections of keyed timers, tested in virtual time.
 
-A stall is a period in which the process that checks the deadlines did not run.
+A stall is a period in which the process that checks the timers did not run.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def test_a_removed_deadline_never_expires_and_can_be_restarted() -> None:
     assert due(deadlines, 3.0) == ["a"]
 
 
-def test_after_a_long_stall_every_deadline_has_its_full_length_again() -> None:
+def test_long_stall_resets_every_timeout_to_its_full_duration() -> None:
     deadlines: Timeouts[str] = Timeouts()
     deadlines.start("a", 0.0, 1.0)
     deadlines.start("b", 0.0, 2.0)
@@ -104,7 +104,7 @@ def test_a_deadline_removed_during_iteration_is_not_yielded() -> None:
     assert passed == ["a", "c"]
 
 
-def test_repeated_starts_and_renewals_use_one_heap_entry() -> None:
+def test_repeatedly_starting_and_renewing_one_timeout_uses_one_heap_entry() -> None:
     deadlines: Timeouts[str] = Timeouts()
     for number in range(100):
         deadlines.start("a", number / 100, 2.0)
@@ -165,7 +165,7 @@ _STEPS = st.lists(
 
 @settings(derandomize=True, max_examples=300)
 @given(_STEPS)
-def test_agrees_with_a_naive_model(steps: list[tuple]) -> None:
+def test_timeouts_expire_as_in_a_brute_force_model_under_random_operations(steps: list[tuple]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "STALE_MAX", 1)
         agrees_with_a_naive_model(steps)

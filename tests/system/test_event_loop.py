@@ -1,4 +1,4 @@
-"""``EventLoop``: the order of callbacks within a turn, deadlines and shutdown."""
+"""``EventLoop``, a thread that runs queued calls, timers and callbacks for readable file descriptors."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run_on_loop(loop: EventLoop, call: object = None) -> None:
     loop.submit(run).result(TURN_TIMEOUT_S)
 
 
-def test_ready_descriptors_are_handled_before_queued_calls(loop: EventLoop) -> None:
+def test_readable_descriptor_is_handled_before_a_queued_call(loop: EventLoop) -> None:
     order: list[str] = []
     read, write = os.pipe()
 
@@ -51,14 +51,14 @@ def test_ready_descriptors_are_handled_before_queued_calls(loop: EventLoop) -> N
 
     loop.call_soon(both)
     until(lambda: len(order) == 3, "all three")
-    # The deadline fires in the loop iteration that set it. In the next iteration, the ready descriptor is
-    # handled before the queued call.
+    # An overdue timer fires in the loop iteration that set it. In the next iteration, the readable descriptor
+    # is handled before the queued call.
     assert order == ["due", "readable", "queued"]
     os.close(read)
     os.close(write)
 
 
-def test_a_deadline_can_be_moved_and_canceled(loop: EventLoop) -> None:
+def test_timer_can_be_rescheduled_or_canceled_before_it_fires(loop: EventLoop) -> None:
     called: list[str] = []
 
     def set_deadlines() -> None:

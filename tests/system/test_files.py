@@ -1,4 +1,4 @@
-"""Atomic file replacement, and locks that are released when their process exits."""
+"""File utilities: atomic replacement, file and directory locks, and detection of a full disk."""
 
 from __future__ import annotations
 
@@ -39,14 +39,18 @@ def test_a_full_disk_keeps_the_old_content_and_leaves_no_temporary_file(tmp_path
     assert os.listdir(tmp_path) == ["state"]
 
 
-def test_a_failed_replace_leaves_the_target_and_no_temporary_file(tmp_path: Path) -> None:
+def test_replace_file_raises_and_leaves_no_temporary_file_if_the_target_is_a_directory(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "folder").mkdir()
     with pytest.raises(IsADirectoryError):
         replace_file(tmp_path / "folder", b"new")
     assert os.listdir(tmp_path) == ["folder"]
 
 
-def test_a_lock_names_its_holder_and_is_released_when_the_holder_exits(tmp_path: Path) -> None:
+def test_file_lock_reports_the_pid_of_its_holder_and_is_released_when_the_holder_is_killed(
+    tmp_path: Path,
+) -> None:
     program = (
         "import sys; from pathlib import Path; from procguard.system.files import lock_file;"
         "lock_file(Path(sys.argv[1])); print('locked', flush=True); sys.stdin.read()"
@@ -72,7 +76,7 @@ def test_a_symlinked_lock_is_rejected_and_its_target_is_untouched(tmp_path: Path
     assert (tmp_path / "thesis").read_text() == "all of it"
 
 
-def test_a_directory_lock_blocks_until_release_or_timeout(tmp_path: Path) -> None:
+def test_directory_lock_waits_until_the_holder_releases_it_or_the_timeout_expires(tmp_path: Path) -> None:
     inside, release = threading.Event(), threading.Event()
 
     def hold() -> None:

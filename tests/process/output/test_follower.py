@@ -1,4 +1,4 @@
-"""``LogFollower`` returns each byte once, holds back unterminated lines, and reports gaps."""
+"""``LogFollower``, which reads a growing log like ``tail -f``, tested with an in-memory log."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def log(monkeypatch):
 
 
 @pytest.mark.parametrize(("renew_hold", "expected"), [(False, [b"two", b""]), (True, [b"", b"two"])])
-def test_an_unterminated_line_is_returned_after_the_hold_time(log, renew_hold, expected):
+def test_incomplete_line_is_buffered_and_returned_after_a_timeout(log, renew_hold, expected):
+    """With ``renew_hold``, the timeout restarts whenever the incomplete line grows."""
     follower = LogFollower("w", log.read, 100, hold_s=1.0, renew_hold=renew_hold)
     log.content = b"one\ntw"
     assert [follower.poll(), follower.poll(), follower.offset] == [b"one\n", b"", 4]
@@ -36,13 +37,13 @@ def test_an_unterminated_line_is_returned_after_the_hold_time(log, renew_hold, e
     assert [first, follower.poll()] == expected
 
 
-def test_flush_does_not_split_a_line_at_a_chunk_boundary(log):
+def test_flush_returns_whole_lines_even_if_a_read_ends_in_the_middle_of_a_line(log):
     log.content = b"one\ntwo\nend"
     follower = LogFollower("w", log.read, 6, hold_s=1.0)
     assert [follower.poll(flush=True) for _ in range(4)] == [b"one\n", b"two\n", b"end", b""]
 
 
-def test_output_that_was_rotated_out_is_skipped_with_one_warning(log, caplog):
+def test_unread_output_that_log_rotation_discarded_is_skipped_with_one_warning(log, caplog):
     follower = LogFollower("w", log.read, 2)
     log.content, log.start = b"0123456789", 3
     assert follower.poll() == b"34"

@@ -1,4 +1,7 @@
-"""Workers whose ``log_file`` is stdout, a pipe, or a device."""
+"""The output of workers whose ``log_file`` is not a regular file, such as stdout, a FIFO or a socket.
+
+The guard is the process supervisor that starts the workers.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,8 @@ def run_to_exit(manager, script, log_file):
     return manager.get_worker_status("w").last_exit
 
 
-def test_guard_and_workers_share_a_stdout_that_is_a_socket(tmp_path):
-    """This is the case under journald, where /dev/stdout cannot be reopened."""
+def test_guard_log_and_worker_output_all_reach_a_shared_stdout_that_is_a_socket(tmp_path):
+    """Under journald, stdout is a socket, so /dev/stdout cannot be reopened."""
     workers = [
         {"worker_id": name, "command": f"sh -c 'echo {name}-out; echo {name}-err >&2'", "log_file": path}
         for name, path in {"a": "/dev/stdout", "b": "/dev/stdout", "c": "/dev/fd/1"}.items()
@@ -41,7 +44,7 @@ def test_guard_and_workers_share_a_stdout_that_is_a_socket(tmp_path):
     assert any("INFO" in line for line in lines)
 
 
-def test_output_is_kept_across_a_guard_restart_until_the_fifo_has_a_reader(tmp_path):
+def test_output_for_a_fifo_without_a_reader_is_kept_and_delivered_after_a_guard_restart(tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with ProcessManager(tmp_path) as manager:
@@ -54,7 +57,9 @@ def test_output_is_kept_across_a_guard_restart_until_the_fifo_has_a_reader(tmp_p
 
 
 @pytest.mark.parametrize("reader_exits", [False, True])
-def test_stalled_or_closed_reader_does_not_affect_the_worker(tmp_path, monkeypatch, reader_exits):
+def test_worker_runs_to_its_exit_if_the_reader_of_its_output_stalls_or_disconnects(
+    tmp_path, monkeypatch, reader_exits
+):
     monkeypatch.setattr(forwarder, "STALL_S", 0.05)
     reader, writer = socket.socketpair()
     with reader, writer, ProcessManager(tmp_path) as manager:

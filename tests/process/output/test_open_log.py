@@ -1,4 +1,4 @@
-"""Logs that another program deletes, renames, or truncates while a worker writes to them."""
+"""Log files that another program, such as logrotate, deletes, renames or truncates while they are in use."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ def remove_directory(path):
 
 @pytest.fixture(params=["collapse", "truncate"])
 def running(request, tmp_path, monkeypatch):
+    """Yield a ``LogFile`` and its writer, with and without support for ``FALLOC_FL_COLLAPSE_RANGE``."""
     if request.param == "truncate":
         monkeypatch.setattr(open_log, "collapse_range", lambda *_: False)
     log = LogFile(tmp_path / "logs/w.log")
@@ -44,7 +45,7 @@ def running(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("detach", [os.unlink, rename, rename_and_create, remove_directory])
-def test_output_continues_at_the_same_path_and_offset_after_the_log_is_moved_or_deleted(running, detach):
+def test_log_is_recreated_at_its_path_and_loses_no_output_after_it_is_renamed_or_deleted(running, detach):
     log, output = running
     offset, expected = log.read(None, 0).end, b""
     detach(log.path)
@@ -62,7 +63,7 @@ def test_output_continues_at_the_same_path_and_offset_after_the_log_is_moved_or_
 
 
 @pytest.mark.parametrize("rotate", [os.unlink, rename, lambda path: os.truncate(path, 0)])
-def test_tail_is_readable_after_repeated_rotation(running, rotate):
+def test_tail_returns_the_new_output_each_time_the_log_is_deleted_renamed_or_truncated(running, rotate):
     log, output = running
     for line in (b"third last\n", b"second\n", b"last\n"):
         rotate(log.path)
@@ -70,7 +71,8 @@ def test_tail_is_readable_after_repeated_rotation(running, rotate):
         assert log.tail(100) == line
 
 
-def test_log_deleted_while_no_guard_ran_is_recovered(tmp_path):
+def test_workers_output_is_recovered_if_its_log_was_deleted_while_no_process_manager_ran(tmp_path):
+    """A ``ProcessManager`` closes and leaves its worker running, and a new one then adopts that worker."""
     settings = {"command": ["sh", "-c", "echo hello; exec sleep 200"]}
     earlier = ProcessManager(tmp_path)
     earlier.register_worker_config("w", settings)
