@@ -1,4 +1,7 @@
-"""``HelperProcess`` restarts a helper according to its policy, and never lets it outlive its parent."""
+"""``HelperProcess``, which runs a Python module as a child process (the helper) and can restart it.
+
+A helper must exit when its parent process does.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ sys.exit(3) if "exit" in sys.argv else time.sleep(1000)
 
 @pytest.fixture
 def wait_for_starts(tmp_path, monkeypatch):
-    """Create the module ``helper``, and return a function that waits for its PIDs."""
+    """Create the module ``helper``, and return a function that waits for N starts and returns the PIDs."""
     monkeypatch.setattr(helper_process, "RESTART_INTERVAL_S", 0.0)
     (tmp_path / "helper.py").write_text(HELPER)
     (path := tmp_path / "starts").touch()
@@ -51,7 +54,8 @@ def has_exited(process):
 
 
 @pytest.mark.parametrize("mode", ["default", "linger"])
-def test_a_suspended_helper_exits_when_its_parent_is_killed(tmp_path, wait_for_starts, mode):
+def test_helper_suspended_by_sigstop_still_exits_when_its_parent_is_killed(tmp_path, wait_for_starts, mode):
+    """This holds both by default and for a helper that requested a short delay before exiting."""
     program = (
         "from procguard.system.helper_process import HelperProcess\n"
         f"helper = HelperProcess('helper', {mode!r}, cwd={str(tmp_path)!r}); input()"
@@ -83,22 +87,27 @@ def test_close_kills_a_helper_that_ignores_sigterm(tmp_path, wait_for_starts, mo
     assert (helper.process.pid, helper.process.returncode) == (pid, -signal.SIGKILL)
 
 
-def test_a_helper_that_exits_with_a_code_is_restarted(tmp_path, wait_for_starts, caplog):
+def test_helper_that_exits_with_an_error_code_is_restarted(tmp_path, wait_for_starts, caplog):
     with closing(HelperProcess("helper", "exit", cwd=tmp_path)) as helper:
         helper.keep_running("the helper", 0.0)
         wait_for_starts(3)
     assert "exited with code 3" in caplog.text
 
 
-def test_a_helper_that_exits_with_a_code_is_not_restarted_if_only_if_killed_is_set(tmp_path, wait_for_starts):
+def test_only_if_killed_option_prevents_restarting_a_helper_that_exits_with_an_error_code(
+    tmp_path, wait_for_starts
+):
     with closing(HelperProcess("helper", "exit", cwd=tmp_path)) as helper:
         first = helper.process
         helper.keep_running("the helper", 0.0, only_if_killed=True)
-        helper._thread.submit(lambda: None).result(60)  # runs once the restart loop has returned
+        # Wait for the restart loop to return, by queuing a no-op on its thread.
+        helper._thread.submit(lambda: None).result(60)
         assert helper.process is first
 
 
-def test_a_restart_is_retried_after_enomem(tmp_path, wait_for_starts, monkeypatch):
+def test_restart_of_a_killed_helper_is_retried_if_spawning_it_fails_with_enomem(
+    tmp_path, wait_for_starts, monkeypatch
+):
     popen, errors = subprocess.Popen, [OSError(errno.ENOMEM, "Cannot allocate memory")]
 
     def fail_once(*arguments, **options):

@@ -1,4 +1,7 @@
-"""The system call wrappers, with and without the fallback to libc for Python builds that lack them."""
+"""Wrappers for the ``memfd_create`` and pidfd system calls.
+
+Each test runs with Python's own functions, and with the libc fallback for Python builds that lack them.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from procguard.system.kernel_calls import P_PIDFD, memfd_create, pidfd_open, pid
 
 @pytest.fixture(params=["os module", "libc fallback"], autouse=True)
 def build(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each test twice, the second time as on a Python build without these system calls."""
     if request.param == "libc fallback":
         monkeypatch.delattr(os, "memfd_create", raising=False)
         monkeypatch.delattr(os, "pidfd_open", raising=False)
@@ -31,7 +35,7 @@ def test_memfd_create_returns_a_noninheritable_memory_file() -> None:
         os.close(memory)
 
 
-def test_a_pidfd_can_poll_signal_and_wait_for_a_process() -> None:
+def test_pidfd_can_be_used_to_poll_for_exit_send_a_signal_and_wait_for_a_process() -> None:
     with subprocess.Popen(["sleep", "1000"]) as child:
         pidfd = pidfd_open(child.pid)
         try:

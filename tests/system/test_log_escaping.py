@@ -1,4 +1,4 @@
-"""Text from peers cannot control the terminal or forge lines in an application's log."""
+"""Escaping log messages, so that text from remote peers cannot control the terminal or forge log lines."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 from procguard.system.log_escaping import escape_log_messages
 
 
-def test_only_the_selected_loggers_are_escaped(caplog, request):
+def test_control_characters_are_escaped_only_in_loggers_whose_name_has_the_given_prefix(caplog, request):
     factory = logging.getLogRecordFactory()
     request.addfinalizer(lambda: logging.setLogRecordFactory(factory))
     escape_log_messages("library.")

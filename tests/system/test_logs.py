@@ -1,4 +1,4 @@
-"""Log lines are safe to print and parse, and the log writer never blocks the event loop."""
+"""The text and JSON log formats, log files, and the log writer, which never blocks the thread that logs."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def pipe() -> Iterator[Pipe]:
     pipe.end_reading()
 
 
-def test_text_has_time_level_and_message(pipe: Pipe) -> None:
+def test_text_format_line_has_a_timestamp_the_level_and_the_message(pipe: Pipe) -> None:
     with written_log("text", "info", pipe.writing):
         LOGGER.debug("not this one")
         LOGGER.warning("Replica %s failed", "2", extra={"fields": {"job_id": "train"}})
@@ -89,7 +89,8 @@ def test_newlines_and_control_characters_in_a_message_are_escaped(pipe: Pipe) ->
     writer = LineWriter(pipe.writing)
     writer.setFormatter(TextLines())
     fields = {"levelname": "INFO", "msg": "Replica %s joined", "args": ("a\n\x1b[2J\ud800é",)}
-    # Bypass the loggers, because pytest's report cannot encode this name.
+    # Pass the record directly to the writer, because pytest's log capture cannot encode the lone surrogate in
+    # the message.
     writer.handle(logging.makeLogRecord(fields))
     writer.close()
     (line,) = pipe.text().splitlines()
@@ -97,12 +98,15 @@ def test_newlines_and_control_characters_in_a_message_are_escaped(pipe: Pipe) ->
     assert printable("é plain") == "é plain"
 
 
-def test_a_blocked_log_drops_lines_and_reports_how_many(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_writer_drops_lines_while_its_pipe_is_full_and_later_logs_how_many(
+    pipe: Pipe, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(log_lines, "LINES_WAITING_MAX", 10)
     writer = LineWriter(pipe.writing)
     writer.setFormatter(TextLines())
     line = logging.makeLogRecord({"levelname": "INFO", "msg": "x" * 32_768})
-    for _ in range(100):  # the pipe holds two lines, and the queue ten
+    # Log more lines than fit: the pipe holds two of them, and the writer's queue holds ten.
+    for _ in range(100):
         writer.handle(line)
     seen, deadline = b"", time.monotonic() + DEADLINE_S
     while not (warning := re.search(rb"WARNING \D*(\d+) ", seen)):
@@ -127,7 +131,7 @@ def test_logging_to_a_closed_pipe_does_not_raise(pipe: Pipe) -> None:
     os.close(pipe.writing)
 
 
-def test_a_nonblocking_descriptor_receives_all_lines(pipe: Pipe) -> None:
+def test_no_log_line_is_lost_when_a_nonblocking_pipe_fills_up(pipe: Pipe) -> None:
     os.set_blocking(pipe.writing, False)
     seen, deadline = b"", time.monotonic() + DEADLINE_S
     with written_log("text", "info", pipe.writing):

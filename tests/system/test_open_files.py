@@ -1,4 +1,4 @@
-"""A server raises its open file limit and restores the original limit for its children."""
+"""Raising a process's limit on open files (``RLIMIT_NOFILE``) without affecting its child processes."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ restore_limit(child.pid)
 """
 
 
-def test_the_raised_limit_is_not_passed_on_to_children() -> None:
+def test_restore_limit_gives_a_child_the_original_limit_while_the_parent_keeps_the_raised_one() -> None:
     output = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=REPOSITORY, text=True)
     assert output == "300 400 400\n200 400\n"

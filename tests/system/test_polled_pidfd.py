@@ -1,6 +1,7 @@
 """Process supervision on systems without pidfds, where ProcGuard emulates them by polling.
 
-The end-to-end tests block the pidfd system calls with seccomp.
+The end-to-end tests block the pidfd system calls with seccomp. The guard is ProcGuard's process supervisor,
+and ``procguard-run`` is its torchrun replacement.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ PIDFD_SEND_SIGNAL, PIDFD_OPEN = 424, 434
 
 
 def blocking(call, error=errno.EPERM):
+    """Return a command prefix that makes the system call with number ``call`` fail with ``error``."""
     return [sys.executable, "-IS", str(Path(__file__).with_name("block_syscall.py")), str(call), str(error)]
 
 
@@ -49,7 +51,12 @@ def test_emulated_pidfd_behaves_like_a_real_one(open_pidfd):
     until(lambda: poller.find(inode) is None, "the pipe is released")
 
 
-def test_guard_restarts_adopts_and_cleans_up(tmp_path):
+def test_guard_supervises_workers_normally_when_pidfd_system_calls_are_blocked(tmp_path):
+    """The guard restarts a killed worker and kills the child process that the worker left behind.
+
+    When the guard is killed, a worker configured to die with it exits. A new guard adopts the other worker,
+    which is still running.
+    """
     forking = worker("a", ["sh", "-c", "setsid sleep 1000 & echo $! >> children; wait"], working_dir=".")
     workers = [forking, worker("bound", on_supervisor_death="kill")]
     with Guard(tmp_path, workers, monitoring={"zombie_detection": False}) as guard:
@@ -69,7 +76,7 @@ def test_guard_restarts_adopts_and_cleans_up(tmp_path):
         assert guard.events("started", "a")[0]["text"] == f"adopted, pid {second['a']}"
 
 
-def test_procguard_run_restarts_a_failed_worker():
+def test_procguard_run_restarts_a_failed_worker_when_pidfd_open_is_blocked():
     script = 'echo "attempt $TORCHELASTIC_RESTART_COUNT"; test "$TORCHELASTIC_RESTART_COUNT" = 1'
     run = [sys.executable, "-m", "procguard.agent", "--standalone", "--max-restarts=1", "--no-python"]
     command = [*blocking(PIDFD_OPEN), *run, "sh", "-c", script]
@@ -78,7 +85,7 @@ def test_procguard_run_restarts_a_failed_worker():
     assert done.stderr.count("psutil") == 1
 
 
-def test_monitor_process_finds_its_trainer_through_an_inherited_emulated_pidfd():
+def test_child_process_gets_its_parents_pid_from_an_inherited_emulated_pidfd():
     monitor = """
 import sys
 from procguard.system import kernel_calls, proc

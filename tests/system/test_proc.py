@@ -1,4 +1,7 @@
-"""Reading /proc. The parsers are tested on real /proc content, and the other functions on real processes."""
+"""Reading process information from /proc, tested with synthetic file content and with real processes.
+
+A ``ProcEntry`` is a handle to the /proc files of one process, opened from a pidfd.
+"""
 
 from __future__ import annotations
 
@@ -61,13 +64,13 @@ def kill_without_reaping(child: subprocess.Popen[bytes]) -> None:
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
 
 
-def test_parse_stat_reads_a_running_process() -> None:
+def test_parse_stat_returns_the_state_and_start_time_of_a_running_process() -> None:
     stat = parse_stat(stat_line())
     assert (stat.state_code, stat.start_ticks, stat.exit_status, stat.exiting) == ("S", 109673, 0, False)
 
 
 @pytest.mark.parametrize("command", ["a b", "evil) R 1 1", "((", "))", ""])
-def test_a_command_name_cannot_shift_the_fields(command: str) -> None:
+def test_parse_stat_is_not_confused_by_spaces_or_parentheses_in_the_command_name(command: str) -> None:
     assert parse_stat(stat_line(command, status=139)) == parse_stat(stat_line(status=139))
 
 
@@ -80,7 +83,7 @@ def test_parse_stat_detects_an_exiting_process(letter: str, flags: int) -> None:
     assert stat.exit_status == 9
 
 
-def test_a_hidden_exit_status_is_distinguished_from_zero() -> None:
+def test_parse_stat_returns_none_instead_of_0_for_an_exit_status_that_the_kernel_hides() -> None:
     """The kernel shows an exit status of 0 to a reader that lacks permission to inspect the process."""
     assert parse_stat(stat_line(start_code=1)).exit_status is None
     assert parse_stat(stat_line(start_code=0)).exit_status == 0
@@ -115,7 +118,9 @@ def test_a_zombie_is_exiting_and_has_an_exit_status(child: subprocess.Popen[byte
     assert reaped_exit_status(pidfd) is None
 
 
-def test_a_proc_entry_raises_after_its_process_is_reaped(child: subprocess.Popen[bytes], pidfd: int) -> None:
+def test_proc_entry_raises_process_lookup_error_after_its_process_is_reaped(
+    child: subprocess.Popen[bytes], pidfd: int
+) -> None:
     entry = ProcEntry(pidfd)
     child.kill()
     child.wait()
@@ -125,11 +130,12 @@ def test_a_proc_entry_raises_after_its_process_is_reaped(child: subprocess.Popen
         entry.core_dumping()
     with pytest.raises(ProcessLookupError):
         ProcEntry(pidfd)
-    assert reaped_exit_status(pidfd) in (signal.SIGKILL, None)  # None before Linux 6.15
+    # Before Linux 6.15, a pidfd does not provide the exit status of a reaped process.
+    assert reaped_exit_status(pidfd) in (signal.SIGKILL, None)
 
 
 @pytest.mark.parametrize("reaped_after", ["stat", "status"])
-def test_a_proc_entry_leaks_no_descriptor_if_the_process_is_reaped_while_it_opens(
+def test_proc_entry_leaks_no_descriptor_if_the_process_is_reaped_while_its_files_are_opened(
     child, pidfd, monkeypatch, reaped_after
 ):
     real_open, opened = os.open, []
@@ -163,7 +169,7 @@ def test_the_boot_id_is_a_stable_uuid() -> None:
     assert boot_id() == boot_id()
 
 
-def test_find_stat_describes_the_current_process() -> None:
+def test_find_stat_returns_the_parent_and_session_of_the_current_process() -> None:
     stat = proc.find_stat(os.getpid())
     assert stat is not None
     assert (stat.parent, stat.session, stat.ended) == (os.getppid(), os.getsid(0), False)
@@ -187,7 +193,7 @@ THREAD_EXIT_SYSCALL = {"x86_64": 60, "aarch64": 93}
 @pytest.mark.skipif(
     platform.machine() not in THREAD_EXIT_SYSCALL, reason="no system call number for this machine"
 )
-def test_a_process_with_a_zombie_leader_and_live_threads_has_not_exited() -> None:
+def test_process_whose_main_thread_has_exited_counts_as_running_while_another_thread_runs() -> None:
     script = (
         "import threading, time, ctypes; threading.Thread(target=time.sleep, args=[1000]).start(); "
         f"ctypes.CDLL(None).syscall({THREAD_EXIT_SYSCALL[platform.machine()]}, 0)"
@@ -218,7 +224,7 @@ def test_running_out_of_descriptors_is_not_mistaken_for_an_exited_process() -> N
                 read(os.getpid())
 
 
-def test_catches_is_true_only_for_handled_signals_of_a_running_process() -> None:
+def test_signal_in_mask_is_true_only_if_a_running_process_has_a_handler_for_the_signal() -> None:
     program = "import signal; signal.signal(signal.SIGUSR2, lambda *_: None); signal.pause()"
     with process(python(program)) as worker:
         until(lambda: proc.signal_in_mask(worker.pid, signal.SIGUSR2), "the handler is installed")
@@ -238,7 +244,9 @@ def zombie(pid: int) -> proc.ProcStat | None:
     return stat if stat and stat.state_code == "Z" else None
 
 
-def test_a_process_name_is_unique_across_pid_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_name_is_host_and_pid_plus_a_namespace_number_inside_a_pid_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     host = os.uname().nodename
     monkeypatch.setattr(proc, "pid_namespace", lambda: 0xEFFFFFFC)
     assert proc.process_name(12) == f"{host}-12"

@@ -1,6 +1,8 @@
-"""Hang detection in virtual time: ``Watchdog`` measures idle time, ``StepTimeEstimator`` learns timeouts.
+"""Hang detection, tested in virtual time.
 
-Idle time is the time since any rank last made progress. An armed watchdog has a deadline for that progress.
+``Watchdog`` measures the idle time, which is the time since any rank last made progress. It has a deadline
+only while it is armed (enabled). A rank can pause the watchdog, or report that it is waiting for peers.
+``StepTimeEstimator`` learns a hang timeout from observed step times.
 """
 
 from __future__ import annotations
@@ -40,28 +42,28 @@ def test_progress_resets_the_idle_time_but_does_not_arm_the_watchdog():
         ((), 100.0),
     ],
 )
-def test_idle_time_accumulates_unless_one_rank_pauses_or_all_wait(states, idle_s):
+def test_idle_time_accumulates_unless_a_rank_pauses_the_watchdog_or_all_ranks_wait_for_peers(states, idle_s):
     assert armed_watchdog(*states).idle_s(100.0) == idle_s
 
 
 @pytest.mark.parametrize(
     ("other", "idle_s"), [(Signal.WAIT, 1.0), (Signal.PAUSE, 0.0), (Signal.RESUME, 51.0)]
 )
-def test_resuming_resets_the_idle_time_only_if_the_timer_was_suspended(other, idle_s):
-    """The timer is suspended while any rank has paused it or while all ranks are waiting."""
+def test_rank_that_stops_waiting_resets_the_idle_time_only_if_the_watchdog_was_suspended(other, idle_s):
+    """The watchdog is suspended while any rank has paused it or while all ranks are waiting for peers."""
     watchdog = armed_watchdog(Signal.WAIT, other)
     watchdog.step(Signal.RESUME, 50.0, 0)
     assert watchdog.idle_s(51.0) == idle_s
 
 
-def test_a_repeated_wait_signal_does_not_reset_the_time_spent_waiting_for_peers():
+def test_rank_that_reports_waiting_again_does_not_reset_the_time_spent_waiting_for_peers():
     watchdog = armed_watchdog(Signal.WAIT)
     watchdog.step(Signal.WAIT, 9.0, 0)
     assert watchdog.waited_s(10.0) == 10.0
 
 
-def test_skipped_time_counts_as_neither_idle_time_nor_waiting_time():
-    """The process that runs the watchdog calls ``skip`` for the time during which it was suspended."""
+def test_time_passed_to_skip_counts_as_neither_idle_time_nor_waiting_time():
+    """The watchdog's own process calls ``skip`` to exclude a period in which it was not running."""
     computing, waiting = armed_watchdog(Signal.RESUME), armed_watchdog(Signal.WAIT)
     for watchdog in computing, waiting:
         watchdog.skip(100.0, 103.0)
@@ -69,6 +71,7 @@ def test_skipped_time_counts_as_neither_idle_time_nor_waiting_time():
 
 
 def paced(*runs):
+    """Return an estimator that has observed each ``(step count, step time)`` pair in turn."""
     pace = StepTimeEstimator()
     for count, each_s in runs:
         for _ in range(count):
@@ -89,7 +92,7 @@ def test_long_step_raises_the_learned_timeout_only_if_it_recurs():
     assert paced(*period * 2, (300, 1.0)).timeout_s(15.0) == 15.0
 
 
-def test_slow_first_steps_do_not_raise_the_learned_timeout():
+def test_slow_warmup_steps_do_not_raise_the_learned_timeout():
     pace = paced((50, 1.0))
     for _ in range(3):
         pace.observe(50.0, 1, is_warmup=True)

@@ -36,7 +36,7 @@ def slice_ns() -> int:
     return 0
 
 
-def test_the_time_slice_is_shortened_and_the_priority_is_unchanged() -> None:
+def test_request_short_time_slice_shortens_the_slice_and_keeps_the_priority() -> None:
     def ask() -> tuple[bool, int, int, int]:
         succeeded = request_short_time_slice()
         return succeeded, slice_ns(), os.getpriority(os.PRIO_PROCESS, 0), os.sched_getscheduler(0)
@@ -44,16 +44,18 @@ def test_the_time_slice_is_shortened_and_the_priority_is_unchanged() -> None:
     ((succeeded, slice_now, nice, policy),) = in_a_thread(ask)
     if not succeeded:
         pytest.skip("this kernel grants no short slices")
-    assert slice_now in (0, SLICE_NS)  # 0 means that the kernel does not report slices.
+    assert slice_now in (0, SLICE_NS)  # A time slice of 0 means that this kernel does not report it.
     assert (nice, policy) == (os.getpriority(os.PRIO_PROCESS, 0), os.SCHED_OTHER)
 
 
-def test_run_promptly_returns_false_on_an_unsupported_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_short_time_slice_returns_false_on_an_unsupported_architecture(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(promptness.platform, "machine", lambda: "riscv64")
     assert in_a_thread(request_short_time_slice) == [False]
 
 
-def test_run_promptly_returns_false_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_short_time_slice_returns_false_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
     def forbidden(*_: object) -> int:
         raise PermissionError
 
@@ -88,15 +90,15 @@ def lock_memory(how: str) -> tuple[bool, int]:
     return succeeded, kept_kib
 
 
-def test_memory_is_locked_exactly_if_stay_in_memory_succeeds() -> None:
+def test_lock_mapped_pages_returns_true_if_and_only_if_it_locked_memory() -> None:
     succeeded, kept_kib = lock_memory("with the current limits")
     assert succeeded == (kept_kib > 0)
 
 
-def test_without_permission_no_memory_is_locked_and_allocation_still_works() -> None:
+def test_lock_mapped_pages_without_permission_locks_nothing_and_later_allocations_succeed() -> None:
     assert lock_memory("without permission") == (False, 0)
 
 
-def test_stay_in_memory_returns_false_outside_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_mapped_pages_returns_false_outside_linux(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(promptness.platform, "system", lambda: "Darwin")
     assert not promptness.lock_mapped_pages()

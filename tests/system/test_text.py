@@ -1,4 +1,4 @@
-"""Table cells align by their terminal width. Control characters are escaped, and markup is shown as is."""
+"""Formatting tables and truncating text for a terminal, where a character can be 0, 1 or 2 columns wide."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_table_cells_with_wide_combining_or_escaped_characters_align():
     assert len({cell_len(line) for line in lines}) == 1
 
 
-def test_control_characters_are_escaped_and_markup_is_kept():
+def test_table_escapes_control_characters_and_prints_rich_markup_tags_literally():
     assert list(table([("\x1b[2J\n", "[bold]x[/bold]")], indent="")) == [r"\x1b[2J\n  [bold]x[/bold]"]
 
 

@@ -52,7 +52,7 @@ def test_jobs_submitted_before_close_still_run(thread: JobThread) -> None:
     thread.submit(wait)
     last = thread.submit(done.set)
     assert begun.wait(DEADLINE_S)
-    thread.close(0)  # Returns at the timeout, although jobs are pending.
+    thread.close(0)  # With a timeout of 0, close() returns although jobs are still pending.
     assert not last.done()
     go.set()
     last.result(DEADLINE_S)
@@ -87,7 +87,8 @@ def test_close_with_cancel_finishes_the_running_job_and_skips_the_rest(thread: J
     def close_within() -> None:
         begun.set()
         assert go.wait(DEADLINE_S)
-        thread.close(DEADLINE_S, cancel=True)  # A job calls this, so close() does not join the thread.
+        # When called from a job, close() does not join the thread that runs the job.
+        thread.close(DEADLINE_S, cancel=True)
 
     running = thread.submit(close_within)
     waiting = thread.submit(done.set)

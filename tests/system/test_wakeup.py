@@ -1,4 +1,4 @@
-"""``Wakeup`` lets another thread interrupt a wait."""
+"""``Wakeup``, a selectable object with which one thread interrupts another thread's ``select`` call."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def test_wake_from_another_thread_interrupts_select() -> None:
     wakeup.close()
 
 
-def test_wake_never_blocks() -> None:
+def test_wake_does_not_block_when_its_socket_buffer_is_full_or_raise_after_close() -> None:
     wakeup = Wakeup()
-    for _ in range(100_000):  # More than the socket buffer holds.
+    for _ in range(100_000):  # Call wake() often enough to fill the socket buffer.
         wakeup.wake()
     assert is_readable(wakeup)
     wakeup.close()

@@ -1,4 +1,4 @@
-"""The webhook delivers events in order, retries, and never blocks its caller."""
+"""``Webhook``, which posts events as JSON to a URL such as a Slack webhook, tested with a local server."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_failed_delivery_is_logged_without_the_secret_path_of_the_webhook_url(
     assert "secret" not in caplog.text
 
 
-def test_a_hung_endpoint_does_not_block_the_sender(server, monkeypatch):
+def test_send_drops_events_beyond_the_queue_limit_instead_of_blocking_on_a_hung_endpoint(server, monkeypatch):
     monkeypatch.setattr(webhook, "PENDING_MAX", 3)
     hook = Webhook(f"http://127.0.0.1:{server.server_port}")
     server.responsive.clear()
@@ -76,9 +76,10 @@ def test_a_hung_endpoint_does_not_block_the_sender(server, monkeypatch):
     hook.close()
 
 
-def test_a_lighthouse_posts_the_failure_of_a_replica(server):
+def test_lighthouse_posts_a_replica_failed_event_to_its_webhook_url(server):
     with Lighthouse("--port=0", f"--webhook-url=http://127.0.0.1:{server.server_port}/") as lighthouse:
         lighthouse.listening()
-        lighthouse.answer(Trainer("train:a", 1).hello())  # joins, but never sends a heartbeat
+        # The replica joins the lighthouse but never sends a heartbeat, so it is marked as failed.
+        lighthouse.answer(Trainer("train:a", 1).hello())
         (event,) = until(lambda: [e for e in server.events if e["event"] == "replica_failed"], "the event")
     assert (event["job_id"], event["replica_id"]) == ("train", "a")

@@ -188,7 +188,7 @@ class MemoryMember:
         return _take(self._notices, count_max)
 
     def explain(self) -> str:
-        """Return no explanation, because this transport has no keys."""
+        """Return an empty diagnosis, because this transport has no authentication that could fail."""
         return ""
 
     def close(self) -> None:

@@ -1,9 +1,10 @@
-"""The transport contract of procguard/transport/base.py, checked for the in-memory and ZeroMQ transports.
+"""Behavior that every transport between the lighthouse (the server) and its members (clients) must have.
 
-A member (a client of the lighthouse) has two connections. The main connection carries its frames and the
-lighthouse's answers, and the lighthouse identifies it by a peer ID. The notice connection carries notices,
-which are frames that the lighthouse publishes to the subscribers of a topic. A one-way frame is a frame from
-a member that expects no answer.
+Each test runs on the in-memory transport, on ZeroMQ, and on ZeroMQ with CURVE encryption. A frame is one
+message. A member has two connections. The main connection carries its frames and the lighthouse's replies,
+and the lighthouse identifies it by a peer ID. The notification connection carries notifications, which are
+frames that the lighthouse publishes to the subscribers of a topic. A one-way frame is a frame from a member
+that expects no reply.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ class ZmqWire:
         return member
 
     def close(self) -> None:
-        for transport in reversed(self._opened):  # members first, or closing them would block
+        # Close the members first, because closing them after the lighthouse would block.
+        for transport in reversed(self._opened):
             transport.close()
 
     def _bind(self) -> ZmqLighthouseTransport:
@@ -96,7 +98,10 @@ class ZmqWire:
 
 
 class CurveWire(ZmqWire):
-    """A ZeroMQ network with keys. Members authenticate on creation, because the tests have one thread."""
+    """A ZeroMQ network with CURVE encryption.
+
+    Creating a member also serves its authentication request, because the tests have only one thread.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -125,6 +130,7 @@ Wire = MemoryWire | ZmqWire
 
 @pytest.fixture(params=[MemoryWire, ZmqWire, CurveWire], ids=["memory", "zmq", "curve"])
 def wire(request: pytest.FixtureRequest) -> Iterator[Wire]:
+    """Yield a factory for connected lighthouse and member transports, once per transport type."""
     opened = request.param()
     yield opened
     opened.close()
@@ -156,7 +162,10 @@ def collect(wait: Callable[[float], object], take: Callable[[int], list], count:
 
 
 def arrived(lighthouse: LighthouseTransport, count: int = 1) -> list[Inbound]:
-    """Return the next events, without failed handshakes, which closing during a connect can cause."""
+    """Return the lighthouse's next ``count`` events.
+
+    Failed handshakes are skipped, because closing a member while it connects can cause one.
+    """
 
     def take(count_max: int) -> list[Inbound]:
         return [at for at in lighthouse.drain(count_max) if not isinstance(at, HandshakeFailed)]
@@ -196,14 +205,14 @@ def listening(wire: Wire, lighthouse: LighthouseTransport, *topics: bytes) -> Me
 # --- frames
 
 
-def test_frames_arrive_whole_and_in_order(wire, lighthouse):
+def test_frames_from_a_member_reach_the_lighthouse_intact_and_in_order(wire, lighthouse):
     member = wire.member()
     frames = [bytes([n % 256]) * (n * n) for n in range(100)] + [bytes(FRAME_BYTES_MAX), b"", b"end"]
     assert all(member.send(frame) for frame in frames)
     assert payloads(arrived(lighthouse, len(frames))) == frames
 
 
-def test_answers_arrive_whole_and_in_order(wire, lighthouse):
+def test_replies_from_the_lighthouse_reach_the_member_intact_and_in_order(wire, lighthouse):
     member = wire.member()
     peer = introduce(lighthouse, member)
     frames = [bytes([n]) * (n * n) for n in range(50)] + [bytes(4 * FRAME_BYTES_MAX), b"", b"end"]
@@ -211,7 +220,7 @@ def test_answers_arrive_whole_and_in_order(wire, lighthouse):
     assert received(member, len(frames)) == frames
 
 
-def test_each_member_has_its_own_peer_id_and_gets_its_own_answers(wire, lighthouse):
+def test_each_member_has_its_own_peer_id_and_receives_only_its_own_replies(wire, lighthouse):
     members = [wire.member() for _ in range(5)]
     peers = [introduce(lighthouse, member) for member in members]
     assert len(set(peers)) == 5
@@ -226,7 +235,7 @@ def test_a_member_keeps_its_peer_id_across_frames(wire, lighthouse):
     assert {introduce(lighthouse, member) for _ in range(3)} == {introduce(lighthouse, member)}
 
 
-def test_an_oversized_frame_is_refused_and_the_connection_still_works(wire, lighthouse):
+def test_send_rejects_an_oversized_frame_and_the_connection_still_works(wire, lighthouse):
     member = wire.member()
     assert not member.send(bytes(FRAME_BYTES_MAX + 1))
     peer = introduce(lighthouse, member)
@@ -252,7 +261,7 @@ def test_a_member_reconnects_to_a_restarted_lighthouse_with_a_new_peer_id(wire):
     second = wire.lighthouse()
 
     def again() -> set[Inbound]:
-        """Act like a real member, which keeps polling and repeats what may have been lost."""
+        """Poll and resend, as a real member does, because frames can be lost while it reconnects."""
         member.wait(0.01)
         member.send(b"hello")
         seen.update(second.drain(10))
@@ -296,7 +305,7 @@ def test_send_to_a_closed_peer_returns_false(wire, lighthouse):
     assert not poll(lambda: lighthouse.send(peer, b"x"), lambda sent: not sent)
 
 
-def test_a_peer_id_is_not_used_again(wire, lighthouse):
+def test_peer_id_is_never_reused_after_a_member_closes_or_reconnects(wire, lighthouse):
     seen = set()
     for _ in range(20):
         member = wire.member()
@@ -333,7 +342,7 @@ def test_reconnect_restores_subscriptions(wire, lighthouse):
     assert poll(heard, bool) == [b"train\0again"]
 
 
-# --- notices
+# --- notifications
 
 
 def test_a_subscriber_receives_the_frames_that_start_with_its_topic(wire, lighthouse):
@@ -345,7 +354,7 @@ def test_a_subscriber_receives_the_frames_that_start_with_its_topic(wire, lighth
     assert noticed(train2, 2) == [b"train2\0x", b"train2\0end"]
 
 
-def test_a_frame_published_after_the_subscription_event_reaches_the_subscriber(wire, lighthouse):
+def test_notification_reaches_a_subscriber_as_soon_as_the_lighthouse_has_seen_it_subscribe(wire, lighthouse):
     for n in range(20):
         topic = b"job%d\0" % n
         member = listening(wire, lighthouse, topic)
@@ -353,14 +362,14 @@ def test_a_frame_published_after_the_subscription_event_reaches_the_subscriber(w
         assert noticed(member) == [topic + b"notice"]
 
 
-def test_a_notice_arrives_once_though_several_topics_match(wire, lighthouse):
+def test_notification_that_matches_several_of_a_members_topics_is_delivered_once(wire, lighthouse):
     member = listening(wire, lighthouse, b"a", b"ab")
     lighthouse.publish(b"abc")
     lighthouse.publish(b"a end")
     assert noticed(member, 2) == [b"abc", b"a end"]
 
 
-def test_one_way_frames_use_the_notice_connection(wire, lighthouse):
+def test_one_way_frames_of_a_subscribed_member_use_the_notification_connection(wire, lighthouse):
     member = wire.member()
     member.listen(lighthouse.notice_port, [b"topic"])
     assert arrived(lighthouse) == [Subscribed(b"topic")]
@@ -369,7 +378,7 @@ def test_one_way_frames_use_the_notice_connection(wire, lighthouse):
     assert arrived(lighthouse, 2) == [OneWayFrame(b"one"), OneWayFrame(b"two")]
 
 
-def test_one_way_frames_use_the_main_connection_without_a_subscription(wire, lighthouse):
+def test_one_way_frames_of_a_member_without_subscriptions_use_the_main_connection(wire, lighthouse):
     member = wire.member()
     assert member.send_one_way(b"hello")
     (frame,) = arrived(lighthouse)
@@ -383,7 +392,9 @@ def test_closing_a_member_unsubscribes_it_from_its_topics(wire, lighthouse):
     assert arrived(lighthouse) == [Unsubscribed(b"mine")]
 
 
-def test_only_the_first_subscribe_and_last_unsubscribe_of_a_topic_are_reported(wire, lighthouse):
+def test_lighthouse_gets_an_event_only_for_the_first_subscribe_and_last_unsubscribe_of_a_topic(
+    wire, lighthouse
+):
     first = listening(wire, lighthouse, b"shared\0", b"first")
     second = wire.member()
     second.listen(lighthouse.notice_port, [b"shared\0", b"second"])
@@ -405,14 +416,16 @@ def test_a_second_listen_call_replaces_the_subscribed_topics(wire, lighthouse):
     assert noticed(member, 2) == [b"kept", b"new"]
 
 
-def test_repeating_a_subscription_causes_no_event(wire, lighthouse):
+def test_subscribing_to_the_same_topic_again_causes_no_event_at_the_lighthouse(wire, lighthouse):
     member = listening(wire, lighthouse, b"same")
     member.listen(lighthouse.notice_port, [b"same"])
     member.listen(lighthouse.notice_port, [b"same", b"more"])
     assert arrived(lighthouse) == [Subscribed(b"more")]
 
 
-def test_listening_on_another_port_unsubscribes_from_the_old_one(wire, lighthouse):
+def test_member_that_switches_to_another_notification_port_is_unsubscribed_from_the_old_port(
+    wire, lighthouse
+):
     member = listening(wire, lighthouse, b"mine")
     member.listen(1, [b"mine"])
     assert arrived(lighthouse) == [Unsubscribed(b"mine")]
@@ -432,7 +445,7 @@ def test_a_member_without_subscriptions_receives_no_notifications(wire, lighthou
 # --- bounds
 
 
-def test_drain_receive_and_notices_return_at_most_count_max_items(wire, lighthouse):
+def test_reading_frames_replies_or_notifications_returns_at_most_the_requested_number(wire, lighthouse):
     member = listening(wire, lighthouse, b"")
     peer = introduce(lighthouse, member)
     for n in range(10):
@@ -457,7 +470,7 @@ def test_drain_receive_and_notices_return_at_most_count_max_items(wire, lighthou
         assert take(0) == []
 
 
-def test_reading_without_input_returns_an_empty_list(wire, lighthouse):
+def test_reading_returns_an_empty_list_if_nothing_has_arrived(wire, lighthouse):
     member = wire.member()
     assert lighthouse.drain(10) == []
     assert member.receive(10) == []
@@ -472,10 +485,10 @@ def test_send_returns_false_when_the_members_queue_is_full(wire, lighthouse):
     taken = arrived(lighthouse, 100)
     assert payloads(taken) == [frame] * 100
     assert poll(lambda: arrived(lighthouse, 50) and member.send(b"again"), bool)
-    member.reconnect()  # drop the queue so that close does not linger
+    member.reconnect()  # Reconnecting discards the queued frames, so that close() does not wait to send them.
 
 
-def test_a_peer_that_does_not_read_does_not_block_answers_to_other_peers(wire, lighthouse):
+def test_member_that_does_not_read_does_not_block_replies_to_other_members(wire, lighthouse):
     non_reader, other = wire.member(), wire.member()
     non_reader_peer, other_peer = introduce(lighthouse, non_reader), introduce(lighthouse, other)
     frame = bytes(1 << 14)
@@ -528,12 +541,12 @@ def test_repeated_wakes_do_not_block_or_produce_events(lighthouse):
 
 
 @pytest.mark.parametrize("timeout_s", [0, 0.0001, -1.0])
-def test_wait_returns_when_its_timeout_is_very_short(wire, lighthouse, timeout_s):
+def test_wait_returns_for_a_zero_tiny_or_negative_timeout(wire, lighthouse, timeout_s):
     lighthouse.wait(timeout_s)
     assert wire.member().wait(timeout_s) == []
 
 
-def test_wait_returns_the_fds_that_are_readable(wire, lighthouse):
+def test_members_wait_returns_those_of_the_given_file_descriptors_that_are_readable(wire, lighthouse):
     member = wire.member()
     reading, writing = os.pipe()
     idle, idle_writing = os.pipe()
@@ -564,7 +577,8 @@ def test_close_is_idempotent(wire, lighthouse):
 
 def test_a_wake_after_close_does_not_write_to_a_reused_descriptor(lighthouse):
     lighthouse.close()
-    pairs = [socket.socketpair() for _ in range(40)]  # these reuse the freed descriptor numbers
+    # The new sockets reuse the descriptor numbers that closing the lighthouse freed.
+    pairs = [socket.socketpair() for _ in range(40)]
     ends = [end for pair in pairs for end in pair]
     lighthouse.wake()
     with selectors.DefaultSelector() as selector:

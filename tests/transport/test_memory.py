@@ -1,6 +1,7 @@
-"""Features specific to the in-memory transport: exact ordering, and simulated network faults.
+"""Features specific to the in-memory transport: deterministic ordering and simulated network faults.
 
-``cut`` disconnects a member from the lighthouse, and ``mend`` restores the connection.
+The transport carries frames (messages) between the lighthouse (the server) and its members (clients). ``cut``
+simulates a network failure for one member, and ``mend`` ends that failure.
 """
 
 from __future__ import annotations
@@ -78,7 +79,9 @@ def test_mend_reconnects_with_a_new_peer_id_and_delivers_queued_frames(network, 
     assert member.notices(ALL) == [b"u again"]
 
 
-def test_reconnect_while_cut_drops_the_queue_and_stays_disconnected(network, lighthouse, member):
+def test_reconnect_on_a_cut_connection_drops_the_queued_frames_and_stays_disconnected(
+    network, lighthouse, member
+):
     network.cut(member)
     member.send(b"stale")
     member.reconnect()
@@ -107,7 +110,7 @@ def test_a_cut_connection_stays_cut_across_a_lighthouse_restart(network, member,
     assert payloads(second.drain(ALL)) == [b"later"]
 
 
-def test_one_network_has_one_lighthouse(network, lighthouse):
+def test_opening_a_second_lighthouse_on_the_same_network_raises(network, lighthouse):
     with pytest.raises(AssertionError):
         network.lighthouse()
 
