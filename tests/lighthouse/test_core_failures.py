@@ -1,8 +1,10 @@
-"""A member's failure or departure is reported once, has a single cause, and is permanent.
+"""How the lighthouse detects that a member (a replica) has failed or left, tested in virtual time.
 
-An exit report informs the lighthouse that a process has exited. A token identifies a process. A notice
-announces a failure or a leave to the peers. A Rejoin message informs a process that its incarnation (its
-current membership) has ended. A claim is the incarnation that a process reports when it reconnects.
+A process joins with a Hello message and is identified by a unique token. An exit report informs the
+lighthouse that a process has exited. The lighthouse announces each failure or leave to the peers in a notice.
+
+An incarnation is one membership of a replica, from joining until it fails or leaves. The lighthouse answers a
+message from an invalid incarnation with a Rejoin message, which instructs the process to join again.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ NO_PROCESS = Process("", "", 0, 0)
 
 
 class TestFailuresAndDepartures:
-    def test_an_exit_report_fails_a_member_immediately(self) -> None:
+    def test_an_exit_report_immediately_marks_the_member_as_failed_with_the_reported_cause(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         cause = Cause(CauseKind.PROCESS_EXIT, exit_code=3, text="ValueError: no")
@@ -57,14 +59,15 @@ class TestFailuresAndDepartures:
         kinds = [type(e.message) for e in scenario.effects if isinstance(e, Publish | SendMessage)]
         assert kinds == [NoticeBatch, Ack]
 
-    def test_an_exit_report_fails_a_suspect_member(self) -> None:
+    def test_an_exit_report_marks_a_disconnected_member_as_failed(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         scenario.cut("a")
         scenario.kill("a")
         scenario.expect_notice("a", CauseKind.PROCESS_EXIT)
 
-    def test_an_exit_report_can_identify_a_member_by_its_process(self) -> None:
+    def test_an_exit_report_without_a_token_applies_only_to_the_member_whose_process_matches(self) -> None:
+        """The job, PID, start time, boot ID and PID namespace must match. The hostname may differ."""
         scenario = Scenario()
         a = scenario.join("a")
         scenario.join("b", "other:c")
@@ -88,7 +91,7 @@ class TestFailuresAndDepartures:
         scenario.expect_no_notice()
         assert scenario.core.members.dead_tokens == {}
 
-    def test_an_exit_report_for_a_process_fails_all_its_members(self) -> None:
+    def test_an_exit_report_marks_all_live_members_in_the_exited_process_as_failed(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.join("b", "c", process=a.process)
@@ -103,7 +106,8 @@ class TestFailuresAndDepartures:
     def test_an_exit_report_with_a_members_pid_but_another_token_is_ignored(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
-        replaced = Cause(CauseKind.PROCESS_REPLACED)  # exec: the pid and its start time stay
+        # An exec() call keeps the PID and the start time of a process, but changes its token.
+        replaced = Cause(CauseKind.PROCESS_REPLACED)
         scenario.send(b"listener before", Obituary("train", b"before exec".ljust(16), a.process, replaced))
         scenario.expect_no_notice()
         assert scenario.state("a") is ALIVE
@@ -120,7 +124,7 @@ class TestFailuresAndDepartures:
         scenario.join("a")
         assert scenario.state("a") is ALIVE, "another process may have the name"
 
-    def test_a_token_that_was_reported_dead_cannot_join(self) -> None:
+    def test_a_process_cannot_join_again_after_its_exit_was_reported(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.kill("a")
@@ -128,7 +132,7 @@ class TestFailuresAndDepartures:
         scenario.send(a.trainer_peer, a.hello())
         assert scenario.expect(a, Rejected).reason is Rejection.BURIED
 
-    def test_a_leave_is_not_a_failure(self) -> None:
+    def test_a_member_that_leaves_is_announced_and_counted_as_left_not_as_failed(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         a.step = 6
@@ -140,7 +144,7 @@ class TestFailuresAndDepartures:
         assert scenario.expect(a, Ack) == (KIND_OF[Leave], a.token)
         assert (scenario.count("members that left"), scenario.count("members that failed")) == (1, 0)
 
-    def test_a_repeated_leave_is_acknowledged_again(self) -> None:
+    def test_a_repeated_leave_message_is_acknowledged_again_but_produces_only_one_notice(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.leave("a")
@@ -152,7 +156,7 @@ class TestFailuresAndDepartures:
         scenario.expect_notice("a", CauseKind.LEFT)
         scenario.expect_no_notice()
 
-    def test_a_leave_of_an_earlier_incarnation_is_ignored(self) -> None:
+    def test_a_leave_message_from_an_earlier_incarnation_is_ignored(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         earlier = a.incarnation
@@ -162,7 +166,7 @@ class TestFailuresAndDepartures:
         scenario.send(a.trainer_peer, Leave(a.token, earlier, 3))
         assert scenario.state("a") is ALIVE
 
-    def test_a_leave_after_a_lighthouse_restart_requires_a_hello_first(self) -> None:
+    def test_a_restarted_lighthouse_requests_a_hello_before_it_accepts_a_leave_message(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.restart()
@@ -173,14 +177,15 @@ class TestFailuresAndDepartures:
         scenario.leave("a", step=7)
         assert scenario.expect_notice("a", CauseKind.LEFT).step == 7
 
-    def test_an_exit_report_with_cause_left_is_a_leave(self) -> None:
+    def test_an_exit_report_can_mark_a_member_as_left_instead_of_failed(self) -> None:
+        """The cause in the exit report is ``CauseKind.LEFT``."""
         scenario = Scenario()
         scenario.join("a")
         scenario.kill("a", cause=Cause(CauseKind.LEFT))
         assert scenario.expect_notice("a", CauseKind.LEFT).left
         assert scenario.state("a") is LEFT
 
-    def test_an_exit_by_sigterm_counts_as_a_leave(self) -> None:
+    def test_a_member_that_leaves_on_sigterm_counts_as_left_but_not_as_a_graceful_leave(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         scenario.kill("a", cause=Cause(CauseKind.LEFT, signal=15))
@@ -190,7 +195,9 @@ class TestFailuresAndDepartures:
         assert (scenario.count("members that left"), scenario.count("members that failed")) == (1, 0)
 
     @pytest.mark.parametrize("end", [Scenario.kill, Scenario.leave])
-    def test_a_member_fails_or_leaves_only_once(self, end) -> None:
+    def test_a_member_that_has_failed_or_left_keeps_its_state_and_produces_no_second_notice(
+        self, end
+    ) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=0.5)
         a.phase, a.stopped = Phase.COMPUTE, True
@@ -205,7 +212,7 @@ class TestFailuresAndDepartures:
         scenario.expect_no_notice()
         assert scenario.state("a") is state
 
-    def test_two_simultaneous_failure_causes_produce_one_notice(self) -> None:
+    def test_a_member_that_exceeds_several_timeouts_simultaneously_fails_with_one_notice(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=1.0)
         a.stopped, a.phase = True, Phase.COMPUTE
@@ -253,7 +260,7 @@ class TestStopped:
 
 
 class TestStalled:
-    def test_compute_beyond_the_progress_timeout_fails_the_member(self) -> None:
+    def test_a_member_fails_as_stalled_if_its_compute_phase_exceeds_the_progress_timeout(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=3.0)
         a.phase = Phase.COMPUTE
@@ -262,7 +269,7 @@ class TestStalled:
         scenario.advance(0.2)
         assert "3 s in compute" in str(scenario.expect_notice("a", CauseKind.STALLED).cause)
 
-    def test_progress_restarts_the_timeout(self) -> None:
+    def test_an_increasing_progress_counter_resets_the_progress_timeout(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=3.0)
         a.phase = Phase.COMPUTE
@@ -271,7 +278,7 @@ class TestStalled:
             a.progress += 1
         assert scenario.state("a") is ALIVE
 
-    def test_an_unchanged_progress_counter_does_not_restart_the_timeout(self) -> None:
+    def test_heartbeats_with_an_unchanged_progress_counter_do_not_reset_the_progress_timeout(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=3.0)
         a.phase, a.progress = Phase.COMPUTE, 7
@@ -288,7 +295,7 @@ class TestStalled:
         scenario.advance(60.0)
         assert scenario.state("a") is ALIVE
 
-    def test_a_stopped_process_is_reported_as_stopped_not_as_stalled(self) -> None:
+    def test_a_suspended_process_is_reported_as_stopped_not_as_stalled(self) -> None:
         """The cause is STOPPED even if the progress timeout expires before the heartbeat timeout."""
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=0.3)
@@ -326,7 +333,7 @@ class TestEarlierIncarnations:
         assert scenario.state("a") is FAILED
         assert scenario.expect(a, Rejoin) == (a.token, a.incarnation, Cause(CauseKind.PROCESS_EXIT, signal=9))
 
-    def test_a_heartbeat_of_an_earlier_incarnation_gets_a_rejoin_and_renews_no_lease(self) -> None:
+    def test_a_heartbeat_of_an_earlier_incarnation_gets_a_rejoin_and_keeps_no_member_alive(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         earlier = a.heartbeat()
@@ -345,7 +352,7 @@ class TestEarlierIncarnations:
         scenario.advance(0.1)
         assert scenario.state("a") is FAILED, "the stale heartbeat must not renew the lease"
 
-    def test_a_heartbeat_of_a_superseded_process_gets_a_rejoin(self) -> None:
+    def test_a_process_that_was_replaced_gets_a_rejoin_for_its_heartbeats_and_quorum_requests(self) -> None:
         scenario = Scenario()
         first = scenario.join("a")
         scenario.cut("a")
@@ -377,7 +384,7 @@ class TestEarlierIncarnations:
         assert scenario.expect(a, Rejoin).incarnation == earlier.participant.incarnation
         assert not scenario.member("a").waiting
 
-    def test_a_claim_of_an_ended_incarnation_gets_a_rejoin(self) -> None:
+    def test_a_process_that_reconnects_with_a_failed_incarnation_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.silence("a")
@@ -386,7 +393,7 @@ class TestEarlierIncarnations:
         assert scenario.expect(a, Rejoin).incarnation == a.incarnation
         assert scenario.state("a") is FAILED
 
-    def test_a_claim_of_an_incarnation_ended_long_ago_gets_a_rejoin(
+    def test_a_failed_member_gets_a_rejoin_even_after_it_was_removed_from_the_member_list(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(member_list, "ENDED_KEPT_S", 5.0)
@@ -401,7 +408,7 @@ class TestEarlierIncarnations:
         assert scenario.expect(a, Rejoin).cause.kind is CauseKind.HEARTBEAT_TIMEOUT
         assert [m.replica_id for m in scenario.job().members] == ["b"]
 
-    def test_a_claim_of_an_incarnation_that_was_never_assigned_gets_a_rejoin(self) -> None:
+    def test_a_process_that_reconnects_with_an_incarnation_that_never_existed_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         liar = scenario.new_trainer("a", incarnation=Incarnation(EPOCH, 999))
         scenario.send(liar.trainer_peer, liar.hello(claim=True))
@@ -411,7 +418,7 @@ class TestEarlierIncarnations:
         scenario.advance(1.0)
         assert scenario.core.snapshot("", scenario.now).jobs == (), "a job without members is dropped"
 
-    def test_a_quorum_request_under_another_replica_id_gets_a_rejoin(self) -> None:
+    def test_a_quorum_request_with_a_replica_id_other_than_the_senders_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         asks = participant(a)._replace(replica_id="b")
@@ -419,7 +426,7 @@ class TestEarlierIncarnations:
         scenario.expect(a, Rejoin)
         scenario.expect_no_quorum()
 
-    def test_a_heartbeat_with_another_process_token_does_not_renew_the_lease(self) -> None:
+    def test_heartbeats_with_the_wrong_token_do_not_prevent_a_heartbeat_timeout(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.silence("a")

@@ -1,8 +1,10 @@
-"""Replica groups with several ranks, whose processes form a single member.
+"""The lighthouse treats all ranks of a replica group as a single member, tested in virtual time.
 
-A run is one start of a group's processes. The listener (heartbeat process) of rank 0 hosts the group server,
-and the other ranks get its address with a lookup request. A Rejoin message informs a rank that its group's
-incarnation (its current membership) has ended.
+Each rank has a monitor process (its listener), which connects to the lighthouse with a Hello message. The
+listener of rank 0 hosts the group server, which coordinates the group's ranks. The other ranks look up its
+address at the lighthouse.
+
+An incarnation is one membership of a group, from joining until it fails or leaves.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ def logged(scenario: Scenario) -> list[str]:
 
 
 class TestJoining:
-    def test_the_ranks_of_a_run_are_one_incarnation(self) -> None:
+    def test_ranks_that_start_together_join_as_one_member_with_the_same_incarnation(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         assert scenario.trainer("a").incarnation == scenario.trainer("a/1").incarnation
@@ -57,7 +59,7 @@ class TestJoining:
         ]
         assert logged(scenario)[-1].endswith(", 2 ranks")
 
-    def test_ranks_may_join_in_any_order(self) -> None:
+    def test_ranks_get_the_same_incarnation_even_if_rank_1_joins_before_rank_0(self) -> None:
         scenario = Scenario()
         scenario.join("a/1", **RUN)
         scenario.join("a", **RUN)
@@ -73,7 +75,7 @@ class TestJoining:
         assert "rank 1 of replica_id 'a'" in rejection.text
         assert scenario.state("a") is ALIVE
 
-    def test_a_second_process_for_a_suspect_rank_fails_the_incarnation(self) -> None:
+    def test_a_new_process_that_replaces_a_disconnected_rank_fails_the_groups_incarnation(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         first = scenario.trainer("a").incarnation
@@ -84,7 +86,7 @@ class TestJoining:
         scenario.expect("a", Rejoin)
         assert len(scenario.member("a").ranks) == 1
 
-    def test_ranks_that_disagree_on_the_group_size_are_rejected(self) -> None:
+    def test_a_rank_that_reports_a_different_group_size_is_rejected(self) -> None:
         scenario = Scenario()
         scenario.join("a", **RUN)
         other = scenario.join("a/1", **(RUN | {"group_world_size": 4}))
@@ -101,7 +103,7 @@ class TestJoining:
         assert scenario.trainer("a").incarnation > first
         assert scenario.trainer("a").incarnation == scenario.trainer("a/1").incarnation
 
-    def test_a_new_run_of_a_group_is_rejected_until_the_previous_run_has_ended(self) -> None:
+    def test_a_restarted_group_is_rejected_until_its_previous_processes_have_exited(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         early = scenario.join("a", **(RUN | {"group_run": "run 2"}))
@@ -126,7 +128,7 @@ class TestFailuresAndDepartures:
         scenario.expect_no_notice()
 
     @pytest.mark.parametrize("name", ["a", "a/1"])
-    def test_each_rank_has_a_lease_of_its_own(self, name: str) -> None:
+    def test_a_heartbeat_timeout_of_any_one_rank_fails_the_group(self, name: str) -> None:
         scenario = Scenario()
         group(scenario, "a")
         scenario.silence(name)
@@ -135,7 +137,8 @@ class TestFailuresAndDepartures:
         scenario.advance(0.2)
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
 
-    def test_each_rank_has_a_connection_of_its_own(self) -> None:
+    def test_a_group_is_suspect_while_any_rank_is_disconnected_and_fails_after_a_grace_period(self) -> None:
+        """A suspect group has not been marked as failed yet, and is alive again once all ranks reconnect."""
         scenario = Scenario()
         group(scenario, "a")
         scenario.cut("a")
@@ -156,7 +159,7 @@ class TestFailuresAndDepartures:
         scenario.advance(1.2)
         scenario.expect_notice("a", CauseKind.STOPPED)
 
-    def test_a_leave_of_one_rank_is_a_leave_of_the_group(self) -> None:
+    def test_the_whole_group_leaves_when_one_of_its_ranks_leaves(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         scenario.leave("a/1", step=7)
@@ -175,7 +178,7 @@ class TestQuorum:
         assert [len(p.ranks) for p in quorum.participants] == [2, 2]
         scenario.expect_nothing("a/1", QuorumFormed)
 
-    def test_an_incomplete_group_cannot_request_a_quorum(self) -> None:
+    def test_a_groups_quorum_request_is_ignored_unless_all_ranks_have_joined_and_are_included(self) -> None:
         scenario = Scenario()
         scenario.join("a", **RUN)
         scenario.request_quorum("a")
@@ -188,14 +191,14 @@ class TestQuorum:
         scenario.request_quorum("a")
         scenario.expect_quorum("a")
 
-    def test_others_wait_for_an_incomplete_group(self) -> None:
+    def test_the_first_quorum_waits_for_a_group_whose_ranks_have_not_all_joined(self) -> None:
         scenario = Scenario()
         scenario.join("a", **RUN)
         scenario.join("b")
         scenario.request_quorum("b")
         scenario.expect_waiting("b", Reason.MEMBERS_MISSING, 1, 2)
 
-    def test_a_new_group_server_can_request_the_groups_last_quorum_again(self) -> None:
+    def test_a_new_group_server_can_fetch_the_response_to_the_groups_last_quorum_request(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         a = scenario.trainer("a")
@@ -208,7 +211,7 @@ class TestQuorum:
         scenario.send(a.listener_peer, AnswerWanted(a.token, a.incarnation, 1))
         assert scenario.expect("a", QuorumFormed).quorum == quorum
 
-    def test_every_rank_of_an_excluded_group_is_notified(self) -> None:
+    def test_every_rank_is_notified_if_its_group_misses_the_join_timeout_and_is_excluded(self) -> None:
         scenario = Scenario()
         group(scenario, "a", "b", "c")
         scenario.request_quorum("a", "b", "c")
@@ -221,7 +224,7 @@ class TestQuorum:
 
 
 class TestLookup:
-    def test_a_rank_looks_up_the_address_of_rank_0(self) -> None:
+    def test_a_lookup_returns_the_group_servers_address_once_rank_0_has_joined(self) -> None:
         scenario = Scenario()
         scenario.join("a/1", **RUN)
         rank = scenario.trainer("a/1")
@@ -231,7 +234,7 @@ class TestLookup:
         scenario.send(rank.trainer_peer, Lookup(rank.token))
         assert scenario.expect(rank, LookedUp) == (rank.incarnation, "host:1", 0)
 
-    def test_a_lookup_gives_the_latest_address(self) -> None:
+    def test_a_lookup_returns_the_new_address_after_the_group_server_has_moved(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         rank, server = scenario.trainer("a/1"), scenario.trainer("a")
@@ -240,7 +243,8 @@ class TestLookup:
         scenario.send(rank.trainer_peer, Lookup(rank.token))
         assert scenario.expect(rank, LookedUp).group_address == "host:2"
 
-    def test_a_late_hello_of_a_replaced_listener_changes_nothing(self) -> None:
+    def test_a_delayed_hello_from_a_replaced_listener_does_not_restore_its_old_address(self) -> None:
+        """The group stays alive, and a lookup still returns the address of the new listener."""
         scenario = Scenario()
         group(scenario, "a")
         rank, server = scenario.trainer("a/1"), scenario.trainer("a")
@@ -259,9 +263,10 @@ class TestLookup:
         assert scenario.state("a") is MemberState.SUSPECT
 
     @pytest.mark.parametrize("is_subscribed", [True, False])
-    def test_the_connected_listener_serves_the_group_even_if_another_sent_a_later_hello(
+    def test_a_lookup_returns_the_connected_listener_even_if_another_sent_a_later_hello(
         self, is_subscribed: bool
     ) -> None:
+        """The second listener either never subscribes to the lighthouse's notifications or unsubscribes."""
         scenario = Scenario()
         group(scenario, "a")
         rank, server = scenario.trainer("a/1"), scenario.trainer("a")
@@ -280,7 +285,8 @@ class TestLookup:
         scenario.end_turn()
         assert scenario.state("a") is MemberState.SUSPECT
 
-    def test_a_lookup_returns_the_subscribed_listener_if_a_later_one_never_subscribes(self) -> None:
+    def test_a_lookup_returns_the_address_of_the_listener_that_subscribes_to_notifications(self) -> None:
+        """Two listeners of rank 0 send a Hello, but only the first one then subscribes."""
         scenario = Scenario()
         group(scenario, "a")
         rank, server = scenario.trainer("a/1"), scenario.trainer("a")
@@ -295,7 +301,7 @@ class TestLookup:
         scenario.send(rank.trainer_peer, Lookup(rank.token))
         assert scenario.expect(rank, LookedUp).group_address == "host:2"
 
-    def test_a_lookup_in_an_ended_group_gets_a_rejoin(self) -> None:
+    def test_a_rank_that_looks_up_the_server_of_its_failed_group_is_instructed_to_rejoin(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         scenario.kill("a")
@@ -306,6 +312,7 @@ class TestLookup:
 
 class TestRestart:
     def both_trained(self) -> Scenario:
+        """Return a scenario in which two groups of two ranks have formed a quorum."""
         scenario = Scenario()
         group(scenario, "a", "b")
         scenario.request_quorum("a", "b")
@@ -314,7 +321,7 @@ class TestRestart:
             scenario.trainer(f"{name}/1").claimed = scenario.trainer(name).claimed
         return scenario
 
-    def test_every_rank_reconnects_to_its_slot_after_a_lighthouse_restart(self) -> None:
+    def test_groups_keep_their_incarnations_if_all_ranks_reconnect_after_a_lighthouse_restart(self) -> None:
         scenario = self.both_trained()
         incarnations = [scenario.trainer(name).incarnation for name in ("a", "b")]
         scenario.restart()
@@ -325,7 +332,7 @@ class TestRestart:
         scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
-    def test_a_rank_that_does_not_come_back_fails_its_group(self) -> None:
+    def test_a_group_fails_if_one_rank_does_not_reconnect_after_a_lighthouse_restart(self) -> None:
         scenario = self.both_trained()
         scenario.silence("a/1")
         scenario.restart()
@@ -336,7 +343,7 @@ class TestRestart:
         scenario.request_quorum("b")
         scenario.expect_quorum("b")
 
-    def test_a_rank_that_died_during_the_restart_fails_its_group(self) -> None:
+    def test_a_group_fails_if_one_rank_exits_just_after_a_lighthouse_restart(self) -> None:
         scenario = self.both_trained()
         scenario.silence("a/1")
         scenario.restart()

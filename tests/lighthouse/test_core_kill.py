@@ -1,4 +1,8 @@
-"""``Kill`` evicts an incarnation of a replica and requires an operator key."""
+"""How the lighthouse handles a ``Kill`` request, with which an operator evicts a replica.
+
+The request must be authenticated with an operator key. It names an incarnation, which is one membership of a
+replica, from joining until it fails or leaves.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,9 @@ def send_kill(scenario: Scenario, kill: Kill, operator: str = "ann") -> Operator
     return answer.result
 
 
-def test_a_kill_fails_the_replica_which_must_join_again(scenario: Scenario) -> None:
+def test_a_kill_marks_the_replica_as_failed_until_it_rejoins_with_a_new_incarnation(
+    scenario: Scenario,
+) -> None:
     first = incarnation_of(scenario, "a")
     assert send_kill(scenario, Kill(JOB, "a", first)) is DONE
     assert scenario.expect_notice("a", CauseKind.OPERATOR).cause == Cause(CauseKind.OPERATOR, text="ann")
@@ -66,7 +72,9 @@ def test_the_failure_notification_is_published_before_the_operator_is_answered(s
     assert kinds == [NoticeBatch, OperatorAnswer]
 
 
-def test_a_repeated_kill_does_not_end_the_next_incarnation(scenario: Scenario) -> None:
+def test_a_repeated_kill_succeeds_but_does_not_evict_the_replica_after_it_has_rejoined(
+    scenario: Scenario,
+) -> None:
     kill = Kill(JOB, "a", incarnation_of(scenario, "a"))
     assert send_kill(scenario, kill) is DONE
     scenario.expect_notice("a", CauseKind.OPERATOR)
@@ -77,7 +85,9 @@ def test_a_repeated_kill_does_not_end_the_next_incarnation(scenario: Scenario) -
     scenario.expect_no_notice()
 
 
-def test_a_kill_ends_a_suspect_member(scenario: Scenario) -> None:
+def test_a_kill_of_a_disconnected_replica_publishes_exactly_one_failure_notification(
+    scenario: Scenario,
+) -> None:
     scenario.cut("a")
     assert scenario.state("a") is MemberState.SUSPECT
     assert send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a"))) is DONE
@@ -87,7 +97,7 @@ def test_a_kill_ends_a_suspect_member(scenario: Scenario) -> None:
 
 
 @pytest.mark.parametrize(("job_id", "name", "later"), [("nope", "a", 0), (JOB, "zz", 0), (JOB, "a", 1)])
-def test_a_kill_of_an_unknown_incarnation_returns_unknown(
+def test_a_kill_of_an_unknown_job_replica_or_incarnation_returns_unknown(
     scenario: Scenario, job_id: str, name: str, later: int
 ) -> None:
     epoch, number = incarnation_of(scenario, "a")
@@ -96,7 +106,7 @@ def test_a_kill_of_an_unknown_incarnation_returns_unknown(
     scenario.expect_no_notice()
 
 
-def test_a_kill_without_an_operators_key_is_refused_and_counted(scenario: Scenario) -> None:
+def test_a_kill_without_an_operator_key_is_rejected_and_increments_a_counter(scenario: Scenario) -> None:
     for _ in range(2):
         assert send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a")), operator="") is NOT_ALLOWED
     assert scenario.state("a") is MemberState.ALIVE
@@ -104,13 +114,13 @@ def test_a_kill_without_an_operators_key_is_refused_and_counted(scenario: Scenar
     assert scenario.count("kills asked for without an operator's key") == 2
 
 
-def test_the_log_names_the_operator(scenario: Scenario) -> None:
+def test_the_log_message_for_a_kill_names_the_operator_that_requested_it(scenario: Scenario) -> None:
     send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a")))
     lines = [e.text for e in scenario.effects if hasattr(e, "text")]
     assert [line for line in lines if "Replica a failed: ended by an operator (ann) (pid " in line]
 
 
-def test_an_exit_report_cannot_claim_an_operator_as_its_cause(scenario: Scenario) -> None:
+def test_a_process_exit_report_that_poses_as_an_operators_kill_is_ignored(scenario: Scenario) -> None:
     scenario.kill("a", cause=Cause(CauseKind.OPERATOR, text="ann"))
     assert scenario.state("a") is MemberState.ALIVE
     scenario.expect_no_notice()

@@ -1,6 +1,6 @@
-"""Every table in the lighthouse core has a size limit. Reaching a limit does not affect existing members.
+"""The lighthouse's memory use is bounded: each of its tables has a size limit or expires old entries.
 
-An ended member is one that has failed or left. A token identifies a process.
+A member is a replica that has joined the lighthouse. An ended member is one that has failed or left.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.scenario import EPOCH, Scenario
 
 
-def test_the_number_of_jobs_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_job_is_rejected_at_the_job_limit_until_another_job_has_expired(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(admission, "JOBS_MAX", 2)
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 5.0)
     scenario = Scenario()
@@ -38,7 +40,9 @@ def test_the_number_of_jobs_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario.expect(refused, Welcome)
 
 
-def test_the_number_of_members_per_job_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_replica_is_rejected_at_the_member_limit_but_a_restarted_one_may_rejoin(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(admission, "MEMBERS_MAX", 3)
     scenario = Scenario()
     scenario.join("a", "b", "c")
@@ -51,7 +55,9 @@ def test_the_number_of_members_per_job_is_limited(monkeypatch: pytest.MonkeyPatc
     scenario.expect_quorum("a", "b", "c")
 
 
-def test_members_known_from_claims_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_member_limit_also_applies_to_members_restored_after_a_lighthouse_restart(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """After a restart, the lighthouse learns of members from the last quorum that a trainer reports."""
     monkeypatch.setattr(admission, "MEMBERS_MAX", 3)
     scenario = Scenario(restarted=True)
@@ -67,7 +73,9 @@ def test_members_known_from_claims_are_limited(monkeypatch: pytest.MonkeyPatch) 
     assert scenario.member("r00").incarnation == later[0][1], "a known replica ID is exempt from the limit"
 
 
-def test_ended_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_limited_number_of_the_most_recently_ended_members_are_kept(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_MAX", 2)
     scenario = Scenario()
     scenario.join("a")
@@ -82,7 +90,7 @@ def test_ended_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(scenario.core.members.by_topic) == 3
 
 
-def test_ended_members_and_their_empty_job_expire(
+def test_ended_members_are_removed_after_the_retention_time_and_so_is_their_empty_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 10.0)
@@ -102,7 +110,9 @@ def test_ended_members_and_their_empty_job_expire(
     assert len(scenario.beacons()) == beacons
 
 
-def test_a_failed_job_stays_visible_until_its_incidents_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_job_stays_in_the_status_snapshot_until_its_failure_records_expire(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 10.0)
     monkeypatch.setattr(log, "RETENTION_S", 60.0)
     scenario = Scenario()
@@ -127,7 +137,7 @@ def test_a_failed_job_stays_visible_until_its_incidents_expire(monkeypatch: pyte
     assert scenario.core.snapshot("", scenario.now).jobs == ()
 
 
-def test_jobs_without_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_limited_number_of_jobs_without_members_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 10.0)
     monkeypatch.setattr(member_list, "ENDED_JOBS_MAX", 2)
     scenario = Scenario()
@@ -140,7 +150,9 @@ def test_jobs_without_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> No
     assert len(scenario.core.members.jobs) == 2
 
 
-def test_subscribed_topics_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pub_sub_subscriptions_beyond_the_limit_are_dropped_without_affecting_a_member(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(join_requests, "TOPICS_MAX", 10)
     scenario = Scenario()
     scenario.join("a")
@@ -154,8 +166,8 @@ def test_subscribed_topics_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario.expect_notice("a", CauseKind.CONNECTION_LOST)
 
 
-def test_listeners_that_await_their_welcome_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A listener (heartbeat process) receives a Welcome message only after it has subscribed."""
+def test_the_number_of_deferred_replies_to_join_requests_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lighthouse defers its reply to a join request until the sender subscribes to notifications."""
     monkeypatch.setattr(join_requests, "TOPICS_MAX", 10)
     scenario = Scenario()
     a = scenario.join("a")
@@ -166,7 +178,9 @@ def test_listeners_that_await_their_welcome_are_limited(monkeypatch: pytest.Monk
     assert len(scenario.core.members.by_topic) == 1
 
 
-def test_tokens_reported_dead_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_limited_number_of_exited_processes_are_remembered_and_barred_from_joining(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(member_list, "DEAD_TOKENS_MAX", 3)
     scenario = Scenario()
     dead = [scenario.new_trainer(f"r{number}") for number in range(5)]

@@ -1,10 +1,8 @@
 """What the lighthouse reports: failure notifications (notices), beacons and status snapshots.
 
-A beacon periodically announces the last sequence number of a job's notices. A listener that has missed
-notices requests them again with a resync.
-
-The listener is the process that receives notices for a trainer. The epoch is a number that increases with
-each lighthouse start. A turn is one iteration of the lighthouse's event loop.
+Notices are published in numbered batches. A beacon is a periodic message with the sequence number of a job's
+last batch. Each trainer has a monitor process (its listener), which sends a resync request to get the notices
+that it has missed.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ class TestBatches:
         assert sorted(names(batch)) == doomed
         assert (batch.epoch, batch.seq) == (EPOCH, 1)
 
-    def test_all_leases_that_expire_in_one_turn_are_one_notice_batch(self) -> None:
+    def test_heartbeat_timeouts_that_expire_together_are_published_in_one_notice_batch(self) -> None:
         scenario = Scenario()
         doomed = [f"r{number:03d}" for number in range(100)]
         scenario.join("a", *doomed)
@@ -55,7 +53,7 @@ class TestBatches:
         late = scenario.join("d")
         assert scenario.expect(late, Welcome).seq == 2
 
-    def test_the_log_names_the_replica_and_the_cause(self) -> None:
+    def test_each_failure_or_leave_is_logged_with_the_replica_and_the_cause(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "c")
         scenario.silence("a")
@@ -91,7 +89,7 @@ class TestBeacons:
 
 
 class TestResync:
-    def test_missed_notices_are_sent_again(self) -> None:
+    def test_a_resync_returns_the_notices_after_the_listeners_last_sequence_number(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", "b", "c", "d")
         for name in "bcd":
@@ -102,7 +100,7 @@ class TestResync:
         scenario.send(a.listener_peer, Resync(a.token, EPOCH, 3))
         assert scenario.expect(a, NoticeBatch)[:3] == (EPOCH, 3, ())
 
-    def test_a_listener_from_another_epoch_gets_the_last_notice_of_each_replica(self) -> None:
+    def test_a_resync_from_before_a_lighthouse_restart_returns_the_last_notice_of_each_replica(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "c")
         scenario.kill("b")
@@ -115,10 +113,10 @@ class TestResync:
         assert (resync.epoch, resync.seq) == (EPOCH, 3)
         assert resync.notices == tuple(scenario.notices[1:]), "only the last incarnation of b is included"
 
-    def test_a_listener_behind_the_log_gets_the_last_notice_of_each_replica(
+    def test_a_resync_returns_the_last_notice_of_each_replica_if_missed_batches_were_dropped(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The listener has missed batches that the bounded notice log no longer holds."""
+        """The lighthouse keeps only a limited number of batches, and the listener is further behind."""
         monkeypatch.setattr(notice_log, "BATCHES_MAX", 4)
         scenario = Scenario()
         scenario.join("a")
@@ -131,7 +129,7 @@ class TestResync:
         scenario.send(a.listener_peer, Resync(a.token, EPOCH, 1))
         assert names(scenario.expect(a, NoticeBatch)) == ["b", "c", "d", "e", "f", "g"]
 
-    def test_a_failed_member_can_resync(self) -> None:
+    def test_a_resync_from_a_failed_member_returns_the_notice_of_its_own_failure(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.kill("a")
@@ -183,7 +181,7 @@ class TestSnapshot:
         assert [shown.notice.replica_id for shown in job.notices] == ["c"]
         assert Counter("members that failed", 1) in view.counters
 
-    def test_a_snapshot_contains_no_token_and_no_checkpoint_address(self) -> None:
+    def test_a_snapshot_contains_no_process_tokens_passwords_or_user_data(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         scenario.request_quorum("a", "b", data=b"of no interest")

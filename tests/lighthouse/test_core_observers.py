@@ -1,4 +1,8 @@
-"""A starting replica (an observer) fetches the job's state from a peer without delaying any quorum."""
+"""How the lighthouse lets a starting replica fetch the training state without delaying its peers.
+
+Such a replica is called an observer. The lighthouse answers its request with a special quorum that runs no
+training step, and in which the peers only send (serve) their state to the observer.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ SERVES, OBSERVES = StepReport(serves_observers=True), StepReport(observes=True)
 
 
 def training(*names, report=SERVES, **options):
+    """Return a scenario in which the named members are at step 7 and replica "new" has joined."""
     scenario = Scenario(settings=SETTINGS._replace(observer_wait_s=WAIT_S), **options)
     scenario.join(*names)
     scenario.request_quorum(*names, step=7, report=report)
@@ -21,6 +26,7 @@ def training(*names, report=SERVES, **options):
 
 
 def answer(scenario, name):
+    """Return the step and the number of ranks of each participant in the observer's quorum."""
     quorum = scenario.expect(name, QuorumFormed).quorum
     assert quorum.is_trial and quorum.directive.observers == ("new",)
     return {each.replica_id: (each.step, len(each.ranks)) for each in quorum.participants}
@@ -49,7 +55,8 @@ def test_a_peer_that_waits_for_a_quorum_serves_its_state_immediately():
 
 
 @pytest.mark.parametrize(("step", "report"), [(7, SERVES), (0, StepReport())], ids=["not ahead", "older"])
-def test_an_observer_is_answered_immediately_if_no_peer_can_serve_newer_state(step, report):
+def test_an_observer_immediately_gets_a_quorum_without_peers_if_none_can_serve_newer_state(step, report):
+    """Either the peer is at the same step as the observer, or it does not support observers."""
     scenario = training("a", report=report)
     scenario.request_quorum("new", step=step, report=OBSERVES)
     assert answer(scenario, "new") == {"new": (step, 1)}

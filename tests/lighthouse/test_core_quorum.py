@@ -1,8 +1,7 @@
-"""Quorums: when they form, which members they contain, and which request a response answers.
+"""How the lighthouse forms quorums and answers quorum requests, tested in virtual time.
 
-A member numbers its quorum requests, and the number of a request is its round. A member is suspect if it has
-lost its connection but has not been marked as failed. A notice is a failure notification. An incarnation is
-one membership of a replica, from joining until it fails or leaves.
+A member is a replica that has joined the lighthouse. Each of its quorum requests has a sequence number,
+called the round. A request expires after its time to live.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def scenario_of(*names: str, **options: object) -> Scenario:
     return scenario
 
 
-def test_diverged_states_are_logged_once_and_shown_in_the_job_view() -> None:
+def test_mismatched_state_checksums_are_logged_once_and_shown_in_the_job_status() -> None:
     scenario = scenario_of("a", "b", "c")
 
     def request_quorum(**sums: int) -> None:
@@ -49,7 +48,7 @@ def test_diverged_states_are_logged_once_and_shown_in_the_job_view() -> None:
 
     request_quorum(a=1, b=1, c=1)
     assert scenario.job().divergence is None
-    for _ in range(2):  # the step is tried again
+    for _ in range(2):  # The replicas retry the step, so the mismatch is reported twice.
         request_quorum(a=1, b=2, c=1)
     scenario.advance(3.0)
     lines = [effect.text for effect in scenario.effects if isinstance(effect, Log)]
@@ -85,7 +84,7 @@ class TestForming:
         assert [type(effect.message) for effect in formed] == [QuorumFormed]
         assert len(formed[0].peers) == 200
 
-    def test_a_request_triggers_a_quorum_decision_only_if_the_result_can_change(
+    def test_the_quorum_rules_are_evaluated_only_for_requests_that_can_change_the_result(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         decisions: list[Formed | Waiting] = []
@@ -100,11 +99,11 @@ class TestForming:
         monkeypatch.setattr(requests, "decide", counting)
         for name in names:
             scenario.request_quorum(name)
-        # The quorum rules run only at the first request and when a majority has sent requests.
+        # Of the 200 requests, only the first one and the one that completes a majority are evaluated.
         assert [type(outcome) for outcome in decisions] == [Waiting, Waiting]
         scenario.expect_quorum(*names)
 
-        # A shrink_only request can change the expected membership, so the quorum rules run again.
+        # Each shrink_only request is evaluated, because it can change which members the quorum waits for.
         scenario.request_quorum("r000", shrink_only=True)
         scenario.request_quorum("r001", shrink_only=True)
         assert len(decisions) == 4
@@ -130,7 +129,7 @@ class TestForming:
             ids.append(scenario.expect_quorum("a", "b").quorum_id)
         assert ids == sorted(set(ids))
 
-    def test_only_a_new_membership_is_logged(self) -> None:
+    def test_a_quorum_is_logged_only_when_its_membership_changes(self) -> None:
         scenario = scenario_of("a", "b")
         for _ in range(3):
             scenario.request_quorum("a", "b")
@@ -148,7 +147,7 @@ class TestForming:
         assert "60 replicas (m00, " in line
         assert line.endswith("m48, m49 and 10 more)")
 
-    def test_the_quorum_id_grows_after_commit_failures(self) -> None:
+    def test_the_quorum_id_increases_when_a_member_reports_a_failed_commit(self) -> None:
         scenario = scenario_of("a", "b")
         first = scenario.job().quorum.quorum_id
         scenario.request_quorum("a")
@@ -175,7 +174,7 @@ class TestForming:
         scenario.kill("c")
         scenario.expect_quorum("a", "b")
 
-    def test_a_notice_is_published_before_the_quorum_that_follows(self) -> None:
+    def test_a_failure_notification_is_published_before_the_quorum_without_the_failed_member(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         scenario.effects.clear()
@@ -212,7 +211,7 @@ class TestForming:
 
 class TestSuspects:
     @pytest.mark.parametrize("show_alive", [Scenario.reconnect, Scenario.send_heartbeat])
-    def test_the_request_of_a_suspect_member_is_kept_but_counts_only_after_it_recovers(
+    def test_the_request_of_a_disconnected_member_is_kept_but_counts_only_after_it_reconnects(
         self, show_alive
     ) -> None:
         scenario = scenario_of("a", "b")
@@ -223,7 +222,7 @@ class TestSuspects:
         show_alive(scenario, "b")
         scenario.expect_quorum("a", "b")
 
-    def test_no_quorum_forms_without_a_suspect_until_its_grace_period_is_over(self) -> None:
+    def test_a_quorum_waits_for_a_disconnected_member_until_its_grace_period_expires(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.cut("c")
         scenario.request_quorum("a", "b")
@@ -244,15 +243,19 @@ class TestRounds:
         scenario.repeat_request("a")
         assert scenario.expect("a", QuorumFormed).quorum == quorum
 
-    def test_a_response_in_transit_is_not_sent_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(requests, "RANK_ENTRIES_PER_S", 4)  # The response then takes one second to send.
+    def test_a_repeated_request_is_not_answered_while_the_first_response_may_be_in_transit(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        # At this rate, the lighthouse estimates that a response takes one second to arrive.
+        monkeypatch.setattr(requests, "RANK_ENTRIES_PER_S", 4)
         scenario = scenario_of("a", "b")
         a = scenario.trainer("a")
         scenario.advance(0.8)
         scenario.repeat_request("a")
         scenario.expect_nothing("a", QuorumFormed)
         scenario.send(a.listener_peer, QuorumRequest(a.token, 9.0, participant(a)))
-        scenario.expect("a", QuorumFormed)  # A response sent on an earlier connection may be lost.
+        # A request on a different connection is answered, because the earlier response may have been lost.
+        scenario.expect("a", QuorumFormed)
         scenario.repeat_request("a")
         scenario.expect("a", QuorumFormed)
         scenario.repeat_request("a")
@@ -270,7 +273,7 @@ class TestRounds:
             (b"new connection",)
         ]
 
-    def test_a_repeated_request_gets_its_original_quorum_even_if_a_newer_one_has_formed(self) -> None:
+    def test_a_repeated_request_gets_its_original_quorum_even_if_a_peer_has_failed_since(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.kill("c")
         scenario.request_quorum("a", "b")
@@ -314,7 +317,7 @@ class TestRounds:
         scenario.request_quorum("b")
         assert scenario.expect_quorum("a", "b").participants[0].round == 2
 
-    def test_a_request_has_a_time_to_live(self) -> None:
+    def test_an_expired_request_does_not_count_toward_a_quorum_until_it_is_repeated(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.request_quorum("a", ttl_s=4.7)
         scenario.advance(4.6)
@@ -336,7 +339,7 @@ class TestRounds:
         scenario.request_quorum("b")
         scenario.expect_no_quorum()
 
-    def test_a_withdrawal_alone_does_not_count_as_a_request(self) -> None:
+    def test_withdrawing_a_request_that_was_never_sent_does_not_complete_a_quorum(self) -> None:
         """A member withdraws a request by sending it with a time to live of zero."""
         scenario = scenario_of("a", "b")
         scenario.request_quorum("b")
@@ -353,7 +356,7 @@ class TestRounds:
         scenario.advance(4.0)
         assert scenario.member("a").waiting
 
-    def test_a_new_incarnation_restarts_its_round_count(self) -> None:
+    def test_a_member_that_rejoins_after_a_failure_may_restart_its_round_numbers(self) -> None:
         scenario = scenario_of("a", "b")
         a = scenario.trainer("a")
         scenario.silence("a")
@@ -379,7 +382,7 @@ class TestMinReplicas:
         scenario.advance(200.0)
         scenario.expect_no_quorum()
 
-    def test_the_lighthouse_can_require_a_higher_min_replicas(self) -> None:
+    def test_the_lighthouses_min_replicas_overrides_a_lower_value_from_a_member(self) -> None:
         scenario = Scenario(min_replicas=2)
         scenario.join("a", min_replicas=1)
         scenario.request_quorum("a")
@@ -397,14 +400,14 @@ class TestMinReplicas:
         scenario.join("other:b", min_replicas=3)
         assert scenario.job("other").min_replicas == 3
 
-    def test_the_only_member_may_change_min_replicas(self) -> None:
+    def test_a_joining_member_may_change_min_replicas_if_all_earlier_members_have_failed(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", min_replicas=2)
         scenario.kill("a", "b")
         scenario.join("a", min_replicas=3)
         assert scenario.job().min_replicas == 3
 
-    def test_a_rejected_process_does_not_change_min_replicas(self) -> None:
+    def test_a_process_rejected_for_a_duplicate_replica_id_does_not_change_min_replicas(self) -> None:
         scenario = Scenario()
         scenario.join("a", min_replicas=2)
         intruder = scenario.join("a", min_replicas=1)

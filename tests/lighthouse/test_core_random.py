@@ -142,6 +142,8 @@ class Checked(Scenario):
 
 
 class Chaos(RuleBasedStateMachine):
+    """Applies random events to the lighthouse core and checks its invariants after each one."""
+
     def __init__(self) -> None:
         super().__init__()
         self.scenario = Checked(settings=SETTINGS._replace(standing_lease_s=2.0))
@@ -166,6 +168,7 @@ class Chaos(RuleBasedStateMachine):
         in_quorum=st.booleans(),
     )
     def begin(self, names: list[str], restarted: bool, in_quorum: bool) -> None:
+        """Start and connect the first trainers, optionally after a lighthouse restart."""
         if restarted:
             self.scenario.restart()
         for name in names:
@@ -199,6 +202,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(spared=st.sets(who, max_size=3), rounds=st.sampled_from([0, 0, 7]))
     def all_request(self, spared: set[int], rounds: int) -> None:
+        """Request a quorum from the trainers that are not skipped, then send ``rounds`` heartbeats."""
         for index, trainer in enumerate(self.trainers):
             if index in spared:
                 continue
@@ -238,6 +242,7 @@ class Chaos(RuleBasedStateMachine):
         progress=st.integers(0, 2),
     )
     def beat(self, index: int, phase: Phase, stopped: bool, progress: int) -> None:
+        """Update one trainer's state and send its heartbeat."""
         trainer = self.trainer(index)
         trainer.phase, trainer.stopped, trainer.progress = phase, stopped, trainer.progress + progress
         self.send(trainer.listener_peer, trainer.heartbeat())
@@ -278,6 +283,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(index=who, held=st.booleans())
     def connection(self, index: int, held: bool) -> None:
+        """Open or close the connection on which a trainer receives notifications."""
         topic = self.trainer(index).topic
         self.scenario.step(TopicSubscribed(topic) if held else TopicUnsubscribed(topic))
 
@@ -296,11 +302,13 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([0.0, 0.0, 0.0, 0.05, 0.3, 0.3, 0.5, 1.0, 2.0, 5.0, 60.0]))
     def silence(self, seconds: float) -> None:
+        """Let time pass without heartbeats."""
         self.scenario.now += seconds
         self.scenario.turn()
 
     @rule(rounds=st.sampled_from([1, 4, 12]), spared=st.sets(who, max_size=2))
     def beats(self, rounds: int, spared: set[int]) -> None:
+        """Send ``rounds`` heartbeats from each trainer that is not skipped."""
         for _ in range(rounds):
             self.scenario.now += 0.1
             for index, trainer in enumerate(self.trainers):
@@ -313,6 +321,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([0.2, 1.0, 70.0]))
     def stall(self, seconds: float) -> None:
+        """Stall the lighthouse's event loop, and check that no member fails as a result."""
         live = self.live()
         self.scenario.now += seconds
         self.scenario.beacon_since = self.scenario.now
@@ -322,6 +331,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule()
     def flood(self) -> None:
+        """End a batch of messages while more are queued, and check that no member times out."""
         live = self.live()
         self.scenario.step(BatchEnded())
         assert live == self.live(), "a deadline was checked before the inbox was drained"
@@ -350,7 +360,8 @@ class Chaos(RuleBasedStateMachine):
 
     @invariant()
     def live_members_are_found_and_have_deadlines(self) -> None:
-        self.scenario.core.snapshot("", self.scenario.now)  # Applies deferred updates.
+        # Taking a snapshot applies the core's deferred updates.
+        self.scenario.core.snapshot("", self.scenario.now)
         timers = self.scenario.core.timers
         for member in self.live():
             if not member.slots or timers.is_running(Timer.RECONNECT, member):
