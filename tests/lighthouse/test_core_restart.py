@@ -1,10 +1,10 @@
-"""After a lighthouse restart, live members keep their incarnation, absent ones fail, and no job splits.
+"""How a restarted lighthouse rebuilds the membership of its jobs, tested in virtual time.
 
-An incarnation identifies one membership of a replica, from joining until it fails or leaves (ends). The epoch
-is a number that increases with each lighthouse start. The listener is a trainer's monitor process.
+An incarnation identifies one membership of a replica, from joining until it fails or leaves. The epoch is a
+number that increases with each lighthouse start.
 
-A reconnecting member reports (claims) its incarnation and its last quorum in a Hello message. The other
-members of that quorum are the claimed members, which the new lighthouse waits for.
+A reconnecting member reports its incarnation and its last quorum in a Hello message. That quorum is called
+the claimed quorum, and its members are the claimed members. The new lighthouse waits for them to reconnect.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def trained(*names: str) -> Scenario:
 
 
 class TestReconnecting:
-    def test_live_members_keep_their_incarnation(self) -> None:
+    def test_members_that_reconnect_after_a_restart_keep_their_incarnations(self) -> None:
         scenario = trained("a", "b", "c")
         before = {name: scenario.trainer(name).incarnation for name in "abc"}
         scenario.restart()
@@ -56,7 +56,7 @@ class TestReconnecting:
         assert f"Replica a joined as incarnation {before['a']}" in lines
         assert f"Replica a reconnected as incarnation {before['a']}" in lines
 
-    def test_the_next_quorum_has_a_greater_id(self) -> None:
+    def test_the_first_quorum_after_a_restart_has_a_greater_id_than_the_last_one_before_it(self) -> None:
         scenario = trained("a", "b", "c")
         before = scenario.trainer("a").claimed.quorum_id
         scenario.restart()
@@ -67,7 +67,7 @@ class TestReconnecting:
         assert quorum.quorum_id.packed > before.packed
         assert quorum.quorum_id.epoch == scenario.core.epoch
 
-    def test_a_pending_request_can_be_resent_after_a_restart(self) -> None:
+    def test_a_quorum_request_that_was_pending_at_the_restart_succeeds_when_it_is_resent(self) -> None:
         scenario = trained("a", "b")
         scenario.request_quorum("a")
         scenario.restart()
@@ -76,7 +76,8 @@ class TestReconnecting:
         scenario.request_quorum("b")
         scenario.expect_quorum("a", "b")
 
-    def test_a_trainer_may_reconnect_before_its_listener(self) -> None:
+    def test_a_quorum_request_succeeds_if_it_is_the_first_message_after_a_restart(self) -> None:
+        """The request arrives before the trainer's monitor process has reconnected."""
         scenario = trained("a", "b")
         scenario.restart()
         scenario.request_quorum("a", "b")
@@ -99,7 +100,7 @@ class TestReconnecting:
         (line,) = [e.text for e in scenario.effects if isinstance(e, Log) and "Replica c failed" in e.text]
         assert "pid" not in line, "the restarted lighthouse does not know the process"
 
-    def test_a_member_that_reconnects_too_late_may_rejoin(self) -> None:
+    def test_a_member_that_reconnects_too_late_is_marked_as_failed_but_may_rejoin(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.silence("b")
@@ -112,7 +113,7 @@ class TestReconnecting:
         scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
-    def test_a_new_process_may_replace_an_absent_member(self) -> None:
+    def test_a_new_process_may_replace_a_member_that_has_not_reconnected(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.silence("b")
@@ -126,7 +127,8 @@ class TestReconnecting:
         scenario.expect_no_notice()
         assert scenario.state("b") is ALIVE
 
-    def test_a_claimed_member_that_was_already_replaced_is_reported_as_superseded(self) -> None:
+    def test_the_old_incarnation_of_a_replaced_member_is_reported_as_superseded_once_claimed(self) -> None:
+        """A new process for replica b joins. Replica a then claims a quorum with b's old incarnation."""
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         old = scenario.trainer("b").incarnation
@@ -138,7 +140,7 @@ class TestReconnecting:
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
-    def test_an_event_loop_stall_restarts_the_timeout_of_absent_members(self) -> None:
+    def test_a_stall_of_the_lighthouses_event_loop_resets_the_deadline_for_reconnecting(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.silence("b")
@@ -172,7 +174,7 @@ class TestManyMembersReconnecting:
         scenario.restart()
         return scenario, ranks
 
-    def test_all_ranks_of_a_large_job_are_waited_for(self) -> None:
+    def test_no_member_of_a_large_job_fails_while_its_ranks_reconnect_one_at_a_time(self) -> None:
         scenario, ranks = self.restarted(50, group_world_size=2, group_run="run 1")
         for rank in ranks:
             scenario.reconnect(rank)
@@ -181,7 +183,7 @@ class TestManyMembersReconnecting:
         scenario.expect_no_notice()
         assert {member.state for member in scenario.job().members} == {ALIVE}
 
-    def test_the_last_member_gets_as_long_to_reconnect_as_all_others_took(self) -> None:
+    def test_the_wait_for_the_last_member_is_extended_by_the_time_the_others_took_to_reconnect(self) -> None:
         scenario, ranks = self.restarted(10)
         for rank in ranks[:-1]:
             scenario.reconnect(rank)
@@ -198,7 +200,7 @@ class TestManyMembersReconnecting:
             scenario.advance(1.9)
         scenario.expect_notice("m069", CauseKind.LOST_IN_RESTART)
 
-    def test_a_new_member_waits_while_others_are_still_reconnecting(self) -> None:
+    def test_a_new_job_gets_no_quorum_while_the_members_of_another_job_are_reconnecting(self) -> None:
         scenario, ranks = self.restarted(3)
         scenario.join("other:n")
         scenario.request_quorum("other:n")
@@ -211,7 +213,7 @@ class TestManyMembersReconnecting:
 
 
 class TestFirstQuorumAfterRestart:
-    def test_a_new_member_waits_for_the_members_from_before_the_restart(self) -> None:
+    def test_a_new_member_waits_for_the_members_from_before_the_restart_and_joins_their_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.restart()
@@ -232,7 +234,7 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(0.2)
         scenario.expect_quorum("n")
 
-    def test_a_new_member_gets_a_quorum_as_soon_as_the_reconnection_period_ends(self) -> None:
+    def test_a_new_member_gets_a_quorum_exactly_two_heartbeat_timeouts_after_the_restart(self) -> None:
         scenario = Scenario(restarted=True, settings=SETTINGS._replace(heartbeat_timeout_s=0.6))
         scenario.join("n")
         scenario.request_quorum("n")
@@ -241,14 +243,14 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(0.02)
         scenario.expect_quorum("n")
 
-    def test_the_first_lighthouse_start_does_not_wait_for_earlier_members(self) -> None:
+    def test_a_quorum_forms_immediately_if_the_lighthouse_has_started_for_the_first_time(self) -> None:
         scenario = Scenario()
         scenario.join("n")
         scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
-    def test_a_quorum_without_claimed_members_needs_the_join_timeout(self) -> None:
-        """Only a new member requests a quorum. The quorum forms once the join timeout has expired."""
+    def test_a_new_member_waits_for_the_join_timeout_if_a_claimed_member_never_reconnects(self) -> None:
+        """The other claimed member has exited, so the new member then forms a quorum alone."""
         scenario = trained("a", "b")
         scenario.restart()
         scenario.silence("b")
@@ -264,7 +266,7 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(3.0)
         scenario.expect_quorum("n")
 
-    def test_claimed_members_that_have_all_ended_do_not_delay_a_quorum(self) -> None:
+    def test_a_new_member_gets_a_quorum_immediately_if_all_claimed_members_have_left_or_exited(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(3.0)
@@ -274,7 +276,7 @@ class TestFirstQuorumAfterRestart:
         scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
-    def test_claimed_members_that_have_all_rejoined_do_not_delay_a_quorum(self) -> None:
+    def test_a_quorum_forms_immediately_if_all_claimed_members_have_failed_and_rejoined(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(3.0)
@@ -285,7 +287,7 @@ class TestFirstQuorumAfterRestart:
         scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
-    def test_a_new_quorum_ends_the_wait_for_claimed_members(self) -> None:
+    def test_claimed_members_are_no_longer_awaited_once_a_quorum_has_formed_after_the_restart(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.request_quorum("a", "b")
@@ -328,7 +330,7 @@ class TestClaims:
             scenario.expect_quorum("a", "b")
             scenario.expect_no_notice()
 
-    def test_a_claimed_member_that_has_ended_is_not_awaited_again(self) -> None:
+    def test_a_failed_member_stays_failed_if_a_later_claimed_quorum_includes_it(self) -> None:
         scenario = trained("a", "b", "c")
         scenario.restart()
         scenario.silence("b", "c")
@@ -345,7 +347,7 @@ class TestClaims:
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
-    def test_a_claimed_member_is_awaited_even_if_its_earlier_incarnation_has_ended(self) -> None:
+    def test_a_claimed_member_is_awaited_even_if_an_earlier_incarnation_of_it_has_exited(self) -> None:
         scenario = trained("a", "b")
         first = scenario.trainer("b")
         scenario.silence("b")
@@ -363,7 +365,7 @@ class TestClaims:
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
-    def test_a_later_incarnation_supersedes_an_earlier_one(self) -> None:
+    def test_the_newer_incarnation_replaces_the_older_if_both_reconnect_after_a_restart(self) -> None:
         scenario = Scenario()
         first = scenario.join("a")
         scenario.silence("a")
@@ -382,9 +384,7 @@ class TestClaims:
         assert scenario.member("a").incarnation == second.incarnation
 
     def test_an_incarnation_is_superseded_if_a_peer_claims_a_newer_one(self) -> None:
-        """Replica b reconnects with an old incarnation, but a's last quorum contains a newer incarnation of
-        b.
-        """
+        """Replica b reconnects with an old incarnation, but replica a's last quorum has a newer one."""
         scenario = trained("a", "b")
         first = scenario.trainer("b")
         scenario.silence("b")
@@ -402,7 +402,7 @@ class TestClaims:
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
-    def test_a_false_claim_harms_no_other_member(self) -> None:
+    def test_a_fabricated_claimed_quorum_neither_fails_a_member_nor_changes_the_quorum_id(self) -> None:
         scenario = trained("a", "b")
         current = scenario.trainer("a").claimed
         liar = scenario.join("liar")
@@ -421,6 +421,7 @@ class TestClaims:
         assert scenario.expect_quorum("a", "b").quorum_id == current.quorum_id
 
     def test_a_claimed_member_with_an_incarnation_from_the_current_epoch_is_not_awaited(self) -> None:
+        """The new lighthouse has not assigned that incarnation, so the claim must be false."""
         scenario = Scenario(restarted=True)
         liar = scenario.new_trainer("liar", incarnation=Incarnation(EPOCH - 1, 1))
         ours = Incarnation(EPOCH, 2)
@@ -428,7 +429,7 @@ class TestClaims:
         scenario.reconnect(liar)
         assert [m.replica_id for m in scenario.job().members] == ["liar"]
 
-    def test_the_age_of_a_claimed_quorum_is_measured_from_the_time_of_the_claim(self) -> None:
+    def test_the_reported_age_of_a_claimed_quorum_counts_from_when_its_members_reconnected(self) -> None:
         scenario = trained("a", "b")
         scenario.advance(100.0)
         scenario.restart()
@@ -437,7 +438,7 @@ class TestClaims:
 
 
 class TestEpochs:
-    def test_a_member_that_has_seen_a_later_epoch_raises_the_epoch(self) -> None:
+    def test_the_lighthouse_raises_and_persists_its_epoch_if_a_member_reports_a_higher_one(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", epoch=EPOCH + 7)
         assert scenario.core.epoch == EPOCH + 8
@@ -465,7 +466,7 @@ class TestEpochs:
         assert scenario.count("absurd epochs claimed") > 0
         assert scenario.state("a") is ALIVE
 
-    def test_raising_the_epoch_does_not_affect_membership(self) -> None:
+    def test_raising_the_epoch_fails_no_member_and_increases_the_next_quorum_id(self) -> None:
         scenario = trained("a", "b")
         before = scenario.trainer("a").claimed.quorum_id
         scenario.join("n", epoch=EPOCH + 7)
@@ -477,14 +478,14 @@ class TestEpochs:
         scenario.request_quorum("n")
         assert scenario.expect_quorum("n"), "it must not wait for the previous quorum's members"
 
-    def test_raising_the_epoch_before_a_failure_does_not_delay_the_next_quorum(self) -> None:
+    def test_a_new_member_gets_a_quorum_immediately_if_its_peers_exit_after_an_epoch_increase(self) -> None:
         scenario = trained("a", "b")
         scenario.join("n", epoch=EPOCH + 7)
         scenario.kill("a", "b")
         scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
-    def test_the_epoch_is_raised_when_its_id_numbers_are_exhausted(
+    def test_the_epoch_is_raised_when_the_counter_for_quorum_ids_and_incarnations_overflows(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(ids, "NUMBER_MAX", 5)
@@ -516,7 +517,8 @@ class TestEpochs:
 class TestPartlyAnsweredQuorum:
     """The lighthouse crashed after it had sent a quorum to only some of the quorum's members."""
 
-    def test_members_blocked_in_a_collective_are_notified_that_the_quorum_is_invalid(self) -> None:
+    def test_a_claimed_quorum_is_invalidated_if_one_member_keeps_waiting_for_a_new_quorum(self) -> None:
+        """That member may have missed the quorum, so its peers may be blocked and are notified."""
         scenario = trained("a", "b", "c")
         scenario.restart()
         scenario.advance(0.2)
@@ -530,7 +532,7 @@ class TestPartlyAnsweredQuorum:
         scenario.request_quorum("b", "c")
         scenario.expect_quorum("a", "b", "c")
 
-    def test_a_claimed_quorum_is_invalidated_only_once(self) -> None:
+    def test_a_member_is_notified_only_once_that_its_claimed_quorum_is_invalid(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(0.2)
@@ -540,7 +542,7 @@ class TestPartlyAnsweredQuorum:
         scenario.advance(10.0)
         scenario.expect_nothing("b", Excluded)
 
-    def test_a_claimed_quorum_stays_valid_if_no_member_waits_long_for_a_new_quorum(self) -> None:
+    def test_a_claimed_quorum_is_not_invalidated_if_all_members_request_the_next_one_in_time(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(10.0)
@@ -551,7 +553,7 @@ class TestPartlyAnsweredQuorum:
         for name in ("a", "b"):
             scenario.expect_nothing(name, Excluded)
 
-    def test_a_quorum_formed_by_the_current_lighthouse_is_not_invalidated(self) -> None:
+    def test_without_a_lighthouse_restart_a_waiting_member_does_not_invalidate_the_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.request_quorum("a")
         scenario.advance(10.0)

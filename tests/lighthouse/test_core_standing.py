@@ -1,12 +1,10 @@
-"""Standing quorums: when they form, how they are invalidated, and how they block other quorums.
+"""How the lighthouse forms and invalidates standing quorums, tested in virtual time.
 
-A standing quorum is one that its members reuse across steps without a new request to the lighthouse. A
-regroup is the lighthouse's instruction to request a new quorum at a given step.
+A standing quorum is a cached quorum: its members reuse it across steps without a new request. Its lease is
+the time for which they may do so without a response from the lighthouse. A regroup is the lighthouse's
+instruction to the members to request a new quorum at a given step.
 
-The standing lease is the time for which members may reuse the quorum without a response from the lighthouse.
-A member is silent if its heartbeats do not arrive. A notice is a failure notification, and a resync is a
-request for missed notices and regroups. After a lighthouse restart, each member reports (claims) its last
-quorum.
+A member is silent if its heartbeats do not arrive.
 """
 
 from __future__ import annotations
@@ -88,7 +86,7 @@ class TestStandingConditions:
     def test_a_quorum_at_the_first_step_is_not_standing(self) -> None:
         assert claimed(trained("a", "b", step=0)).formation == 0
 
-    def test_a_quorum_is_not_standing_without_a_standing_lease(self) -> None:
+    def test_a_quorum_is_not_standing_if_the_lighthouse_has_no_lease_configured(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         request_quorum(scenario, "a")
@@ -123,18 +121,18 @@ class TestMemberRequests:
         again = scenario.expect_quorum("a", "b", "c")
         assert (again.quorum_id, again.formation) == (quorum.quorum_id, 2)
 
-    def test_no_regroup_is_published_if_all_members_request_together(self) -> None:
+    def test_no_regroup_is_published_if_all_members_request_a_new_quorum_simultaneously(self) -> None:
         scenario = trained("a", "b")
         request_quorum(scenario, "a", "b", step=7)
         assert regroups(scenario) == []
 
-    def test_a_repeated_request_does_not_invalidate_the_standing_quorum(self) -> None:
+    def test_resending_an_answered_quorum_request_does_not_invalidate_the_standing_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.repeat_request("a")
         assert scenario.expect("a", QuorumFormed).quorum.formation == 1
         assert regroups(scenario) == []
 
-    def test_a_resync_repeats_a_missed_regroup(self) -> None:
+    def test_a_member_that_requests_missed_notifications_also_receives_the_latest_regroup(self) -> None:
         scenario = trained("a", "b")
         request_quorum(scenario, "a", step=7)
         (received,) = renew_lease(scenario, "b")
@@ -158,7 +156,9 @@ class TestJoiningReplicaRequests:
         assert len(regroups(scenario)) == 1, "all members reached the step, so one regroup is enough"
 
     @pytest.mark.parametrize("step_s", [30.0, 5.0])
-    def test_the_regroup_is_at_the_next_step_if_steps_are_long(self, step_s: float) -> None:
+    def test_a_joining_replica_schedules_the_regroup_at_the_next_step_if_steps_are_long(
+        self, step_s: float
+    ) -> None:
         scenario = trained("a", "b")
         train(scenario, 5 * step_s, step_s=step_s)
         scenario.trainer("a").step += 1
@@ -167,7 +167,7 @@ class TestJoiningReplicaRequests:
         request_quorum(scenario, "c", step=0)
         assert regroups(scenario)[0].at_step == scenario.trainer("a").step + 1
 
-    def test_a_pause_does_not_delay_the_regroup(self) -> None:
+    def test_a_long_pause_in_training_does_not_move_the_regroup_far_into_the_future(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.advance(600.0)
@@ -175,17 +175,18 @@ class TestJoiningReplicaRequests:
         request_quorum(scenario, "c", step=0)
         assert regroups(scenario)[0].at_step <= scenario.trainer("a").step + 1 + 2 / STEP_S
 
-    def test_several_steps_in_one_heartbeat_do_not_inflate_the_step_rate(self) -> None:
+    def test_a_heartbeat_that_reports_many_steps_does_not_inflate_the_estimated_step_rate(self) -> None:
+        """An inflated steps-per-second estimate would schedule the regroup too many steps ahead."""
         scenario = trained("a", "b")
         scenario.join("c")
         request_quorum(scenario, "c", step=0)
         scenario.trainer("a").step += 10
         scenario.send_heartbeat("a")
         scenario.repeat_request("c")
-        scenario.advance(1.0)  # A pause, which adds no samples of the step rate.
+        scenario.advance(1.0)  # No steps run during this second, so the estimate gets no further samples.
         assert regroups(scenario)[0].at_step <= scenario.trainer("a").step + 100
 
-    def test_a_regroup_is_delayed_until_the_step_rate_is_known(self) -> None:
+    def test_a_regroup_for_a_joining_replica_is_published_only_once_the_step_rate_is_known(self) -> None:
         scenario = trained("a", "b")
         scenario.join("c")
         request_quorum(scenario, "c", step=0)
@@ -202,7 +203,7 @@ class TestJoiningReplicaRequests:
             scenario.repeat_request("c")
         assert len(regroups(scenario)) == 1
 
-    def test_an_immediate_regroup_follows_if_no_member_reaches_the_scheduled_step(self) -> None:
+    def test_a_scheduled_regroup_becomes_immediate_if_no_member_reaches_its_step_in_time(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
@@ -221,10 +222,10 @@ class TestJoiningReplicaRequests:
         scenario.advance(1.0)
         assert regroups(scenario)[1:] == [named._replace(is_over=True)]
 
-    def test_the_wait_of_a_joining_replica_does_not_exclude_a_slightly_late_member(self) -> None:
-        """The joining replica has waited longer than the join timeout.
+    def test_the_join_timeout_for_members_does_not_start_when_a_joining_replica_starts_waiting(self) -> None:
+        """The joining replica has already waited for longer than the join timeout.
 
-        That wait must not count against a member whose request arrives just after the request of its peer.
+        The two members then request a quorum one after the other, and the quorum must include both.
         """
         scenario = trained("a", "b")
         train(scenario, 3.0)
@@ -238,7 +239,7 @@ class TestJoiningReplicaRequests:
         request_quorum(scenario, "b", step=scenario.trainer("a").step)
         scenario.expect_quorum("a", "b", "c")
 
-    def test_a_joining_replica_does_not_interrupt_a_shrink_only_quorum(self) -> None:
+    def test_a_joining_replica_triggers_no_regroup_if_the_members_requested_shrink_only(self) -> None:
         scenario = trained("a", "b", shrink_only=True)
         train(scenario, 3.0)
         scenario.join("c")
@@ -246,7 +247,7 @@ class TestJoiningReplicaRequests:
         train(scenario, 3.0)
         assert regroups(scenario) == []
 
-    def test_no_second_quorum_forms_alongside_a_standing_quorum(self) -> None:
+    def test_joining_replicas_form_no_second_quorum_while_a_standing_quorum_is_in_use(self) -> None:
         scenario = trained("a")
         scenario.join("b", "c", "d")
         request_quorum(scenario, "b", "c", "d", step=0)
@@ -258,7 +259,7 @@ class TestJoiningReplicaRequests:
 
 
 class TestUnreachableMembers:
-    def test_members_that_fall_silent_together_have_not_failed(self) -> None:
+    def test_members_that_all_go_silent_together_are_not_marked_as_failed_during_the_lease(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(LEASE_S - 1.0)
@@ -280,7 +281,7 @@ class TestUnreachableMembers:
         scenario.advance(1.0)
         scenario.expect_no_notice()
 
-    def test_a_member_fails_if_it_alone_is_silent(self) -> None:
+    def test_a_silent_member_fails_after_the_heartbeat_timeout_if_its_peer_is_reachable(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a")
         scenario.advance(1.5)
@@ -297,7 +298,7 @@ class TestUnreachableMembers:
         scenario.expect_notice("b", CauseKind.HEARTBEAT_TIMEOUT)
         scenario.expect_no_notice()
 
-    def test_a_reconnected_member_has_the_normal_heartbeat_timeout(self) -> None:
+    def test_the_normal_heartbeat_timeout_applies_again_after_all_silent_members_reconnect(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(10.0)
@@ -318,32 +319,35 @@ class TestUnreachableMembers:
         scenario.expect_nothing("c", QuorumFormed)
         scenario.advance(3.0)
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
-        scenario.expect_nothing("c", QuorumFormed)  # a and b may still return with newer state
+        # Replica c still waits for the join timeout, because the silent members may return with newer state.
+        scenario.expect_nothing("c", QuorumFormed)
         scenario.advance(scenario.settings.join_timeout_s)
         scenario.expect_quorum("c")
 
-    def test_a_joining_replica_does_not_renew_the_standing_lease(self) -> None:
+    def test_lease_renewals_from_a_joining_replica_do_not_extend_a_silent_members_lease(self) -> None:
         scenario = trained("a")
         scenario.silence("a")
         scenario.join("b")
         request_quorum(scenario, "b", step=0)
-        # Wait for a's lease to expire, and then for the period in which a may return with newer state.
+        # Wait until the lease expires, and then for as long as the silent member may return with newer state.
         for _ in range(7 + 8):
             scenario.advance(LEASE_S / 6)
             renew_lease(scenario, "b")
         scenario.expect_quorum("b")
 
-    def test_an_exit_report_ends_the_wait_for_the_standing_lease(self) -> None:
+    def test_a_joining_replica_does_not_wait_for_the_lease_once_a_silent_member_has_exited(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(5.0)
         scenario.kill("b", cause=EXITED)
         scenario.join("c")
-        request_quorum(scenario, "c", step=scenario.trainer("a").step)  # from a checkpoint
+        # Replica c has resumed from a checkpoint at the members' step.
+        request_quorum(scenario, "c", step=scenario.trainer("a").step)
         scenario.advance(3.0)
         scenario.expect_quorum("c")
 
-    def test_an_exit_report_for_a_failed_member_ends_the_wait_for_the_standing_lease(self) -> None:
+    def test_a_joining_replica_waits_for_a_suspended_members_lease_only_until_its_exit(self) -> None:
+        """The suspended member is marked as failed, but could resume until its exit is reported."""
         scenario = trained("a")
         scenario.trainer("a").stopped = True
         scenario.advance(2.0)
@@ -378,7 +382,7 @@ class TestAfterARestart:
         request_quorum(scenario, "a", "b", step=regroup.at_step)
         scenario.expect_quorum("a", "b", "c")
 
-    def test_a_claim_of_an_outdated_standing_quorum_is_invalidated(self) -> None:
+    def test_an_outdated_standing_quorum_reported_after_a_lighthouse_restart_is_invalidated(self) -> None:
         scenario = trained("a", "b")
         early = claimed(scenario)
         request_quorum(scenario, "a", "b", step=8)
@@ -404,8 +408,8 @@ class TestAfterARestart:
         assert (regroup.quorum_id.epoch, regroup.at_step, regroup.is_over) == (EPOCH, 0, True)
 
 
-def test_a_lease_is_renewed_only_by_a_response_that_includes_all_notices() -> None:
-    """A response sent during a batch lacks the notices that are published at the end of that batch."""
+def test_a_lease_renewal_is_withheld_while_a_failure_notification_is_unpublished() -> None:
+    """The response would lack that notification. The next response includes it and renews the lease."""
     scenario = trained("a", "b")
     a = scenario.trainer("a")
     with scenario.one_batch():
@@ -417,7 +421,7 @@ def test_a_lease_is_renewed_only_by_a_response_that_includes_all_notices() -> No
     assert [notice.incarnation for notice in received.notices] == [Incarnation(EPOCH, 2)]
 
 
-def test_a_standing_quorum_keeps_the_lease_that_it_was_formed_with() -> None:
+def test_a_standing_quorum_keeps_its_lease_if_a_restarted_lighthouse_configures_a_shorter_one() -> None:
     claimed = QuorumClaim(QuorumId(EPOCH - 1, 1), (("a", Incarnation(EPOCH - 1, 1)),), 1, lease_s=60.0)
     standing = StandingQuorum(claimed, SETTINGS._replace(standing_lease_s=1.0), now=0.0)
     assert standing.may_be_training(59.0)

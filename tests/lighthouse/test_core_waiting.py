@@ -1,9 +1,7 @@
-"""Waiting for a quorum: timeouts, which members are awaited, and what waiting members receive.
+"""How long the lighthouse waits for members before it forms a quorum, tested in virtual time.
 
 The join timeout limits how long a majority waits for the remaining members (stragglers) to request a quorum.
-A member is overdue if it has sent no request for so long that it no longer counts toward the size of a
-majority. A beacon is a periodic message from the lighthouse, and a turn is one iteration of its event loop.
-The listener is a trainer's monitor process.
+A member is overdue if it has sent no request for so long that the majority is computed without it.
 """
 
 from __future__ import annotations
@@ -53,7 +51,7 @@ class TestJoinTimeout:
         scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b", "c")
 
-    def test_excluding_a_member_without_a_listener_does_not_affect_the_quorum(self) -> None:
+    def test_a_quorum_forms_even_if_the_excluded_straggler_has_no_connection_for_notifications(self) -> None:
         scenario = Scenario(settings=SETTINGS._replace(join_timeout_s=2.0))
         mute = scenario.new_trainer("mute")
         scenario.join("a", "b")
@@ -65,7 +63,7 @@ class TestJoinTimeout:
         scenario.advance(2.1)
         scenario.expect_quorum("a", "b")
 
-    def test_a_member_without_a_request_delays_the_first_quorum_by_the_join_timeout(self) -> None:
+    def test_a_member_that_sends_no_request_delays_the_first_quorum_by_the_join_timeout(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         scenario.request_quorum("a")
@@ -74,7 +72,7 @@ class TestJoinTimeout:
         scenario.expect_quorum("a")
         scenario.expect_nothing("b", Excluded)
 
-    def test_each_wait_has_its_own_join_timeout(self) -> None:
+    def test_the_join_timeout_starts_from_zero_for_each_quorum(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         scenario.advance(30.0)
@@ -99,7 +97,7 @@ class TestJoinTimeout:
         ]
         assert received.peers == (b"new connection",)
 
-    def test_the_join_timeout_runs_only_while_a_majority_has_requested_a_quorum(self) -> None:
+    def test_the_join_timeout_restarts_if_the_majority_is_lost_and_then_regained(self) -> None:
         scenario = scenario_of("a", "b", "c", "d", "e")
         scenario.request_quorum("a", "b", "c")
         scenario.advance(40.0)
@@ -111,7 +109,7 @@ class TestJoinTimeout:
         scenario.advance(0.2)
         scenario.expect_quorum("a", "b", "c")
 
-    def test_a_stall_of_the_loop_restarts_the_join_timeout(self) -> None:
+    def test_a_long_stall_of_the_lighthouses_event_loop_does_not_exclude_a_straggler(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         scenario.stall(100.0)
@@ -129,7 +127,8 @@ class TestJoinTimeout:
         scenario.end_turn()
         scenario.expect_quorum("a", "b")
 
-    def test_a_straggler_that_fails_as_the_join_timeout_expires_is_failed_and_not_excluded(self) -> None:
+    def test_a_straggler_that_misses_both_timeouts_is_reported_as_failed_not_as_excluded(self) -> None:
+        """Its heartbeat timeout and the join timeout expire in the same event loop iteration."""
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         for now, names in ((59.5, "abc"), (60.6, "ab")):
@@ -148,7 +147,7 @@ class TestJoinTimeout:
 
 
 class TestProgressBound:
-    def test_half_of_the_members_are_not_a_majority_until_the_others_are_overdue(self) -> None:
+    def test_one_of_two_members_forms_a_quorum_alone_only_after_the_other_is_overdue(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=1, need=2)
@@ -195,7 +194,7 @@ class TestProgressBound:
         scenario.advance(60.0)
         scenario.expect_quorum("a")
 
-    def test_a_hung_trainer_does_not_block_the_others_indefinitely(self) -> None:
+    def test_two_of_four_members_eventually_form_a_quorum_if_the_other_two_hang(self) -> None:
         scenario = scenario_of("a", "b", "c", "d")
         scenario.request_quorum("a", "b")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=2, need=3)
@@ -218,7 +217,7 @@ class TestShrinkOnly:
 
 
 class TestWaiters:
-    def test_waiting_members_receive_the_reason_for_the_wait_with_each_beacon(self) -> None:
+    def test_only_waiting_members_periodically_receive_the_reason_why_no_quorum_has_formed(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a")
         scenario.expect_nothing("a", QuorumWaiting)
@@ -249,7 +248,9 @@ class TestWaiters:
 
 
 @pytest.mark.parametrize("join_timeout_s", [2.2, 60.0])
-def test_the_join_timeout_follows_the_settings(join_timeout_s: float) -> None:
+def test_a_quorum_forms_without_the_straggler_after_the_configured_join_timeout(
+    join_timeout_s: float,
+) -> None:
     scenario = scenario_of("a", "b", "c", settings=SETTINGS._replace(join_timeout_s=join_timeout_s))
     scenario.request_quorum("a", "b")
     scenario.advance(join_timeout_s - 0.1)

@@ -1,7 +1,7 @@
-"""The lighthouse's state directory: storing the epoch, and handling a directory that is unusable.
+"""How the lighthouse stores its epoch in its state directory, and how it handles storage errors.
 
 The epoch is a number that increases at every lighthouse start. The tests may run as root, which ignores
-permissions, so they use paths that are read-only or full for every user.
+permissions, so they provoke errors with paths that are read-only or full for every user.
 """
 
 from __future__ import annotations
@@ -47,20 +47,20 @@ def stored(epoch_file: EpochFile) -> object:
 # --- the epoch
 
 
-def test_the_first_epoch_is_the_wall_clock(start: Start) -> None:
+def test_the_first_epoch_is_the_wall_clock_time_in_milliseconds(start: Start) -> None:
     epoch_file = start()
     assert (epoch_file.epoch, epoch_file.restarted, epoch_file.corrupt_file_path) == (CLOCK_MS, False, None)
     assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
-def test_each_start_has_a_greater_epoch(start: Start) -> None:
+def test_the_epoch_increases_at_each_start_even_if_the_clock_goes_backward(start: Start) -> None:
     assert [start().epoch for _ in range(3)] == [CLOCK_MS, CLOCK_MS + 1, CLOCK_MS + 2]
     assert start(CLOCK_MS - 86_400_000).epoch == CLOCK_MS + 3
     epoch_file = start(CLOCK_MS + 50)
     assert (epoch_file.epoch, epoch_file.restarted) == (CLOCK_MS + 50, True)
 
 
-def test_a_raised_epoch_is_remembered(start: Start) -> None:
+def test_an_epoch_saved_while_running_is_incremented_at_the_next_start(start: Start) -> None:
     start().persist(CLOCK_MS + 1_000)
     assert start().epoch == CLOCK_MS + 1_001
 
@@ -102,7 +102,7 @@ def test_a_corrupt_epoch_file_is_renamed_and_not_overwritten(start: Start, conte
     assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
-def test_two_broken_files_are_both_kept(start: Start) -> None:
+def test_a_second_corrupt_epoch_file_does_not_overwrite_the_backup_of_the_first(start: Start) -> None:
     kept = []
     for content in ("first", "second"):
         start().path.write_text(content, encoding="utf-8")
@@ -110,7 +110,7 @@ def test_two_broken_files_are_both_kept(start: Start) -> None:
     assert [path and path.read_text(encoding="utf-8") for path in kept] == ["first", "second"]
 
 
-def test_a_file_from_a_newer_version_is_rejected_and_not_modified(start: Start) -> None:
+def test_an_epoch_file_from_a_newer_version_is_rejected_and_not_modified(start: Start) -> None:
     path = start().path
     content = '{"version": 2, "epoch": 5, "more": 1}'
     path.write_text(content, encoding="utf-8")
@@ -123,7 +123,7 @@ def test_a_file_from_a_newer_version_is_rejected_and_not_modified(start: Start) 
     assert start().epoch == CLOCK_MS  # The failed start did not leave a lock behind.
 
 
-def test_a_fifo_does_not_block_the_start(start: Start) -> None:
+def test_a_fifo_in_place_of_the_epoch_file_is_treated_as_corrupt_and_does_not_block(start: Start) -> None:
     path = start().path
     path.unlink()
     os.mkfifo(path)
@@ -141,14 +141,14 @@ def startup_error(directory: Path) -> str:
     return str(caught.value)
 
 
-def test_a_file_in_place_of_the_directory_is_an_error(tmp_path: Path) -> None:
+def test_startup_fails_if_the_state_directory_or_its_parent_is_a_regular_file(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert "File exists" in startup_error(tmp_path / "file")
     assert "Not a directory" in startup_error(tmp_path / "file" / "under")
 
 
-def test_a_read_only_directory_is_an_error() -> None:
-    startup_error(Path("/proc/1/procguard"))  # not even root makes a directory in /proc
+def test_startup_fails_if_the_state_directory_cannot_be_created() -> None:
+    startup_error(Path("/proc/1/procguard"))  # Even root cannot create a directory in /proc.
 
 
 def test_saving_the_epoch_on_a_full_disk_raises_an_error_that_names_the_cause(start: Start) -> None:
@@ -172,13 +172,13 @@ def test_a_first_start_on_a_full_disk_is_an_error(tmp_path: Path) -> None:
     assert "No space left on device" in startup_error(tmp_path)
 
 
-def test_two_lighthouses_do_not_share_a_directory(start: Start) -> None:
+def test_a_second_lighthouse_fails_to_start_if_the_state_directory_is_in_use(start: Start) -> None:
     epoch_file = start()
     assert f"in use by another lighthouse (pid {os.getpid()})" in startup_error(epoch_file.path.parent)
     assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
-def test_the_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None:
+def test_the_state_directory_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None:
     program = (
         "import os, sys; from pathlib import Path; from procguard.lighthouse.epoch_file import EpochFile;"
         f"EpochFile(Path(sys.argv[1]), {CLOCK_MS}); os.kill(os.getpid(), 9)"
@@ -203,7 +203,7 @@ def test_the_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None
         ({}, "no-home", None),
     ],
 )
-def test_the_default_directory_follows_xdg_state_home_and_home(
+def test_the_default_state_directory_is_under_xdg_state_home_or_else_under_home(
     environ: dict[str, str], home: str, directory: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", home)

@@ -1,7 +1,7 @@
-"""The member state machine allows exactly the transitions in its table.
+"""Unit tests of the lighthouse's records of jobs and members, including the member state machine.
 
-A member is a replica that has joined the lighthouse. It is overdue if it has requested no quorum for so long
-that it no longer counts toward the size of a majority. The listener is a trainer's monitor process.
+A member is a replica that has joined the lighthouse. Its state is alive, suspect (possibly failed), failed or
+left. It is overdue if it has requested no quorum for so long that the majority is computed without it.
 """
 
 from __future__ import annotations
@@ -86,16 +86,18 @@ def test_each_allowed_transition_sets_the_state_and_its_timestamp(
 
 
 @pytest.mark.parametrize(("state", "trigger"), IMPOSSIBLE)
-def test_any_other_transition_fails_an_assertion(state: MemberState, trigger: Trigger) -> None:
+def test_a_transition_that_is_not_allowed_raises_an_assertion_error(
+    state: MemberState, trigger: Trigger
+) -> None:
     with pytest.raises(AssertionError, match=f"a: no transition from {state.name} on {trigger.name}"):
         member(state).transition(trigger, now=12.0)
 
 
-def test_the_table_has_no_other_rows() -> None:
+def test_the_transition_table_contains_exactly_the_expected_state_and_trigger_pairs() -> None:
     assert set(TRANSITIONS) == IN_TABLE
 
 
-def test_failed_and_left_are_final() -> None:
+def test_no_transition_leads_out_of_the_failed_or_left_state() -> None:
     assert not [state for state, _ in TRANSITIONS if state in (FAILED, LEFT)]
 
 
@@ -104,7 +106,8 @@ def test_alive_and_suspect_members_count_as_live(state: MemberState, live: bool)
     assert member(state).live is live
 
 
-def test_only_a_hello_from_the_listener_updates_the_listener_address() -> None:
+def test_a_hello_from_the_trainer_does_not_overwrite_the_address_of_its_monitor_process() -> None:
+    """Both the trainer and its monitor process send a Hello message to join the lighthouse."""
     one = Slot(member(), HELLO, now=10.0)
     one.update(HELLO._replace(topic=b"\0nonce"), b"listener")
     assert (one.listener_peer, one.topic) == (b"listener", b"\0nonce")
@@ -138,6 +141,7 @@ def test_a_member_with_a_pending_request_is_never_overdue() -> None:
 
 
 def test_a_job_remembers_how_the_last_incarnation_of_a_replica_ended() -> None:
+    """An incarnation is one membership of a replica. All earlier ones count as superseded."""
     job = Job("train", 1)
     first, second, third = (Incarnation(1, number) for number in (1, 2, 3))
     stopped, superseded = Cause(CauseKind.STOPPED), Cause(CauseKind.SUPERSEDED)

@@ -1,8 +1,7 @@
-"""The bounded log of failure notifications, which numbers batches and replays them on request.
+"""``NoticeLog``, the lighthouse's bounded log of failure notifications (notices).
 
-A notice is one failure notification. A reader requests a replay with its epoch (which identifies a lighthouse
-start) and the number of the last batch that it received. The reader is behind the log if the log has dropped
-batches that the reader missed. It is ahead of the log if its number is higher than any batch's.
+A flush publishes the new notices as one numbered batch. A reader passes the number of the last batch that it
+received, and the log replays the notices that the reader has missed.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ def log_of(*batches: tuple[Notice, ...]) -> NoticeLog:
     return log
 
 
-def test_without_new_notices_there_is_no_batch() -> None:
+def test_a_flush_without_new_notices_returns_no_batch() -> None:
     log = NoticeLog()
     assert log.flush(EPOCH, 1.0) is None
     assert log.seq == 0
 
 
-def test_notices_since_the_last_flush_are_one_numbered_batch() -> None:
+def test_a_flush_returns_all_new_notices_as_one_batch_with_the_next_number() -> None:
     log = NoticeLog()
     log.add(notice("a"))
     log.add(notice("b"))
@@ -59,23 +58,23 @@ def test_missed_notices_are_replayed_in_order() -> None:
     assert log.since(3, EPOCH, same_epoch=True)[:3] == (EPOCH, 3, ())
 
 
-def test_a_reader_from_another_epoch_gets_the_last_notice_of_each_replica() -> None:
+def test_a_reader_from_before_a_lighthouse_restart_gets_the_last_notice_of_each_replica() -> None:
     log = log_of((notice("a"), notice("b")), (notice("a", 2),))
     assert log.since(2, EPOCH, same_epoch=False)[:3] == (EPOCH, 2, (notice("b"), notice("a", 2)))
 
 
-def test_a_reader_ahead_of_the_log_gets_the_last_notice_of_each_replica() -> None:
+def test_a_reader_with_a_batch_number_that_is_too_high_gets_the_last_notice_of_each_replica() -> None:
     log = log_of((notice("a"),))
     assert log.since(99, EPOCH, same_epoch=True)[:3] == (EPOCH, 1, (notice("a"),))
 
 
-def test_unpublished_notices_are_not_replayed_before_their_batch_is_published() -> None:
+def test_a_notice_is_not_replayed_before_it_is_flushed() -> None:
     log = log_of((notice("a"),))
     log.add(notice("b"))
     assert log.since(0, EPOCH, same_epoch=True)[:3] == (EPOCH, 1, (notice("a"),))
 
 
-def test_a_reader_behind_the_log_gets_the_last_notice_of_each_replica() -> None:
+def test_a_reader_whose_missed_batches_were_dropped_gets_the_last_notice_of_each_replica() -> None:
     log = log_of(*[(notice(f"r{number % 50:02d}", number),) for number in range(BATCHES_MAX + 50)])
     assert len(log.since(50, EPOCH, same_epoch=True).notices) == BATCHES_MAX
     beyond = log.since(49, EPOCH, same_epoch=True)
@@ -84,7 +83,7 @@ def test_a_reader_behind_the_log_gets_the_last_notice_of_each_replica() -> None:
     assert min(n.incarnation.number for n in beyond.notices) == BATCHES_MAX
 
 
-def test_last_of_returns_the_latest_notice_of_a_replica() -> None:
+def test_latest_for_returns_the_latest_notice_of_a_replica_even_before_a_flush() -> None:
     log = log_of((notice("a"),), (notice("a", 5),))
     assert log.latest_for("a") == notice("a", 5)
     assert log.latest_for("b") is None
@@ -100,7 +99,7 @@ def test_the_last_notice_is_kept_for_a_limited_number_of_replicas(monkeypatch: p
     )
 
 
-def test_newest_returns_a_limited_number_of_notices_in_reverse_order() -> None:
+def test_newest_returns_the_requested_number_of_notices_starting_with_the_most_recent() -> None:
     log = log_of((notice("a"), notice("b")), (notice("c"), notice("d")), (notice("e"),))
     assert [n.replica_id for _, n in log.newest(4)] == ["e", "d", "c", "b"]
     assert [when for when, _ in log.newest(3)] == [3.0, 2.0, 2.0]

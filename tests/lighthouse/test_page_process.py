@@ -1,4 +1,4 @@
-"""The dashboard process of a real lighthouse."""
+"""The web dashboard, which the lighthouse runs as a child process, tested with real processes."""
 
 from __future__ import annotations
 
@@ -107,14 +107,17 @@ def test_the_dashboard_can_evict_a_replica_with_an_operator_key(tmp_path: Path) 
             assert job["members"][0]["state"] == "failed"
 
 
-def test_the_dashboard_requires_a_key_if_the_lighthouse_does(tmp_path: Path) -> None:
+def test_a_lighthouse_that_requires_keys_exits_with_an_error_if_its_dashboard_has_no_key(
+    tmp_path: Path,
+) -> None:
+    """The dashboard authenticates to the lighthouse with a key from ``PROCGUARD_KEYS``, which is unset."""
     keys = Keys(tmp_path / "keys")
     with Lighthouse("--port=0", f"--keys={keys.directory}", "--http-port=1") as lighthouse:
         assert "set PROCGUARD_KEYS" in lighthouse.rest_of_errors()
         assert lighthouse.exit_code() == 2
 
 
-def test_a_dashboard_port_in_use_is_reported() -> None:
+def test_the_lighthouse_exits_with_an_error_if_its_dashboard_port_is_in_use() -> None:
     port = free_ports()
     with Lighthouse("--port=0", f"--http-port={port}") as first:
         first.listening()
