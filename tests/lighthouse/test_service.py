@@ -1,11 +1,8 @@
-"""The lighthouse event loop: timeouts, the order of its actions, and robustness against bad peers.
+"""The lighthouse's event loop: timeouts, the order of its actions, and robustness against bad peers.
 
-Time is virtual: ``FakeTransport.wait`` advances the clock, and no test sleeps.
-
-A turn is one iteration of the loop, and a stall is a period in which the loop did not run. A flood is a
-continuous stream of incoming frames. The core is the state machine that the loop drives, and its effects are
-the actions that it requests. A notice is a failure notification, and a listener is a trainer's monitor
-process.
+The tests use a fake transport and a virtual clock. The loop reads raw messages (frames) from the transport's
+inbox and passes them to the core, which is the lighthouse's state machine. A notice announces to the peers
+that a member has failed or left. A stall is a period in which the loop did not run.
 """
 
 from __future__ import annotations
@@ -125,7 +122,7 @@ class FakeTransport:
 
 
 class Lighthouse:
-    """A service with its transport, clock and disk."""
+    """The lighthouse service with a fake transport, clock and disk."""
 
     def __init__(self, core: Core | None = None) -> None:
         self.clock = Clock()
@@ -206,7 +203,7 @@ def lighthouse() -> Lighthouse:
 # --- time
 
 
-def test_a_heartbeat_timeout_is_published(lighthouse: Lighthouse) -> None:
+def test_a_failure_notice_is_published_when_a_members_heartbeats_stop(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
     lighthouse.receives_heartbeat("a", a)
     lighthouse.until(lambda: bool(lighthouse.notices()), within_s=TIMEOUT_S + INTERVAL_S)
@@ -215,7 +212,7 @@ def test_a_heartbeat_timeout_is_published(lighthouse: Lighthouse) -> None:
     assert notice.cause.kind is CauseKind.HEARTBEAT_TIMEOUT
 
 
-def test_a_heartbeat_in_the_inbox_is_read_before_deadlines_are_checked(lighthouse: Lighthouse) -> None:
+def test_a_member_does_not_time_out_if_its_heartbeat_is_already_in_the_inbox(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
     lighthouse.receives_heartbeat("a", a)
     lighthouse.turn()
@@ -229,17 +226,17 @@ def test_a_heartbeat_in_the_inbox_is_read_before_deadlines_are_checked(lighthous
     assert lighthouse.state("a") is MemberState.ALIVE
 
 
-def test_the_loop_waits_until_the_next_deadline_but_at_most_half_a_heartbeat_interval(
+def test_an_idle_loop_waits_at_most_half_a_heartbeat_interval_per_iteration(
     lighthouse: Lighthouse,
 ) -> None:
     lighthouse.until(lambda: lighthouse.clock() > 53.0, within_s=4.0)
     assert max(lighthouse.wire.waits) == INTERVAL_S / 2
     assert min(lighthouse.wire.waits) >= 0.0
-    # The next beacon is due within its interval.
+    # The core's next deadline is a periodic broadcast, which is sent every 0.5 s.
     assert lighthouse.core.next_deadline() - lighthouse.clock() <= 0.5
 
 
-def test_an_event_loop_stall_fails_no_member(
+def test_a_stall_is_logged_and_resets_the_heartbeat_timeout_instead_of_failing_a_member(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     a = lighthouse.join("a")
@@ -255,7 +252,7 @@ def test_an_event_loop_stall_fails_no_member(
     assert "lighthouse stalled" in caplog.text
 
 
-def test_a_stall_within_a_turn_does_not_fail_a_member_with_a_queued_heartbeat(
+def test_a_stall_while_reading_the_inbox_does_not_fail_a_member_with_a_queued_heartbeat(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = lighthouse.join("a")
@@ -286,7 +283,9 @@ def test_a_pause_shorter_than_the_heartbeat_interval_is_not_a_stall(lighthouse: 
     assert lighthouse.counter("stalls of the lighthouse's own loop") == 0
 
 
-def test_during_a_flood_deadlines_are_checked_and_live_members_stay_alive(lighthouse: Lighthouse) -> None:
+def test_during_a_message_flood_a_dead_member_times_out_and_a_live_member_does_not(
+    lighthouse: Lighthouse,
+) -> None:
     alive, dead = lighthouse.join("alive"), lighthouse.join("dead")
     lighthouse.receives(heartbeat_of("alive", alive), heartbeat_of("dead", dead))
     lighthouse.turn()
@@ -303,7 +302,7 @@ def test_during_a_flood_deadlines_are_checked_and_live_members_stay_alive(lighth
     assert lighthouse.counter("stalls of the lighthouse's own loop") == 0
 
 
-def test_a_flood_does_not_delay_the_notice_that_a_member_left(
+def test_a_message_flood_does_not_delay_the_notice_that_a_member_left(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The notice is published right after the batch of frames that contains the Leave message."""
@@ -321,6 +320,7 @@ def test_a_flood_does_not_delay_the_notice_that_a_member_left(
 def test_frames_are_read_in_smaller_batches_while_invalid_frames_arrive(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Smaller batches limit how long invalid frames can delay the notice that a member has left."""
     inbox, unread = lighthouse.wire.inbox, []
     members = {name: lighthouse.join(name) for name in "abc"}
     monkeypatch.setattr(lighthouse.wire, "publish", lambda frame: unread.append(len(inbox)))
@@ -339,7 +339,9 @@ def test_frames_are_read_in_smaller_batches_while_invalid_frames_arrive(
     assert frames_read_before_the_notice("b", heartbeat) > NOISY_BATCH_COUNT_MAX
 
 
-def test_a_full_inbox_is_read_to_its_end_before_deadlines_are_checked(lighthouse: Lighthouse) -> None:
+def test_one_loop_iteration_drains_an_inbox_that_holds_several_batches_of_frames(
+    lighthouse: Lighthouse,
+) -> None:
     a = lighthouse.join("a")
     junk = [heartbeat_of("nobody", Incarnation(1, 1))] * (3 * BATCH_COUNT_MAX)
     lighthouse.receives(*junk, Leave(token("a"), a, 5))
@@ -348,14 +350,18 @@ def test_a_full_inbox_is_read_to_its_end_before_deadlines_are_checked(lighthouse
     assert [notice.step for batch in lighthouse.notices() for notice in batch.notices] == [5]
 
 
-def test_the_effects_of_the_first_frame_are_sent_before_the_next_is_read(lighthouse: Lighthouse) -> None:
+def test_the_notice_caused_by_the_first_frame_is_published_before_the_next_frame_is_handled(
+    lighthouse: Lighthouse,
+) -> None:
     a, b = lighthouse.join("a"), lighthouse.join("b")
     lighthouse.receives(Leave(token("a"), a, 5), Leave(token("b"), b, 5))
     lighthouse.turn()
     assert [len(batch.notices) for batch in lighthouse.notices()] == [1, 1]
 
 
-def test_a_dropped_first_frame_does_not_delay_the_next_frame(lighthouse: Lighthouse) -> None:
+def test_a_valid_frame_is_handled_in_the_same_iteration_if_the_transport_drops_the_one_before(
+    lighthouse: Lighthouse,
+) -> None:
     a = lighthouse.join("a")
     lighthouse.wire.dropped = 1
     lighthouse.receives(Leave(token("a"), a, 5))
@@ -363,7 +369,9 @@ def test_a_dropped_first_frame_does_not_delay_the_next_frame(lighthouse: Lightho
     assert len(lighthouse.notices()) == 1
 
 
-def test_heartbeats_are_batched_only_while_they_arrive_quickly(lighthouse: Lighthouse) -> None:
+def test_the_loop_sleeps_briefly_to_batch_heartbeats_only_while_they_arrive_at_a_high_rate(
+    lighthouse: Lighthouse,
+) -> None:
     a = lighthouse.join("a")
 
     def pauses(*frames: Message) -> list[float]:
@@ -372,7 +380,7 @@ def test_heartbeats_are_batched_only_while_they_arrive_quickly(lighthouse: Light
         lighthouse.receives(*frames)
         while lighthouse.wire.inbox:
             lighthouse.turn()
-        lighthouse.turn()  # The inbox is empty.
+        lighthouse.turn()  # Run one more iteration with an empty inbox.
         return lighthouse.pauses
 
     assert pauses(heartbeat_of("a", a)) == []
@@ -384,14 +392,15 @@ def test_heartbeats_are_batched_only_while_they_arrive_quickly(lighthouse: Light
 # --- incoming messages
 
 
-def test_a_heartbeat_on_the_notice_connection_renews_the_lease_and_is_not_answered(
+def test_a_heartbeat_on_the_one_way_notice_connection_keeps_a_member_alive_and_gets_no_reply(
     lighthouse: Lighthouse,
 ) -> None:
     incarnation = lighthouse.join("a")
     for _ in range(40):
         lighthouse.receives_one_way(heartbeat_of("a", incarnation))
         lighthouse.turn()
-        lighthouse.turn()  # The inbox is empty, so half an interval passes.
+        # With an empty inbox, this iteration advances the clock by half a heartbeat interval.
+        lighthouse.turn()
     assert lighthouse.state("a") is MemberState.ALIVE
     answers = len(lighthouse.wire.sent)
     lighthouse.receives_one_way(
@@ -401,7 +410,10 @@ def test_a_heartbeat_on_the_notice_connection_renews_the_lease_and_is_not_answer
     assert len(lighthouse.wire.sent) == answers, "one-way frames are never answered"
 
 
-def test_a_listener_gets_its_welcome_message_only_after_it_has_subscribed(lighthouse: Lighthouse) -> None:
+def test_a_monitor_process_gets_the_reply_to_its_join_request_only_after_it_subscribes(
+    lighthouse: Lighthouse,
+) -> None:
+    """A trainer's monitor process subscribes to notices. Unsubscribing counts as a lost connection."""
     topic = listener_topic(b"x" * 8)
     lighthouse.receives(hello("a", topic))
     lighthouse.turn()
@@ -460,7 +472,7 @@ def test_running_out_of_file_descriptors_logs_an_error_with_a_hint(
     assert "ulimit -Hn" in error
 
 
-def test_a_refused_key_is_logged_once_and_counted_each_time(
+def test_a_rejected_client_key_is_logged_once_but_every_rejection_is_counted(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     refused = KeyRefused("refused keys", "key 0123 was turned away")
@@ -472,7 +484,7 @@ def test_a_refused_key_is_logged_once_and_counted_each_time(
     assert lighthouse.counter("refused keys") == 150
 
 
-def test_many_refused_keys_are_logged_once_a_second_and_use_bounded_memory(
+def test_many_different_rejected_keys_are_logged_once_a_second_and_use_bounded_memory(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     count = 3 * REFUSALS_KEPT_MAX
@@ -483,7 +495,7 @@ def test_many_refused_keys_are_logged_once_a_second_and_use_bounded_memory(
     assert lighthouse.counter("refused keys") == count
 
 
-def test_a_changed_list_of_keys_is_logged_and_refused_keys_are_logged_again(
+def test_reloading_the_key_allow_list_is_logged_and_lets_a_rejected_key_be_logged_again(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     refused = KeyRefused("refused keys", "key 0123")
@@ -499,7 +511,9 @@ def test_a_changed_list_of_keys_is_logged_and_refused_keys_are_logged_again(
     assert caplog.text.count("Refused: key 0123") == 2
 
 
-def test_the_core_receives_the_name_of_the_operator_that_sent_a_message(lighthouse: Lighthouse) -> None:
+def test_a_kill_request_evicts_a_member_only_if_it_comes_from_an_authenticated_operator(
+    lighthouse: Lighthouse,
+) -> None:
     incarnation = lighthouse.join("a")
     kill = encode(Kill("train", "a", incarnation))
     lighthouse.wire.inbox.extend([Frame(b"peer", kill), OperatorFrame(b"op", kill, "ann")])
@@ -511,7 +525,7 @@ def test_the_core_receives_the_name_of_the_operator_that_sent_a_message(lighthou
     assert lighthouse.state("a") is MemberState.FAILED
 
 
-def test_an_answer_that_cannot_be_delivered_is_counted(lighthouse: Lighthouse) -> None:
+def test_a_response_to_a_disconnected_peer_is_counted_as_dropped(lighthouse: Lighthouse) -> None:
     lighthouse.wire.gone.add(b"peer")
     lighthouse.receives(hello("a"))
     lighthouse.turn()
@@ -522,7 +536,8 @@ def test_an_answer_that_cannot_be_delivered_is_counted(lighthouse: Lighthouse) -
 # --- effects
 
 
-def test_an_epoch_is_on_disk_before_it_is_sent() -> None:
+def test_a_new_epoch_is_saved_to_disk_before_it_is_sent_to_a_member() -> None:
+    """The epoch is the lighthouse's generation number, which it raises if a member reports a higher one."""
     lighthouse = Lighthouse()
     heard: list[list[Message]] = []
     lighthouse.service = Service(
@@ -539,7 +554,11 @@ def test_an_epoch_is_on_disk_before_it_is_sent() -> None:
     assert welcome.epoch == lighthouse.core.epoch > EPOCH + 5
 
 
-def test_a_full_disk_does_not_stop_training(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_member_can_join_even_if_a_full_disk_prevents_saving_the_new_epoch(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The epoch is the lighthouse's generation number. The failure to save it is logged."""
+
     class FullDisk(Lighthouse):
         def persist(self, epoch: int) -> None:
             raise StateError("/state: no space left")
@@ -561,7 +580,7 @@ def test_log_records_of_the_core_include_the_job_id_and_the_replica_id(
     assert record.fields == {"job_id": "train", "replica_id": "a"}
 
 
-def test_the_loop_yields_the_cpu_after_sending_and_before_logging(
+def test_the_loop_yields_the_cpu_after_sending_responses_and_before_writing_the_log(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -593,7 +612,7 @@ def test_deferred_log_lines_are_written_at_shutdown(
     assert "timed out" in caplog.text
 
 
-def test_an_exception_in_the_core_drops_one_event_and_is_logged_with_its_traceback(
+def test_an_exception_in_the_core_is_logged_with_its_traceback_and_does_not_stop_the_loop(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Faulty(Core):
@@ -613,12 +632,12 @@ def test_an_exception_in_the_core_drops_one_event_and_is_logged_with_its_traceba
     assert "Traceback" in caplog.text
 
 
-def test_the_service_runs_until_stop_returns_true(lighthouse: Lighthouse) -> None:
+def test_the_service_runs_until_its_stop_callback_returns_true(lighthouse: Lighthouse) -> None:
     lighthouse.service.run(stop=lambda: len(lighthouse.wire.waits) == 3)
     assert len(lighthouse.wire.waits) == 3
 
 
-def test_a_lost_connection_is_reported_to_the_other_member_over_an_in_memory_network() -> None:
+def test_a_member_receives_a_failure_notice_when_its_peer_loses_the_connection() -> None:
     lighthouse, network = Lighthouse(), MemoryNetwork()
     lighthouse.service = Service(
         lighthouse.core, network.lighthouse(), lighthouse.persist, lighthouse.clock, lighthouse.pause

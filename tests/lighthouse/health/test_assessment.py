@@ -15,7 +15,7 @@ from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 from tests.lighthouse.health.training_job import TrainingJob
 
 
-def test_a_job_starts_trains_and_finishes():
+def test_the_health_state_goes_from_starting_to_training_to_finished_with_full_goodput():
     job = TrainingJob()
     job.advance(30.0)
     assert (job.health.state, job.health.goodput) == (HealthState.STARTING, None)
@@ -101,7 +101,8 @@ def test_a_job_whose_replicas_have_all_failed_is_stalled_not_finished():
     assert job.health.state is HealthState.STALLED
 
 
-def test_a_restarted_lighthouse_does_not_count_old_steps_as_commits():
+def test_a_restarted_lighthouse_reports_a_stall_if_the_job_commits_no_new_step():
+    """The step number that reconnecting replicas report must not count as a new commit."""
     job = TrainingJob("ab", stall_timeout_s=5.0)
     job.commit(3)
     job.restart()
@@ -109,7 +110,8 @@ def test_a_restarted_lighthouse_does_not_count_old_steps_as_commits():
     assert (job.health.state, job.health.step, job.health.commit_age_s) == (HealthState.STALLED, 3, None)
 
 
-def test_slow_healing_is_neither_a_stall_nor_cut_off_by_the_join_timeout():
+def test_a_replica_that_loads_its_state_slowly_is_awaited_and_the_job_is_degraded_not_stalled():
+    """While the transfer makes progress, no quorum forms without the replica, even after the join timeout."""
     job = TrainingJob()
     job.commit(6)
     job.set_phase("d", Phase.HEAL)
@@ -120,7 +122,7 @@ def test_slow_healing_is_neither_a_stall_nor_cut_off_by_the_join_timeout():
     assert (job.health.state, job.answer("a")) == (HealthState.DEGRADED, None)
 
 
-def test_the_history_is_bounded_and_loses_no_steps():
+def test_the_throughput_history_has_a_bounded_size_and_preserves_the_step_rate():
     history = History()
     for second in range(5000):
         history.sample(3 * second, 4, 0.3, float(second))

@@ -21,11 +21,12 @@ WAITED = StepReport(failure=Failure.TIMEOUT, compute_s=1.0, timeout_s=60.0)
 
 
 def faults(links=(), up_to_date="abcd", others=PEER, **reports):
+    """Return the fault of each blamed replica, given the failed links and the replicas' step reports."""
     blamed = attribute({name: reports.get(name, others) for name in "abcd"}, "abcd", links, up_to_date)
     return {name: blame.fault for name, blame in blamed.items()}
 
 
-def test_a_replica_with_a_local_error_is_blamed_regardless_of_other_evidence():
+def test_a_replica_that_reports_its_own_error_is_blamed_despite_link_failures_and_timeouts():
     assert faults([("a", "c")], b=LOCAL, c=HEAL, d=WAITED) == {"b": Fault.ERROR}
 
 
@@ -42,7 +43,7 @@ def test_a_network_partition_is_blamed_on_the_isolated_replica(victim, direction
     assert faults(links) == {victim: Fault.UNREACHABLE}
 
 
-def test_one_bad_link_is_blamed_on_one_end_preferably_the_replica_that_is_not_up_to_date():
+def test_one_failed_link_is_blamed_on_one_of_its_two_replicas_preferably_one_with_stale_state():
     assert faults([("a", "c")]) == {"c": Fault.UNREACHABLE}
     assert faults([("a", "c")], up_to_date="c") == {"a": Fault.UNREACHABLE}
 
@@ -51,16 +52,16 @@ def test_an_outage_of_the_whole_network_is_blamed_on_no_replica():
     assert faults(list(combinations("abcd", 2))) == {}
 
 
-def test_a_replica_is_blamed_as_late_only_if_its_delay_is_most_of_the_timeout():
+def test_a_slow_replica_is_blamed_only_if_it_kept_its_peers_waiting_for_most_of_their_timeout():
     assert faults(others=WAITED, b=PEER._replace(compute_s=70.0)) == {"b": Fault.LATE}
     assert faults(others=WAITED, b=WAITED._replace(compute_s=20.0)) == {}
 
 
-def test_a_peer_that_does_not_respond_is_blamed_rather_than_the_reporter():
+def test_a_replica_reported_as_unresponsive_is_blamed_instead_of_the_replica_that_reported_it():
     assert faults(d=WAITED._replace(silent_peers=("a", "unknown"))) == {"a": Fault.UNREACHABLE}
 
 
-def test_a_replica_that_cannot_heal_is_blamed():
+def test_a_replica_that_fails_to_load_the_state_from_a_peer_is_blamed():
     assert faults(others=StepReport(), c=HEAL) == {"c": Fault.CANNOT_HEAL}
 
 
@@ -83,7 +84,7 @@ def test_in_a_large_job_the_isolated_replicas_are_blamed_for_the_failed_links():
     assert set(smallest_cover(links, names)) == {"r10", "r50"}
 
 
-def test_a_single_probe_failure_in_one_direction_counts_only_if_it_repeats():
+def test_a_link_that_fails_a_probe_in_one_direction_only_is_confirmed_only_if_it_fails_again():
     lone = frozenset({("a", "b")})
     assert confirmed_failures(lone, frozenset()) == frozenset()
     assert confirmed_failures(lone, lone) == lone
@@ -98,5 +99,7 @@ def test_a_straggler_is_reported_with_its_slowdown_and_the_fraction_of_step_time
     ("slow_s", "step_s", "evictable", "evicted"),
     [(10.0, 10.0, 2, ["d"]), (1.4, 1.4, 2, []), (3.0, 30.0, 2, []), (10.0, 10.0, 0, [])],
 )
-def test_a_straggler_is_only_worth_evicting_if_the_job_gets_faster(slow_s, step_s, evictable, evicted):
+def test_a_straggler_is_evicted_only_if_that_raises_throughput_and_evictions_are_allowed(
+    slow_s, step_s, evictable, evicted
+):
     assert worth_evicting({"a": 1.0, "b": 1.0, "c": 1.0, "d": slow_s}, "d", step_s, evictable) == evicted

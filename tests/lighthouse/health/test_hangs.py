@@ -1,7 +1,7 @@
-"""``progress_timeout="auto"``: when a job evicts a hung replica and continues without it.
+"""When the lighthouse evicts a hung replica under ``progress_timeout="auto"``, tested in virtual time.
 
 A replica is evicted when it has blocked its peers for longer than the hang threshold. The threshold adapts to
-the job's step time, and is higher during the first steps.
+the job's step time, and is higher during the first steps. To heal is to load the training state from a peer.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from tests.lighthouse.health.training_job import TrainingJob
 
 
 class AutoJob(TrainingJob):
+    """A job that uses ``progress_timeout="auto"`` and has committed ``steps`` steps."""
+
     def __init__(self, names="abc", min_replicas=1, steps=4, step_s=0.5):
         self.auto = {"has_auto_timeout": True, "progress_timeout_s": 600.0}
         super().__init__(names, min_replicas)
@@ -86,7 +88,7 @@ def test_a_replica_that_reports_a_pause_is_not_evicted():
     assert job.hang("b", 100) is None
 
 
-def test_a_delay_of_all_replicas_evicts_none_and_raises_the_hang_threshold():
+def test_a_step_that_is_slow_on_all_replicas_evicts_none_and_raises_the_hang_threshold():
     job = AutoJob()
     job.advance(100.0)
     job.expect_no_notice()
@@ -94,15 +96,16 @@ def test_a_delay_of_all_replicas_evicts_none_and_raises_the_hang_threshold():
 
 
 @pytest.mark.parametrize(("saved", "seconds"), [(None, None), (SavedState(1.0, None, None, False), 601)])
-def test_the_only_up_to_date_replica_is_evicted_only_if_it_has_saved_its_state(saved, seconds):
-    """Even then, the lighthouse waits for the full progress timeout instead of the hang threshold."""
+def test_a_hung_replica_with_the_only_up_to_date_state_is_evicted_only_if_it_has_a_checkpoint(saved, seconds):
+    """With a checkpoint, it is evicted after the full progress timeout instead of the hang threshold."""
     job = AutoJob("ab")
     job.trainer("a").step = 0
     job.send(job.trainer("b").listener_peer, Vitals(job.trainer("b").token, 0, 0, saved))
     assert job.hang("b") == seconds
 
 
-def test_a_hung_replica_needed_for_min_replicas_is_evicted_before_its_peers_time_out():
+def test_a_hung_replica_needed_for_min_replicas_is_evicted_after_half_the_progress_timeout():
+    """Its peers have not timed out by then."""
     assert AutoJob("ab", min_replicas=2).hang("b") == 301
 
 
@@ -130,7 +133,8 @@ def test_a_hung_replica_is_evicted_if_it_blocks_a_replica_that_waits_to_join(nam
     assert job.hang("b") == 60
 
 
-def test_a_drained_replica_stops_waiting_for_a_hung_peer_in_its_first_step():
+def test_a_replica_that_must_stop_is_sent_an_abort_if_a_hung_peer_blocks_its_first_step():
+    """The stop request (a drain) aborts the step within seconds, long before the hang threshold."""
     job = AutoJob("ab", steps=0)
     job.core.members.schedule_stop(job.core.members.jobs["train"].members["a"], StopScope.GROUP)
     job.hang("b", 5)
@@ -147,7 +151,7 @@ def test_a_lighthouse_restart_does_not_reapply_the_higher_threshold_for_the_firs
 
 
 @pytest.mark.parametrize("source_phase", [Phase.COLLECTIVE, Phase.HEAL])
-def test_a_replica_that_hangs_while_it_heals_is_evicted_but_a_slow_transfer_is_not(source_phase):
+def test_a_healing_replica_is_evicted_only_after_its_state_transfer_stops_making_progress(source_phase):
     job = AutoJob("a")
     joiner = job.join("b", phase=Phase.QUORUM)
     job.request("b")
@@ -163,7 +167,7 @@ def test_a_replica_that_hangs_while_it_heals_is_evicted_but_a_slow_transfer_is_n
     assert (job.state("a"), job.state("b")) == (MemberState.ALIVE, MemberState.FAILED)
 
 
-def test_a_replica_that_hangs_in_the_heal_phase_is_evicted_if_no_peer_is_loading_its_state():
+def test_a_hung_replica_in_the_heal_phase_gets_no_extra_time_if_no_transfer_is_in_progress():
     job = AutoJob()
     job.set_phase("b", Phase.HEAL)
     assert job.hang("b") == 16

@@ -1,8 +1,8 @@
-"""Which replicas are quarantined, when they are readmitted, and the limits of quarantine.
+"""When the lighthouse quarantines a faulty replica and when it readmits it, tested in virtual time.
 
-The lighthouse quarantines a replica that prevents commits by leaving it out of quorums. The replica then runs
-trial steps, alone and without committing them. It is readmitted after it passes a probe, which checks its
-trial steps and its network path. To heal is to load the training state from a peer.
+A quarantined replica is left out of quorums. It runs trial steps, alone and without committing them. It is
+readmitted after it passes a probe, which checks its trial steps and its network path. To heal is to load the
+training state from a peer.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ def test_a_replica_is_quarantined_after_three_failed_steps(job):
 
 
 @pytest.mark.parametrize("runs", [[1] * 20, [2] * 20, [1, 4, 1, 10, 2, 20]])
-def test_a_replica_that_skips_batches_is_only_quarantined_once_it_stops_committing(job, runs):
+def test_failed_steps_between_commits_cause_no_quarantine_but_a_much_longer_streak_does(job, runs):
+    """A script that skips bad batches fails some steps in a row and then commits again."""
     for skipped in runs:
         job.fail(skipped, b=ERROR)
         job.commit(seconds=0.1)
@@ -44,7 +45,10 @@ def test_a_replica_that_skips_batches_is_only_quarantined_once_it_stops_committi
 
 @pytest.mark.parametrize(("fails", "quarantined"), [([1, 1, 0] * 5, ""), ([1, 1, 1], "b")])
 def test_errors_after_the_collective_cause_a_quarantine_only_if_they_are_consecutive(job, fails, quarantined):
-    """The peers commit these steps. A step without an error resets the count, even without healing."""
+    """Only one replica reports these errors, and its peers commit the steps.
+
+    One step without an error resets the replica's error count, even if the replica has not healed.
+    """
     for has_failed in fails:
         job.advance(0.1)
         for name in "acd":
@@ -67,14 +71,14 @@ def readmit_after_one_clean_trial(job):
     assert job.members == "abcd"
 
 
-def test_a_replica_that_passes_some_trial_steps_is_never_told_to_exit(job):
+def test_a_repeatedly_quarantined_replica_need_not_exit_if_it_passes_a_trial_step_each_time(job):
     for _ in range(8):
         job.fail(3, b=ERROR)
         assert job.quarantined() == "b"
         readmit_after_one_clean_trial(job)
 
 
-def test_a_readmitted_replica_that_commits_is_allowed_more_failed_steps_than_at_first(job):
+def test_a_readmitted_replica_that_commits_is_quarantined_after_nine_failed_steps_not_three(job):
     job.fail(3, b=ERROR)
     readmit_after_one_clean_trial(job)
     job.commit(seconds=0.1)
@@ -120,7 +124,7 @@ def fail_trials_until_readmitted(job, **report):
     raise AssertionError("it was never allowed to heal")
 
 
-def test_a_replica_that_keeps_failing_after_it_has_healed_must_exit():
+def test_a_replica_is_instructed_to_exit_if_it_keeps_failing_after_readmission_and_healing():
     job = TrainingJob(quarantine_probes=2)
     job.commit()
     job.fail(3, b=ERROR)
@@ -131,14 +135,15 @@ def test_a_replica_that_keeps_failing_after_it_has_healed_must_exit():
     assert [job.trial("b", **ERROR).directive.must_exit for _ in range(10)][-1]
 
 
-def test_a_failing_replica_is_not_told_to_exit_while_its_peers_make_no_progress_either():
+def test_a_failing_replica_is_not_instructed_to_exit_while_its_peers_commit_no_steps_either():
     job = TrainingJob(quarantine_probes=2)
     job.commit()
     job.fail(3, b=ERROR)
     assert not any(job.trial("b", **ERROR).directive.must_exit for _ in range(10))
 
 
-def test_a_replica_with_corrupt_weights_heals_instead_of_failing_its_probe(job):
+def test_a_replica_with_nonfinite_gradients_in_trial_steps_is_readmitted_so_that_it_can_heal(job):
+    """Its weights may be corrupt, in which case healing fixes it."""
     job.vitals("b", nonfinite_steps=3)
     job.commit(2)
     assert job.quarantined() == "b"
@@ -148,8 +153,7 @@ def test_a_replica_with_corrupt_weights_heals_instead_of_failing_its_probe(job):
 
 
 @pytest.mark.parametrize("fault", ["errors", "nonfinite"])
-def test_a_replica_that_cannot_be_quarantined_heals_once_instead(fault):
-    """A quarantine would take the job below ``min_replicas``."""
+def test_a_faulty_replica_needed_for_min_replicas_is_forced_to_heal_once_and_not_quarantined(fault):
     job = TrainingJob("ab", min_replicas=2)
     job.commit(2)
     healed = []
@@ -163,7 +167,7 @@ def test_a_replica_that_cannot_be_quarantined_heals_once_instead(fault):
     assert (job.members, healed) == ("ab", ["b"])
 
 
-def test_a_forced_heal_is_repeated_until_the_state_is_loaded():
+def test_a_faulty_replica_is_instructed_to_heal_until_it_reports_that_it_has_healed():
     job = TrainingJob("ab", min_replicas=2)
     job.commit(2)
     job.fail(6, b=ERROR)
@@ -172,7 +176,8 @@ def test_a_forced_heal_is_repeated_until_the_state_is_loaded():
     assert [each.committed_in for each in job.quorum.participants] == [1, 1]
 
 
-def test_the_job_never_shrinks_below_min_replicas():
+def test_quarantine_never_shrinks_the_job_below_min_replicas():
+    """If a healthy replica then crashes, the quarantined replica is readmitted."""
     job = TrainingJob(min_replicas=3)
     job.fail(6, a=ERROR, b=ERROR)
     assert len(job.members) == 3
@@ -203,7 +208,7 @@ def test_the_only_up_to_date_replica_is_not_quarantined():
     assert job.members == "abc"
 
 
-def test_a_quarantined_replica_returns_if_the_others_lose_their_state():
+def test_a_quarantined_replica_is_readmitted_if_all_its_peers_restart_and_lose_their_state():
     job = TrainingJob("abc")
     job.commit(5)
     job.fail(3, c=ERROR)
@@ -216,7 +221,7 @@ def test_a_quarantined_replica_returns_if_the_others_lose_their_state():
     assert [participant.step for participant in job.quorum.participants] == [0, 0, 5]
 
 
-def test_if_all_replicas_fail_identically_none_is_evicted_and_the_job_backs_off(job):
+def test_if_all_replicas_report_the_same_error_none_is_quarantined_and_retries_are_delayed(job):
     job.fail(3, others=ERROR)
     began_at = job.now
     job.fail(8, others=ERROR)
@@ -225,8 +230,8 @@ def test_if_all_replicas_fail_identically_none_is_evicted_and_the_job_backs_off(
     assert "ECC" in job.health.reason
 
 
-def test_a_replica_of_an_earlier_release_is_never_quarantined(job):
-    """Earlier ProcGuard releases send no step reports."""
+def test_a_replica_that_sends_no_step_reports_is_never_quarantined(job):
+    """A step report describes why a step failed. Earlier ProcGuard releases do not send one."""
     for _ in range(5):
         job.request(*"abc", failed=True, **PEER)
         job.request_quorum("d", commit_failures=1)
@@ -248,8 +253,8 @@ def test_a_network_partition_aborts_the_blocked_step_and_quarantines_the_isolate
 
 
 @pytest.mark.parametrize("min_replicas", [1, 2])
-def test_a_replica_wrongly_blamed_for_a_bad_link_is_readmitted_when_its_peer_fails_again(min_replicas):
-    """Replica c is blamed for the bad link a-c. When the link a-b fails too, a is quarantined instead."""
+def test_a_second_failed_link_moves_the_quarantine_to_the_replica_that_both_links_share(min_replicas):
+    """Replica c is quarantined when its link to a fails, and readmitted when a's link to b fails too."""
     job = TrainingJob("abc", min_replicas)
     job.commit(2)
     for cut, quarantined in (("ac", "c"), ("ab", "a")):
@@ -265,11 +270,12 @@ def test_a_replica_wrongly_blamed_for_a_bad_link_is_readmitted_when_its_peer_fai
     assert job.members == "bc"
 
 
-def test_an_error_aborts_the_step_on_replicas_that_stay_blocked(job):
+def test_an_error_on_one_replica_aborts_the_step_on_peers_that_stay_blocked_in_a_collective(job):
     job.set_phase("acd", Phase.COLLECTIVE)
     job.request("b", failed=True, **ERROR)
     job.request("c", failed=True, **PEER)
-    job.expect_nothing("a", Abort)  # its collective may be about to complete
+    # The abort is not sent immediately, because the collective may be about to complete.
+    job.expect_nothing("a", Abort)
     job.advance(1.0)
     for name in "ad":
         aborts = [message for message in job.trainer(name).inbox if isinstance(message, Abort)]
@@ -277,7 +283,7 @@ def test_an_error_aborts_the_step_on_replicas_that_stay_blocked(job):
     job.expect_nothing("c", Abort)
 
 
-def test_a_probe_that_one_rank_does_not_answer_is_inconclusive(job):
+def test_a_network_probe_does_not_abort_the_step_if_one_replica_never_reports_its_result(job):
     job.set_phase("abcd", Phase.COLLECTIVE)
     for _ in range(10):
         job.advance(1.0)
@@ -310,7 +316,7 @@ def fail_on_batches(job, is_bad):
 
 
 @pytest.mark.parametrize("bad", [{1}, {0, 1}, {1, 2, 3}])
-def test_a_batch_that_fails_on_every_replica_is_reported_without_a_quarantine(job, bad):
+def test_a_batch_that_fails_on_each_replica_in_turn_is_reported_as_bad_without_a_quarantine(job, bad):
     for _ in range(8):
         fail_on_batches(job, lambda name, batch: batch in bad)
     assert job.members == "abcd"

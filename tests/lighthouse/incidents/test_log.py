@@ -1,7 +1,8 @@
-"""A job's incident log in virtual time: notified members, lost steps and time, and healing.
+"""How the lighthouse computes the cost of each incident, tested in virtual time.
 
-An incident is the failure or departure of a member. Its cost is the training steps and the time that the job
-loses. In a standing quorum, members take several steps without requesting a new quorum.
+An incident is the failure or departure of a replica. Its cost is the training steps and the time that the job
+loses. A replica has healed once it has rejoined and caught up with its peers. In a rollback, the job resumes
+from an earlier step.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def cost(scenario: Scenario) -> CostView:
     return found
 
 
-def test_a_job_without_incidents_has_lost_nothing() -> None:
+def test_a_job_without_incidents_reports_no_lost_steps_and_no_lost_time() -> None:
     scenario = Scenario()
     scenario.join("a", "b")
     assert cost(scenario) == CostView(0, 0, 0, 0.0, 0.0, None, 0.0)
@@ -49,7 +50,7 @@ def test_a_job_without_incidents_has_lost_nothing() -> None:
     assert cost(scenario) == CostView(0, 0, 0, 0.0, pytest.approx(2.0), 1.0, 0.0)
 
 
-def test_a_kill_in_the_middle_of_a_step_costs_that_step() -> None:
+def test_a_crash_in_the_middle_of_a_step_costs_that_step_and_the_time_until_the_next_quorum() -> None:
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("c")
@@ -75,17 +76,18 @@ def test_a_kill_in_the_middle_of_a_step_costs_that_step() -> None:
     assert seen.training_ratio == pytest.approx(1 - 0.3 / (3 * STEP_S + 0.3 + STEP_S))
 
 
-def test_the_settled_cost_never_decreases() -> None:
-    """The settled cost is the part of the lost time that later reports can no longer revise.
+def test_the_settled_lost_time_never_decreases_even_if_the_estimated_lost_time_does() -> None:
+    """The settled lost time is the part of the estimate that later reports can no longer revise.
 
-    The settled cost is exported as a Prometheus counter, and Prometheus treats a decrease as a reset.
+    It is exported as a Prometheus counter, and Prometheus treats a decrease as a reset.
     """
     scenario = training("a", "b", "c")
     seen = []
     scenario.advance(0.4)
     scenario.kill("c")
     seen.append(cost(scenario))
-    scenario.request_quorum("a", "b", step=4)  # They had already committed the step.
+    # Replicas a and b had committed the step before c crashed, so the estimate drops to zero.
+    scenario.request_quorum("a", "b", step=4)
     seen.append(cost(scenario))
     scenario.advance(0.2)
     scenario.kill("b")
@@ -111,11 +113,12 @@ def test_a_replica_counts_as_healed_once_it_commits_a_step_with_its_peers() -> N
     assert incident(scenario).healed_steps == 2
 
 
-def test_a_silent_replica_costs_the_time_in_which_it_was_waited_for() -> None:
+def test_a_heartbeat_timeout_costs_no_step_but_the_time_that_the_peer_waited_for_a_quorum() -> None:
     scenario = training("a", "b")
     scenario.silence("b")
     scenario.advance(STEP_S)
-    scenario.request_quorum("a", step=4)  # Committed together with b, which then stopped.
+    # Replica a committed this step together with b, before b's failure was detected.
+    scenario.request_quorum("a", step=4)
     scenario.advance(2.0)
     stopped = incident(scenario)
     assert stopped.cause.kind is CauseKind.HEARTBEAT_TIMEOUT
@@ -153,7 +156,7 @@ def test_a_step_lost_to_a_second_failure_counts_for_both_incidents_but_once_in_t
     assert cost(scenario).steps_lost == 2
 
 
-def test_a_quorum_that_broke_before_its_step_began_loses_no_step() -> None:
+def test_a_failure_that_invalidates_a_quorum_before_its_step_begins_costs_no_step() -> None:
     scenario = training("a", "b")
     scenario.kill("b")
     scenario.request_quorum("a", commit_failures=BROKEN_QUORUM)
@@ -179,7 +182,8 @@ def test_the_failure_of_a_member_outside_the_quorum_costs_nothing() -> None:
     scenario = training("a", "b")
     scenario.join("c")
     scenario.kill("c")
-    scenario.request_quorum("a", "b", commit_failures=1)  # The failure is unrelated to c.
+    # The peers also fail a commit, which must not be attributed to the failed member.
+    scenario.request_quorum("a", "b", commit_failures=1)
     assert incident(scenario).steps_lost == 0
     assert cost(scenario)[:4] == (1, 0, 0, 0.0)
 
@@ -201,7 +205,7 @@ def test_resuming_from_a_checkpoint_loses_the_steps_since_that_checkpoint() -> N
     assert [i.healed_s for i in scenario.job().incidents] == pytest.approx([30.0 + STEP_S] * 2)
 
 
-def test_a_job_may_roll_back_more_than_once() -> None:
+def test_the_lost_steps_and_time_of_two_rollbacks_add_up() -> None:
     scenario = training("a", steps=9)
     for step in (5, 6):
         scenario.kill("a")
@@ -215,18 +219,18 @@ def test_a_job_may_roll_back_more_than_once() -> None:
     assert cost(scenario).seconds_lost == pytest.approx(4 * STEP_S + 2.0)
 
 
-def test_a_step_that_one_replica_aborted_and_another_committed_loses_no_time() -> None:
+def test_a_step_that_one_replica_aborted_and_another_committed_costs_a_step_but_no_time() -> None:
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("c")
     scenario.request_quorum("b", commit_failures=1)
     scenario.trainers["a"].step = 4
-    scenario.advance(5.0)  # For example, while it saves a checkpoint.
+    scenario.advance(5.0)  # The replica that committed is busy for 5 s, for example with a checkpoint.
     scenario.request_quorum("a")
     assert (incident(scenario).steps_lost, incident(scenario).seconds_lost) == (1, 0.0)
 
 
-def test_only_aborts_by_up_to_date_members_of_the_last_quorum_count_as_lost_steps() -> None:
+def test_a_failed_commit_of_a_new_or_healing_replica_does_not_count_as_a_lost_step() -> None:
     scenario = training("a", "b", "c")
     scenario.join("healing")
     scenario.request_quorum("healing", step=0)
@@ -259,7 +263,7 @@ def test_a_rollback_does_not_count_previously_lost_steps_and_time_again() -> Non
     scenario = training("a", "b", steps=6)
     scenario.kill("b")
     scenario.advance(5.0)
-    scenario.request_quorum("a", commit_failures=1)  # 5 s and a step are lost
+    scenario.request_quorum("a", commit_failures=1)  # The first failure costs one step and 5 s.
     scenario.advance(STEP_S)
     scenario.request_quorum("a", step=7)
     scenario.kill("a")
@@ -269,7 +273,7 @@ def test_a_rollback_does_not_count_previously_lost_steps_and_time_again() -> Non
     assert cost(scenario).seconds_lost == pytest.approx(5.0 + 3 * STEP_S)
 
 
-def test_a_job_that_has_ended_loses_no_more_time() -> None:
+def test_the_time_after_all_replicas_have_left_does_not_count_as_lost_time() -> None:
     scenario = training("a", "b")
     scenario.leave("a", step=4)
     scenario.leave("b", step=4)
@@ -284,7 +288,7 @@ def test_a_job_that_has_ended_loses_no_more_time() -> None:
     assert cost(scenario).seconds_lost == 0.0
 
 
-def test_a_step_reported_only_in_a_leave_message_counts_as_the_first_step_after_an_incident() -> None:
+def test_a_step_reported_only_in_a_leave_message_is_recorded_as_the_first_commit_after_a_crash() -> None:
     scenario = training("a", "b", "c")
     scenario.kill("c")
     scenario.request_quorum("a", "b", commit_failures=1)
@@ -338,7 +342,7 @@ def test_the_cost_of_an_incident_is_computed_from_steps_reported_in_heartbeats()
     assert cost(scenario).observed_s == pytest.approx(scenario.now)
 
 
-def test_a_failure_between_two_steps_of_a_standing_quorum_loses_no_step() -> None:
+def test_a_failure_between_two_steps_costs_nothing_if_steps_are_reported_only_in_heartbeats() -> None:
     scenario = training("a", "b", "c")
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.kill("c")
@@ -346,7 +350,7 @@ def test_a_failure_between_two_steps_of_a_standing_quorum_loses_no_step() -> Non
     assert cost(scenario)[:4] == (1, 0, 0, pytest.approx(0.0, abs=INTERVAL_S))
 
 
-def test_a_step_that_one_replica_aborted_and_another_had_not_started_counts_as_lost_time() -> None:
+def test_a_step_that_one_replica_aborted_and_another_had_not_started_costs_a_step_and_time() -> None:
     scenario = training("a", "b", "c")
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
@@ -357,7 +361,7 @@ def test_a_step_that_one_replica_aborted_and_another_had_not_started_counts_as_l
     assert incident(scenario).seconds_lost == pytest.approx(0.3, abs=INTERVAL_S)
 
 
-def test_a_restarted_lighthouse_tracks_the_cost_of_a_quorum_that_it_did_not_form() -> None:
+def test_a_restarted_lighthouse_computes_the_cost_of_a_failure_in_a_quorum_that_it_did_not_form() -> None:
     scenario = training("a", "b", "c")
     scenario.restart()
     train_without_requests(scenario, "a", "b", "c", steps=20)

@@ -1,4 +1,4 @@
-"""The time at which a job reached each step: exact for short runs and approximate for long ones."""
+"""``StepTimes``, which records the time at which a job reached each training step."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_times_between_two_recorded_steps_are_interpolated() -> None:
     assert [times.seconds_at(step) for step in (0, 10, 11, 12, 13, 99)] == [1.0, 1.0, 3.0, 5.0, 6.0, 6.0]
 
 
-def test_the_time_is_zero_without_recorded_steps() -> None:
+def test_seconds_at_returns_zero_if_no_step_has_been_recorded() -> None:
     assert StepTimes().seconds_at(7) == 0.0
 
 

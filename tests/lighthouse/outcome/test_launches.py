@@ -1,7 +1,7 @@
-"""A job's outcome, replicas that return after the job has ended, and rollbacks.
+"""How the lighthouse determines a job's outcome and handles returning replicas, tested in virtual time.
 
-The outcome states whether the job is running, finished, stopped or failed. A launch is one start of the whole
-job, and restarted replicas keep their launch ID. In a rollback, the job continues from an earlier step.
+The outcome is running, finished, stopped or failed. A launch is one start of the whole job, and restarted
+replicas keep their launch ID. In a rollback, the job continues from an earlier step.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def test_the_outcome_depends_on_why_the_most_up_to_date_replica_left(reason, out
     assert job.outcome[:2] == (outcome, 100)
 
 
-def test_a_replica_that_leaves_early_does_not_finish_the_job():
+def test_the_job_fails_if_one_replica_finishes_early_and_the_other_crashes_at_a_later_step():
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=40)
@@ -65,7 +65,7 @@ def test_a_job_finishes_even_if_a_crashed_peer_had_committed_one_more_step():
     assert job.outcome[:2] == (JobOutcome.FINISHED, 40)
 
 
-def test_a_replica_may_repeat_the_last_step_after_its_peer_has_finished():
+def test_a_replica_one_step_behind_may_still_run_the_last_step_after_its_peer_has_finished():
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=99)
@@ -75,7 +75,8 @@ def test_a_replica_may_repeat_the_last_step_after_its_peer_has_finished():
     assert job.outcome[:3] == (JobOutcome.FINISHED, 100, True)
 
 
-def test_a_replica_that_was_evicted_while_saving_still_finishes_the_job():
+def test_the_job_is_finished_if_its_last_replica_misses_its_heartbeats_but_then_finishes():
+    """For example, the replica is evicted while it saves the final checkpoint."""
     job = job_without_b()
     job.silence("a")
     job.advance(2.0)
@@ -108,8 +109,10 @@ def test_an_evicted_replica_does_not_train_after_the_job_has_finished():
 
 
 @pytest.mark.parametrize(("exited_attempt", "is_late"), [("", True), ("#0", False)])
-def test_a_finished_replica_may_train_again_only_after_a_deliberate_error_exit(exited_attempt, is_late):
-    """The replica is restarted. It trains only if it reports that its previous attempt chose to exit."""
+def test_a_finished_replica_trains_again_after_a_restart_only_if_its_script_exited_on_its_own(
+    exited_attempt, is_late
+):
+    """``exited_attempt`` names the last attempt that exited deliberately, e.g. with ``sys.exit(1)``."""
     job = job_without_b()
     job.finish("a")
     job.start("a", attempt=1, exited_attempt=exited_attempt)
@@ -117,7 +120,7 @@ def test_a_finished_replica_may_train_again_only_after_a_deliberate_error_exit(e
 
 
 @pytest.mark.parametrize("first", ["a", "b"])
-def test_a_second_launch_trains_regardless_of_which_replica_starts_first(first):
+def test_a_new_launch_of_a_finished_job_trains_regardless_of_which_replica_starts_first(first):
     job = job_without_b()
     job.finish("a")
     job.start(first, launch="second")
@@ -126,7 +129,7 @@ def test_a_second_launch_trains_regardless_of_which_replica_starts_first(first):
 
 
 @pytest.mark.parametrize("launch", ["first", ""])
-def test_a_script_may_train_a_second_time(launch):
+def test_a_script_that_has_finished_training_may_start_a_second_run_without_being_restarted(launch):
     job = job_without_b(launch)
     job.finish("a")
     job.start("a", launch=launch)
@@ -136,7 +139,10 @@ def test_a_script_may_train_a_second_time(launch):
 
 @pytest.mark.parametrize("second_run", [True, False])
 def test_without_a_launch_id_a_replica_that_returns_after_the_job_has_finished_waits(second_run):
-    """The replica trains if a peer starts a second run within the join timeout. Otherwise, it is too late."""
+    """The replica trains if a peer starts a second training run within the join timeout.
+
+    Otherwise, the lighthouse informs the replica that the job has already ended.
+    """
     job = job_without_b(launch="")
     job.finish("a")
     job.start("b", launch="")
@@ -158,7 +164,7 @@ def test_a_rollback_reports_the_lost_steps_and_their_cause():
     assert job.outcome.lost_steps == 30
 
 
-def test_a_rollback_by_the_script_counts_as_lost_steps():
+def test_steps_count_as_lost_if_the_training_script_itself_returns_to_an_earlier_step():
     job = job_without_b()
     job.train("a", start=60, until=70)
     job.finish("a")
@@ -166,7 +172,7 @@ def test_a_rollback_by_the_script_counts_as_lost_steps():
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_the_job_waits_for_a_suspected_replica_before_it_rolls_back(returns):
+def test_a_rollback_waits_up_to_the_join_timeout_for_an_unresponsive_replica_with_newer_state(returns):
     job = job_without_b()
     job.silence("a")
     job.advance(2.0)
@@ -182,7 +188,7 @@ def test_the_job_waits_for_a_suspected_replica_before_it_rolls_back(returns):
     assert job.outcome.lost_steps == (0 if returns else 100)
 
 
-def test_the_wait_for_a_suspected_replica_ends_before_the_quorum_timeout():
+def test_a_rollback_stops_waiting_for_an_unresponsive_replica_before_the_quorum_request_expires():
     job = job_without_b()
     job.silence("a")
     job.advance(2.0)
@@ -196,6 +202,7 @@ GROUP = {"group_world_size": 2, "group_run": "run"}
 
 
 def evicted_group():
+    """Return a job with two groups of two ranks, in which group b was evicted after an OOM error."""
     job = LaunchScenario()
     job.join("a", "a/1", **GROUP)
     job.join("b", "b/1", **GROUP)
@@ -209,7 +216,7 @@ def evicted_group():
     return job
 
 
-def test_a_partly_rejoined_group_delays_no_quorum_and_joins_once_complete():
+def test_an_evicted_group_delays_no_quorum_and_joins_one_only_after_all_its_ranks_rejoin():
     job = evicted_group()
     job.rejoin("b/1")
     job.train("a", start=3, until=4)
@@ -217,7 +224,8 @@ def test_a_partly_rejoined_group_delays_no_quorum_and_joins_once_complete():
     assert len(job.request("a", "b", step=4).participants) == 2
 
 
-def test_a_restarted_rank_never_forms_a_group_with_a_rank_that_has_already_trained():
+def test_a_surviving_rank_is_rejected_once_another_rank_of_its_group_has_been_restarted():
+    """The restarted rank has lost its state, so the group forms again only from restarted ranks."""
     job = evicted_group()
     survivor = job.trainer("b/1")
     job.rejoin(survivor)
@@ -233,8 +241,8 @@ def test_a_restarted_rank_never_forms_a_group_with_a_rank_that_has_already_train
 
 
 @pytest.mark.parametrize("peer_leaves_first", [True, False])
-def test_a_replica_that_healed_into_a_second_run_does_not_start_a_third_when_restarted(peer_leaves_first):
-    """A run is one training of the model from start to finish. A script may perform several runs."""
+def test_a_replica_restarted_after_finishing_a_second_run_does_not_start_a_third(peer_leaves_first):
+    """The script trains twice in a row, and the replica joins the second run by loading a peer's state."""
     job = job_without_b()
     job.finish("a")
     job.start("a")
@@ -254,7 +262,7 @@ def test_a_replica_that_healed_into_a_second_run_does_not_start_a_third_when_res
 
 
 @pytest.mark.parametrize(("wait_s", "goes_back"), [(5.0, False), (15.0, True)])
-def test_a_rollback_waits_for_the_most_up_to_date_replica_to_reconnect(wait_s, goes_back):
+def test_a_rollback_waits_a_limited_time_for_the_most_up_to_date_replica_to_reconnect(wait_s, goes_back):
     job = job_without_b()
     job.cut("a")
     job.start("b", attempt=1)
@@ -265,7 +273,9 @@ def test_a_rollback_waits_for_the_most_up_to_date_replica_to_reconnect(wait_s, g
 
 
 @pytest.mark.parametrize("was_up_to_date", [True, False])
-def test_a_lagging_replica_may_repeat_the_last_steps_only_if_it_was_once_up_to_date(was_up_to_date):
+def test_after_its_peer_finishes_a_lagging_replica_may_continue_only_if_it_was_once_up_to_date(
+    was_up_to_date,
+):
     job = LaunchScenario()
     job.start("a", "b")
     behind = 5 * was_up_to_date
@@ -280,7 +290,7 @@ def test_a_lagging_replica_may_repeat_the_last_steps_only_if_it_was_once_up_to_d
     assert job.outcome[:4] == (JobOutcome.FINISHED, 8, True, 0)
 
 
-def test_a_job_is_finished_not_stopped_if_its_replica_exits_without_receiving_a_drain():
+def test_the_outcome_is_finished_not_stopped_if_the_replica_exits_before_a_stop_request_arrives():
     job = job_without_b()
     member = job.core.members.jobs[JOB].members["a"]
     job.core.members.schedule_stop(member, StopScope.GROUP, "requested by ann")
@@ -288,7 +298,8 @@ def test_a_job_is_finished_not_stopped_if_its_replica_exits_without_receiving_a_
     assert job.outcome.outcome is JobOutcome.FINISHED
 
 
-def test_a_peer_at_the_same_step_can_restore_a_replica_only_while_it_requests_a_quorum():
+def test_a_peers_current_step_counts_as_recoverable_only_while_the_peer_waits_for_a_quorum():
+    """A peer that is not waiting may be stuck in the same step as the replica that needs its state."""
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=10)
@@ -298,15 +309,15 @@ def test_a_peer_at_the_same_step_can_restore_a_replica_only_while_it_requests_a_
     assert member.launch.recoverable_step_bound(member) == 11
 
 
-def test_a_rollback_names_a_replica_that_left_after_an_error():
+def test_the_rollback_message_names_the_replica_that_left_after_an_error():
     job = job_without_b()
     job.finish("a", LeaveReason.FAILED)
     job.start("b", attempt=1)
     assert "replica a: left (after an error)" in job.request("b").directive.loss
 
 
-def test_a_replica_at_the_final_step_is_not_marked_obsolete_when_a_peer_finishes():
-    """The replica may still have to run the code after its training loop."""
+def test_when_a_replica_finishes_the_launcher_must_stop_only_peers_that_are_behind():
+    """A peer at the final step is not stopped, because it may still run code after its training loop."""
     scenario = LaunchScenario()
     scenario.start("a", "b", "c")
     scenario.trainer("a").step = scenario.trainer("b").step = 40
