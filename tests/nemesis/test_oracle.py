@@ -1,4 +1,8 @@
-"""The checker (oracle) of the ``nemesis`` fault injector accepts correct runs and reports each violation."""
+"""The checker that validates a training run after the ``nemesis`` tool has injected faults into it.
+
+Each test builds a synthetic history of a job, and checks which violations of ProcGuard's guarantees the
+checker reports. The weights in each committed step must equal those of a fault-free reference run.
+"""
 
 from __future__ import annotations
 
@@ -72,13 +76,13 @@ def test_a_crash_followed_by_recovery_is_not_a_violation(history):
 
 
 @pytest.mark.parametrize("weights", [[(0, [3.5, -1.75 + 1e-7])], [(0, [None, -1.75])], [(1, [3.5])], []])
-def test_one_wrong_weight_in_one_commit_is_a_violation(history, weights):
+def test_a_wrong_or_missing_weight_in_one_commit_is_a_violation(history, weights):
     next(event for event in history.journal if event.step == 7).weights = weights
     [violation] = history.violations()
     assert "step 7" in violation
 
 
-def test_shard_is_compared_with_the_matching_slice_of_the_reference_weights(history):
+def test_a_weight_shard_that_matches_its_slice_of_the_reference_weights_is_not_a_violation(history):
     history.journal[-1].weights = [(1, reference(20)[1:])]
     assert history.violations() == []
 
@@ -92,7 +96,7 @@ def test_a_rollback_is_a_violation_if_a_replica_with_the_state_survived(history,
     assert f"from step 20 to step {resumed}" in violation
 
 
-def test_step_that_only_one_member_committed_may_be_repeated(history):
+def test_repeating_a_step_that_only_the_killed_replica_had_committed_is_not_a_violation(history):
     history.log("commit", 1, step=21, began=history.tick(), members=2)
     history.fault(killed=[1])
     history.train(21, 25, [0])
@@ -129,7 +133,7 @@ def test_steps_lost_after_killing_all_replicas_must_be_reported_on_the_console(h
 
 
 @pytest.mark.parametrize(("resumed", "count"), [(10, 0), (0, 1)])
-def test_a_relaunched_job_must_resume_from_its_checkpoint(history, resumed, count):
+def test_it_is_a_violation_if_a_relaunched_job_does_not_resume_from_its_checkpoint(history, resumed, count):
     history.log("checkpoint", 0, step=10)
     history.fault(killed=[0, 1], relaunched=True)
     history.train(resumed + 1, 25)
@@ -137,14 +141,16 @@ def test_a_relaunched_job_must_resume_from_its_checkpoint(history, resumed, coun
 
 
 @pytest.mark.parametrize(("restarted", "count"), [([0], 0), ([0, 1], 1)])
-def test_restarting_all_surviving_replicas_is_a_violation_even_without_lost_steps(history, restarted, count):
+def test_restarting_every_healthy_replica_is_a_violation_but_restarting_one_is_not(history, restarted, count):
     history.fault(restarted=restarted)
     history.train(21, 25)
     assert len(history.violations()) == count
 
 
 @pytest.mark.parametrize(("excused_s", "count"), [(0, 1), (10, 1), (29, 0)])
-def test_time_without_commits_is_a_violation_only_while_the_faults_allow_commits(history, excused_s, count):
+def test_a_long_gap_between_commits_is_a_violation_unless_a_fault_made_commits_impossible(
+    history, excused_s, count
+):
     history.record.pauses.append((history.now, history.now + excused_s))
     history.now += 30
     history.train(21, 22)
@@ -163,7 +169,10 @@ def test_time_without_commits_is_a_violation_only_while_the_faults_allow_commits
         (False, "killed", -9, 0),
     ],
 )
-def test_exit_code_must_match_the_outcome(history, has_finished, cause, code, count):
+def test_a_node_must_exit_with_zero_if_and_only_if_the_job_has_finished(
+    history, has_finished, cause, code, count
+):
+    """Before the job has finished, a nonzero exit is allowed only if the node was stopped or killed."""
     if has_finished:
         history.finish()
     history.exit(1, code, cause)
@@ -178,21 +187,21 @@ def test_node_of_a_disabled_replica_may_fail_early_but_not_succeed(history, code
     assert len(history.violations()) == count
 
 
-def test_job_must_end_at_its_last_step(history):
+def test_it_is_a_violation_if_the_job_never_finishes_or_finishes_at_the_wrong_step(history):
     history.record.last_step = 25
     assert len(history.violations()) == 1
     history.finish(19)
     assert len(history.violations()) == 1
 
 
-def test_older_checkpoint_must_not_replace_the_final_one(history):
+def test_overwriting_the_final_checkpoint_with_an_older_one_is_a_violation(history):
     history.log("checkpoint", 0, step=20)
     history.log("checkpoint", 1, step=10)
     assert len(history.violations()) == 1
 
 
-def test_an_exit_is_premature_even_if_the_last_step_was_reached_before_a_rollback(history):
-    """The job reaches its last step, is rolled back, and a node then exits with 0 while steps remain."""
+def test_exiting_with_zero_after_a_rollback_is_a_violation_while_steps_remain(history):
+    """The job had passed its final step number before the rollback, which does not excuse the exit."""
     history.fault(killed=[0, 1])
     history.console += b"20 steps were lost\n"
     history.train(1, 3)

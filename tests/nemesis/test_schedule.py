@@ -1,6 +1,6 @@
-"""The ``nemesis`` fault injector turns each seed into a valid, repeatable plan of faults.
+"""How the ``nemesis`` fault injector generates a repeatable plan of faults from a random seed.
 
-Together, the plans cover every kind of fault and every layout of replicas on nodes.
+A layout specifies the number of replicas, their ranks, and their placement on nodes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ REGULAR_FAULTS = {name: each for name, each in FAULTS.items() if Feature.BUILT_I
 
 
 @pytest.mark.parametrize("first", [1, 21, 41])
-def test_twenty_seeds_cover_every_fault_and_layout(first):
+def test_twenty_consecutive_seeds_cover_every_regular_fault_and_layout(first):
+    """Regular faults are all faults except those that test checkpointing, which have their own plans."""
     plans = [make_plan(seed, Settings()) for seed in range(first, first + 20)]
     assert {name for plan in plans for name in plan.faults} == set(REGULAR_FAULTS)
     assert {(plan.layout.ranks, plan.layout.fsdp) for plan in plans} == {
@@ -50,7 +51,7 @@ def test_plans_for_a_fixed_layout_cover_every_fault_that_applies_to_it():
     }
 
 
-def test_a_plan_has_the_layout_and_features_that_its_requested_faults_need():
+def test_a_plan_gets_the_layout_and_training_script_features_that_the_requested_faults_need():
     plan = make_plan(1, Settings(), names=["lighthouse_cut", "preempt"])
     assert plan.layout.separate
     assert plan.features == {Feature.CHECKPOINTS, Feature.STOP_SIGNALS}
@@ -80,7 +81,7 @@ def test_the_printed_replay_command_reproduces_the_plan(seed, capsys):
         ("--jobs 0", "got 0"),
     ],
 )
-def test_invalid_options_are_rejected(arguments, named, capsys):
+def test_an_invalid_option_exits_with_code_2_and_an_error_that_names_the_value(arguments, named, capsys):
     with pytest.raises(SystemExit) as raised:
         main([*arguments.split(), "--dry-run"])
     assert raised.value.code == 2

@@ -1,7 +1,7 @@
-"""Adoption after a guard is killed with SIGKILL: no worker is duplicated, lost or leaked.
+"""What happens to running workers when their guard exits or is killed, tested with real processes.
 
-The guard is the process that supervises workers. A new guard adopts the running workers of the previous
-guard, which keeps a record file for each. The reaper is a helper process that kills workers when their guard
+The guard is the process that supervises workers, and it keeps a record file for each. A new guard adopts the
+running workers of the previous guard. The reaper is a helper process that kills workers when their guard
 dies.
 """
 
@@ -79,7 +79,8 @@ def test_running_workers_are_adopted_and_not_started_twice(
     assert manager.get_worker_status("w0").pid == pid
     os.kill(pid, signal.SIGKILL)
     exit_ = heard.end_of("w0")
-    assert exit_.kind in (ExitKind.SIGNAL, ExitKind.UNKNOWN)  # Older kernels do not report the exit status.
+    # Older kernels do not report the exit status of an adopted process.
+    assert exit_.kind in (ExitKind.SIGNAL, ExitKind.UNKNOWN)
     assert manager.stop_worker("w0")
     assert not (tmp_path / "pid").exists()
     assert manager.start_worker("w0")
@@ -166,7 +167,7 @@ def test_record_from_an_earlier_boot_is_discarded(manager: ProcessManager) -> No
     assert not list((manager.state_dir / "processes").iterdir())
 
 
-def test_orphans_of_a_worker_that_died_without_a_guard_are_killed(
+def test_a_new_guard_kills_the_leftover_children_of_a_worker_that_died_while_unsupervised(
     manager: ProcessManager, heard: EventRecorder, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
@@ -182,7 +183,9 @@ def test_orphans_of_a_worker_that_died_without_a_guard_are_killed(
     assert not lives(child)
 
 
-def test_close_can_leave_workers_to_the_next_guard(tmp_path: Path) -> None:
+def test_closing_with_stop_false_leaves_the_worker_running_for_the_next_guard_to_adopt(
+    tmp_path: Path,
+) -> None:
     with ProcessManager(tmp_path) as first:
         first.register_worker_config("w0", {"command": SLEEP_FOREVER})
         first.start_worker("w0")
@@ -194,13 +197,13 @@ def test_close_can_leave_workers_to_the_next_guard(tmp_path: Path) -> None:
         second.register_worker_config("w0", {"command": SLEEP_FOREVER})
         assert second.adopt() == ["w0"]
     assert not lives(pid)
-    os.waitpid(pid, 0)  # The first manager started it as a child of this process.
+    os.waitpid(pid, 0)  # Reap the worker, which is a child of the test process.
 
 
-def test_on_supervisor_death_kill_kills_the_worker_and_its_children(
+def test_a_worker_and_its_children_are_killed_with_the_guard_if_configured(
     manager: ProcessManager, tmp_path: Path
 ) -> None:
-    """The worker's ``on_supervisor_death`` setting is ``kill``, and its guard is killed."""
+    """Only the worker with ``on_supervisor_death="kill"`` is killed. The other worker keeps running."""
     pids = tmp_path / "pids"
     script = f"trap '' TERM; setsid sleep 1000 & echo $! >> {pids}; sleep 1000"
     killed, kept = killed_guard(
@@ -282,7 +285,8 @@ def test_killing_the_guard_at_any_moment_never_duplicates_a_worker(
         assert manager.start_worker(worker_id)
         assert manager.get_worker_status(worker_id).adopted is (worker_id in adopted)
     for worker_id, status in manager.statuses().items():
-        # Poll, because a process has no visible token during exec. A duplicate would never exit.
+        # Poll until the worker has exactly one process. Processes are identified by an environment variable,
+        # which is briefly unreadable during exec(). A duplicate would never exit, so the poll would time out.
         only = [status.pid]
         until(
             lambda one=worker_id, pids=only: live_pids_of(manager, one) == pids, f"one process of {worker_id}"

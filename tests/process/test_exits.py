@@ -1,4 +1,4 @@
-"""Classification of exits, and the worker state that follows each kind."""
+"""How the supervisor classifies a worker's exit from its wait status, and the resulting worker state."""
 
 from __future__ import annotations
 
@@ -49,9 +49,10 @@ def test_exit_code_and_signal_are_separate_fields() -> None:
 @pytest.mark.parametrize("status", [0, 1 << 8, 9, 15, None])
 @pytest.mark.parametrize("oom", [False, True])
 @pytest.mark.parametrize("reason", StopReason)
-def test_requested_stop_is_classified_by_its_reason(
+def test_a_watchdog_stop_counts_as_failed_and_other_requested_stops_as_stopped(
     status: int | None, oom: bool, reason: StopReason
 ) -> None:
+    """The wait status and the OOM flag do not affect the classification of a requested stop."""
     exit_ = classify(status, stop=Stop(reason), oom=oom)
     hung = reason is StopReason.WATCHDOG
     assert exit_.kind is (ExitKind.WATCHDOG if hung else ExitKind.OPERATOR)
@@ -64,7 +65,7 @@ def test_exit_text_includes_the_stop_reason() -> None:
     assert classify(15, stop=Stop(StopReason.OPERATOR)).text == "stopped by operator"
 
 
-def test_termination_message_is_appended_except_after_a_stop() -> None:
+def test_the_workers_error_message_is_appended_to_the_exit_text_unless_a_stop_was_requested() -> None:
     assert classify(1 << 8, message="ValueError: x") == Exit(
         ExitKind.ERROR, 1, text="exit code 1: ValueError: x"
     )
@@ -74,7 +75,7 @@ def test_termination_message_is_appended_except_after_a_stop() -> None:
 @pytest.mark.parametrize(
     ("status", "likely"), [(0, False), (1 << 8, True), (6 | CORE_DUMPED, True), (9, False), (None, False)]
 )
-def test_wait_status_determines_whether_stderr_may_contain_the_cause_of_the_exit(
+def test_an_error_message_on_stderr_is_expected_only_after_a_nonzero_exit_code_or_sigabrt(
     status: int | None, likely: bool
 ) -> None:
     assert may_have_message(status) is likely

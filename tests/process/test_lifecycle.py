@@ -1,4 +1,4 @@
-"""The lifecycle of one worker in virtual time, with requests and events in any order.
+"""The state machine that starts and stops one worker process, tested with simulated events and time.
 
 Orphans are the descendants of a worker that are still running after its main process has exited. A process is
 unkillable if it keeps running after SIGKILL.
@@ -88,7 +88,7 @@ def test_spawn_failure_is_returned_to_the_caller() -> None:
     assert harness.state is WorkerState.FAILED
 
 
-def test_failed_delayed_start_is_published_as_an_exit() -> None:
+def test_a_spawn_failure_after_a_delayed_start_is_published_as_an_error_exit() -> None:
     harness = Harness()
     assert harness.step(StartRequested(1, delay_s=2.0)) == [CommandDone(1, True)]
     assert harness.state is WorkerState.WAITING
@@ -107,7 +107,7 @@ def test_stopping_a_stopped_worker_succeeds_immediately() -> None:
     assert Harness().step(StopRequested(1, OPERATOR)) == [CommandDone(1, True)]
 
 
-def test_a_stop_signals_the_main_process_and_waits() -> None:
+def test_a_stop_signals_the_main_process_and_completes_once_no_process_is_left() -> None:
     harness = Harness().running()
     assert harness.step(StopRequested(2, OPERATOR)) == [SendStopSignal()]
     assert harness.state is WorkerState.STOPPING
@@ -120,7 +120,7 @@ def test_a_stop_signals_the_main_process_and_waits() -> None:
     assert harness.state is WorkerState.STOPPED
 
 
-def test_worker_that_ignores_the_stop_signal_is_killed() -> None:
+def test_worker_that_ignores_the_stop_signal_is_killed_after_the_stop_timeout() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR))
     assert harness.advance(STOP_TIMEOUT_S - 0.1) == []
@@ -132,7 +132,7 @@ def test_worker_that_ignores_the_stop_signal_is_killed() -> None:
     assert (exited.exit.kind, exited.exit.text) == (ExitKind.OPERATOR, killed)
 
 
-def test_hung_worker_is_reported_as_hung_after_sigkill() -> None:
+def test_the_exit_text_of_a_hung_worker_names_both_the_hang_and_the_kill_after_the_timeout() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, Stop(StopReason.WATCHDOG, "no heartbeat for 10 s")))
     harness.advance(STOP_TIMEOUT_S)
@@ -142,7 +142,7 @@ def test_hung_worker_is_reported_as_hung_after_sigkill() -> None:
     assert last.text.startswith("hung: no heartbeat for 10 s; killed because it did not exit within 10 s")
 
 
-def test_orphans_share_the_stop_timeout_of_the_worker() -> None:
+def test_orphans_are_killed_when_the_workers_original_stop_timeout_expires() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR))
     harness.advance(4.0)
@@ -158,7 +158,7 @@ def test_forced_stop_kills_immediately() -> None:
     assert harness.step(StopRequested(2, OPERATOR, force=True)) == [KillProcessGroup()]
 
 
-def test_forced_stop_escalates_a_stop_in_progress() -> None:
+def test_forced_stop_kills_a_worker_that_is_already_stopping_gracefully() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR))
     assert harness.step(StopRequested(3, OPERATOR, force=True)) == [KillProcessGroup()]
@@ -166,7 +166,8 @@ def test_forced_stop_escalates_a_stop_in_progress() -> None:
     assert harness.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), CommandDone(3, True)]
 
 
-def test_forced_stop_escalates_even_when_queued_behind_a_start() -> None:
+def test_forced_stop_kills_a_stopping_worker_immediately_even_if_a_start_request_is_queued() -> None:
+    """The queued start then spawns a new process, which the forced stop kills too."""
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR))
     harness.step(StartRequested(3))
@@ -218,14 +219,14 @@ def test_immediate_start_replaces_a_delayed_start() -> None:
     assert harness.advance(10.0) == []
 
 
-def test_stop_during_a_start_runs_after_the_spawn() -> None:
+def test_a_stop_requested_during_a_start_is_deferred_until_the_process_has_spawned() -> None:
     harness = Harness()
     harness.step(StartRequested(1))
     assert harness.step(StopRequested(2, OPERATOR)) == []
     assert harness.step(Spawned()) == [PublishStarted(), CommandDone(1, True), SendStopSignal()]
 
 
-def test_unkillable_worker_is_reported_and_not_waited_for() -> None:
+def test_unkillable_worker_is_reported_and_requests_fail_until_it_exits() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR, force=True))
     assert harness.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
@@ -250,13 +251,13 @@ def test_start_and_stop_requests_fail_while_an_orphan_is_unkillable() -> None:
     assert harness.state is WorkerState.FINISHED
 
 
-def test_adopted_process_becomes_running() -> None:
+def test_a_process_adopted_from_a_previous_supervisor_is_running_without_a_start_request() -> None:
     harness = Harness()
     assert harness.step(Spawned()) == [PublishStarted()]
     assert harness.state is WorkerState.RUNNING
 
 
-def test_wait_after_sigkill_is_not_shortened_if_the_stop_timeout_is_handled_late() -> None:
+def test_worker_gets_the_full_time_to_exit_after_sigkill_even_if_the_signal_was_sent_late() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR))
     assert harness.advance(3600.0) == [KillProcessGroup()]
@@ -328,7 +329,7 @@ class SimulatedWorker:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_random_events_complete_every_command_without_duplicating_the_process(seed: int) -> None:
+def test_random_start_and_stop_requests_all_complete_and_never_spawn_a_duplicate_process(seed: int) -> None:
     print(f"seed {seed}")
     worker = SimulatedWorker(seed)
     for _ in range(60):

@@ -1,7 +1,7 @@
-"""Log offsets stay stable across rotations, even with a SIGKILL between any two system calls.
+"""Reading a worker's log by offset across rotations, external changes and simulated crashes.
 
 An offset is a position in all the output ever written to a log, including output that was rotated out. A log
-copy (``LogCopy``) is the guard's local copy of a remote worker's log.
+copy (``LogCopy``) is the supervisor's local copy of a remote worker's log.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def test_offsets_stay_valid_across_rotations(path: Path) -> None:
     assert part.offset > 0
 
 
-def test_discarding_content_preserves_offsets(path: Path) -> None:
+def test_offsets_stay_valid_if_a_rotation_discards_output_instead_of_keeping_a_backup(path: Path) -> None:
     log = LogFile(path)
     log.backups = 2
     for first, keep in ((0, True), (1000, False), (2000, True)):
@@ -123,7 +123,7 @@ def test_offsets_continue_after_external_truncation_or_removal(path: Path, name:
     assert LogFile(path).read(0, ALL) == LogPart(1000, b"new", 1003)
 
 
-def test_advance_shifts_the_offsets_of_a_log_forward_to_the_given_offset(path: Path) -> None:
+def test_advance_renumbers_a_log_to_start_at_the_given_offset_only_if_it_ends_before_it(path: Path) -> None:
     append(path, b"new")
     log = LogFile(path)
     log.advance(3)
@@ -135,7 +135,9 @@ def test_advance_shifts_the_offsets_of_a_log_forward_to_the_given_offset(path: P
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[1]", b'["a", 0, "idle", "", 0]', b'[-1, 0, "idle", "", 0]']
 )
-def test_invalid_position_file_is_ignored(path: Path, content: bytes) -> None:
+def test_a_log_is_read_from_offset_zero_if_the_file_that_stores_its_offsets_is_corrupt(
+    path: Path, content: bytes
+) -> None:
     append(path, b"text")
     log_position.position_file(path).write_bytes(content)
     assert LogFile(path).read(0, ALL) == LogPart(0, b"text", 4)
@@ -147,6 +149,11 @@ def test_invalid_position_file_is_ignored(path: Path, content: bytes) -> None:
 def test_log_stays_consistent_if_a_rotation_is_killed_between_any_two_system_calls(
     tmp_path: Path, keep: bool, collapse: bool, repeated: bool
 ) -> None:
+    """A new reader gets the correct bytes at the correct offsets after the interrupted rotation.
+
+    ``keep`` selects whether the rotation makes a backup. ``collapse`` selects whether it may cut the front
+    off the file with ``FALLOC_FL_COLLAPSE_RANGE``. ``repeated`` fills the log with identical bytes.
+    """
     for calls in range(CALLS_PER_ROTATION):
         path = tmp_path / f"{calls}.log"
         written = b"x" * 50_000 if repeated else lines(0, 5000)
@@ -173,7 +180,9 @@ turns = st.lists(
 
 @settings(max_examples=40, deadline=None)
 @given(turns)
-def test_repeatedly_killed_rotations_lose_no_output(turns: list[tuple[int, int, bool]]) -> None:
+def test_no_output_is_lost_if_several_rotations_are_interrupted_by_a_kill(
+    turns: list[tuple[int, int, bool]],
+) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "x.log")
         written = b""
@@ -220,7 +229,9 @@ def test_log_copy_without_backups_keeps_only_the_newest_output(path: Path) -> No
     assert copy.read(0, ALL) == LogPart(10_000, lines(1000, 1), 10_010)
 
 
-def test_unwritable_log_copy_is_reported_once(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_log_copy_that_cannot_be_written_logs_the_error_only_once(
+    path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path.parent.joinpath("file").touch()
     copy = LogCopy(path.parent / "file" / "x.log", 4096, 1)
     assert copy.append(0, b"text") == copy.append(0, b"text") == 0
@@ -228,7 +239,7 @@ def test_unwritable_log_copy_is_reported_once(path: Path, caplog: pytest.LogCapt
     assert "(File exists)" in message or "(Not a directory)" in message
 
 
-def test_output_of_several_runs_is_read_by_offset(manager: ProcessManager) -> None:
+def test_offsets_continue_across_the_restarts_of_a_worker(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": ["echo", "hello"]})
     assert manager.read_log("w0", "stdout") == LogPart(0, b"", 0)
     for _ in range(2):

@@ -1,8 +1,8 @@
-"""The quorum rules, tested by example and then as properties of random inputs.
+"""The rules by which the lighthouse either forms a quorum or returns a reason to wait.
 
 A previous member belonged to the last quorum, and a new member did not. A straggler is a live member that has
-not requested the next quorum yet. A suspect member has lost its connection but has not failed yet. A quorum
-is standing while its members train in it without requesting a new one.
+not requested the next quorum yet. A suspect member has lost its connection but has not failed yet. A
+``shrink_only`` request specifies that the next quorum must admit no new members.
 """
 
 from __future__ import annotations
@@ -63,12 +63,12 @@ class TestFirstQuorum:
     def test_a_quorum_forms_when_every_live_member_requests_it(self) -> None:
         assert names(decide([requesting("a"), requesting("b"), requesting("c")], None, PLAIN)) == "abc"
 
-    def test_a_member_that_is_starting_is_waited_for(self) -> None:
+    def test_the_first_quorum_waits_for_a_member_that_has_joined_but_sent_no_request(self) -> None:
         outcome = decide([requesting("a"), starting("b"), requesting("c")], None, PLAIN)
         assert outcome == Waiting(Reason.MEMBERS_MISSING, 2, 3, ("b",))
         assert outcome.only_for_stragglers
 
-    def test_a_member_that_is_starting_is_waited_for_until_the_join_timeout(self) -> None:
+    def test_the_first_quorum_forms_without_a_starting_member_after_the_join_timeout(self) -> None:
         over = replace(PLAIN, join_timeout_expired=True)
         outcome = decide([requesting("a"), starting("b"), requesting("c")], None, over)
         assert names(outcome) == "ac"
@@ -81,8 +81,8 @@ class TestFirstQuorum:
             assert outcome == Waiting(Reason.TOO_FEW_REPLICAS, 2, 3, ("c",))
             assert not outcome.only_for_stragglers
 
-    def test_no_quorum_forms_without_a_majority_of_counted_members(self) -> None:
-        """A member is counted if it has requested a quorum before and has not been idle for too long."""
+    def test_no_quorum_forms_if_only_half_of_the_active_members_request_it(self) -> None:
+        """A member is active if it has requested a quorum before and has not been idle for too long."""
         for join_timeout_expired in (False, True):
             conditions = replace(PLAIN, join_timeout_expired=join_timeout_expired)
             outcome = decide([requesting("a"), requesting("b"), idle("c"), idle("d")], None, conditions)
@@ -107,7 +107,7 @@ class TestFirstQuorum:
 
 
 class TestNextQuorum:
-    def test_previous_members_do_not_wait_for_a_new_one_that_is_starting(self) -> None:
+    def test_previous_members_form_a_quorum_without_waiting_for_a_new_member_that_is_starting(self) -> None:
         assert (
             names(decide([requesting("a"), requesting("b"), starting("n")], quorum("a", "b"), PLAIN)) == "ab"
         )
@@ -134,11 +134,11 @@ class TestNextQuorum:
             names(decide([requesting("a"), requesting("b")], quorum("a", "b", "c", "d", "e"), PLAIN)) == "ab"
         )
 
-    def test_a_new_incarnation_of_a_previous_member_counts_as_a_new_member(self) -> None:
+    def test_a_restarted_previous_member_counts_as_a_new_member_and_is_not_waited_for(self) -> None:
         reborn = replace(starting("c"), incarnation=Incarnation(1, 2))
         assert names(decide([requesting("a"), requesting("b"), reborn], quorum("a", "b", "c"), PLAIN)) == "ab"
 
-    def test_new_members_do_not_form_a_quorum_without_a_live_previous_member(self) -> None:
+    def test_new_members_wait_if_the_only_previous_member_is_alive_but_has_sent_no_request(self) -> None:
         live = [idle("a"), requesting("n"), requesting("o")]
         outcome = decide(live, quorum("a"), PLAIN)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1, ("a",))
@@ -167,7 +167,7 @@ class TestShrinkOnly:
         live = [requesting("a", number=2, shrink_only=True), requesting("b", number=2, shrink_only=True)]
         assert names(decide(live, quorum("a", "b"), PLAIN)) == "ab"
 
-    def test_a_missing_previous_member_is_still_waited_for(self) -> None:
+    def test_a_shrink_only_quorum_still_waits_for_a_previous_member_that_has_sent_no_request(self) -> None:
         live = [requesting("a", shrink_only=True), requesting("b"), idle("c"), requesting("n")]
         outcome = decide(live, quorum("a", "b", "c"), PLAIN)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("c",))
@@ -177,21 +177,21 @@ class TestAfterARestart:
     SETTLING = replace(PLAIN, settling=True)
     CLAIMED = replace(PLAIN, is_quorum_restored=True)
 
-    def test_new_members_wait_while_the_lighthouse_is_settling(self) -> None:
-        """The lighthouse is settling just after a restart, while previous members may still reconnect."""
+    def test_new_members_get_no_quorum_during_the_reconnection_period_after_a_restart(self) -> None:
+        """After a lighthouse restart, previous members have a short period in which to reconnect."""
         assert decide([requesting("n")], None, self.SETTLING) == Waiting(Reason.SETTLING, 0, 1)
         assert names(decide([requesting("n")], None, PLAIN)) == "n"
 
-    def test_previous_members_do_not_wait_while_the_lighthouse_is_settling(self) -> None:
-        """The lighthouse is settling just after a restart, while previous members may still reconnect."""
+    def test_previous_members_form_a_quorum_during_the_reconnection_period_if_all_request_it(self) -> None:
+        """After a lighthouse restart, previous members have a short period in which to reconnect."""
         conditions = replace(PLAIN, settling=True, is_quorum_restored=True)
         assert names(decide([requesting("a"), requesting("b")], quorum("a", "b"), conditions)) == "ab"
         live = [requesting("a"), requesting("b"), idle("c", suspect=True)]
         outcome = decide(live, quorum("a", "b", "c"), conditions)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("c",))
 
-    def test_a_quorum_without_claimed_members_needs_the_join_timeout(self) -> None:
-        """Claimed members were reported to be in the last quorum before the lighthouse restarted."""
+    def test_after_a_restart_new_members_wait_for_the_join_timeout_if_no_previous_one_is_live(self) -> None:
+        """The restarted lighthouse knows the last quorum only from the report of a reconnecting member."""
         live = [requesting("n"), requesting("o")]
         outcome = decide(live, quorum("a", "b"), self.CLAIMED)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
@@ -204,27 +204,28 @@ class TestDuringAStandingQuorum:
 
     @pytest.mark.parametrize("expired", [False, True])
     @pytest.mark.parametrize("members", [[idle("a"), idle("b")], [idle("a", suspect=True)], []])
-    def test_no_second_quorum_forms_alongside_a_standing_quorum(
+    def test_new_members_form_no_second_quorum_while_the_last_quorum_is_still_in_use(
         self, members: list[MemberStatus], expired: bool
     ) -> None:
+        """The previous members have cached that quorum and may train in it without new requests."""
         conditions = replace(self.STANDS, join_timeout_expired=expired)
         outcome = decide([*members, requesting("m"), requesting("n")], quorum("a", "b"), conditions)
         assert outcome == Waiting(Reason.QUORUM_STANDS, 0, 2, ("a", "b"))
 
-    def test_the_wait_reason_is_nobody_asked_if_no_member_requests_a_quorum(self) -> None:
+    def test_the_wait_reason_is_the_lack_of_requests_even_while_a_cached_quorum_is_in_use(self) -> None:
         outcome = decide([idle("a")], quorum("a"), self.STANDS)
         assert isinstance(outcome, Waiting)
         assert outcome.reason is Reason.NOBODY_ASKED
 
 
-def test_waiting_converts_to_a_quorum_waiting_message_with_the_same_fields() -> None:
+def test_a_waiting_result_converts_to_a_wire_message_with_the_same_fields() -> None:
     waiting = Waiting(Reason.NO_MAJORITY, 1, 2, ("b",))
     assert waiting.message() == QuorumWaiting(Reason.NO_MAJORITY, 1, 2, ("b",))
     assert type(waiting.message()) is QuorumWaiting
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_only_for_stragglers_is_true_only_if_the_wait_reason_is_missing_members(reason: Reason) -> None:
+def test_a_wait_counts_as_a_wait_for_stragglers_only_if_its_reason_is_missing_members(reason: Reason) -> None:
     holds = reason in (Reason.PREVIOUS_MEMBERS_MISSING, Reason.MEMBERS_MISSING)
     assert Waiting(reason, 0, 1).only_for_stragglers is holds
 
@@ -259,6 +260,10 @@ CONDITIONS = st.builds(
 def test_the_quorum_rules_hold_for_random_member_states(
     statuses: tuple[MemberStatus | None, ...], previous: QuorumClaim | None, conditions: Conditions
 ) -> None:
+    """A quorum needs a majority and ``min_replicas``, and contains exactly the eligible requesters.
+
+    A previous member is excluded only after the join timeout, and the fast path agrees with ``decide()``.
+    """
     live = [status for status in statuses if status is not ABSENT]
     conditions = replace(
         conditions, is_quorum_restored=conditions.is_quorum_restored and previous is not None

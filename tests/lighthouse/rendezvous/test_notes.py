@@ -16,7 +16,7 @@ def write(notes, node, serial, note, topic="a"):
     return notes.exchange(node, request).values
 
 
-def test_each_node_has_one_note_and_delayed_requests_change_nothing():
+def test_a_nodes_newer_note_replaces_its_older_one_and_an_out_of_order_write_is_ignored():
     notes = Notes()
     write(notes, "a", 2, b"new")
     assert write(notes, "b", 1, b"other") == (b"new", b"other")
@@ -33,7 +33,7 @@ def test_the_size_of_notes_and_the_number_of_topics_are_bounded():
     assert write(notes, "b", 2, b"") == ()
 
 
-def test_notes_outlive_a_canceled_round():
+def test_the_note_of_a_crashed_node_stays_readable_after_the_rendezvous_round_is_canceled():
     nodes = Nodes("2:2")
     nodes.start("a", "b")
     nodes.expect_round("a", "b")

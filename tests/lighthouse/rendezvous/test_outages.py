@@ -1,7 +1,8 @@
-"""The lighthouse evicts an unresponsive node only if that cannot destroy the only up-to-date model state.
+"""When the lighthouse evicts an unresponsive node from an elastic job, tested in virtual time.
 
-A node is silent if it sends no heartbeats. A round is the set of nodes that a rendezvous has formed. Evicting
-a node cancels its round, which restarts the workers on all nodes of that round.
+A round is the set of nodes that a rendezvous has formed. Evicting a node cancels its round, which restarts
+the workers on all nodes of that round. The lighthouse therefore keeps a node if evicting it could destroy the
+only up-to-date model state. A node is silent if it sends no heartbeats.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ KEEP_ALIVE_S = 15.0
 
 
 def running_nodes(*replicas):
-    """Nodes x and y run replica a, which trains with the other replicas."""
+    """Return a job in which nodes x and y host replica a, and the named replicas are at step 10."""
     nodes = Nodes("2:2")
     nodes.start("x", "y", keep_alive_s=KEEP_ALIVE_S, replica=HostedReplica(JOB, "a", 600.0))
     nodes.expect_round("x", "y")
@@ -36,7 +37,7 @@ def is_canceled(nodes):
 
 @pytest.mark.parametrize("outage_s", [14.0, 20.0, 580.0])
 @pytest.mark.parametrize("closes", [False, True])
-def test_the_round_survives_an_outage_of_the_lighthouse(outage_s, closes):
+def test_the_round_is_not_canceled_if_all_nodes_lose_contact_with_the_lighthouse_and_return(outage_s, closes):
     nodes = running_nodes()
     for name in "xy":
         (nodes.cut if closes else nodes.silence)(name)
@@ -57,7 +58,7 @@ def test_a_node_that_does_not_return_after_an_outage_is_evicted():
     assert is_canceled(nodes)
 
 
-def test_the_round_survives_a_pause_of_all_agents():
+def test_the_round_is_not_canceled_if_the_agents_on_all_nodes_are_suspended_and_resumed():
     nodes = running_nodes()
     for is_stopped in (True, False):
         nodes.trainer("x").stopped = is_stopped
@@ -75,7 +76,7 @@ def test_a_silent_node_is_kept_while_its_replica_holds_the_only_copy_of_the_stat
     assert is_canceled(nodes) is is_evicted
 
 
-def test_a_silent_node_is_evicted_once_its_replica_has_lost_the_state():
+def test_a_silent_node_is_evicted_once_its_replica_has_crashed_and_has_no_state_to_protect():
     nodes = running_nodes("a")
     nodes.silence("y")
     nodes.advance(30.0)
@@ -84,7 +85,7 @@ def test_a_silent_node_is_evicted_once_its_replica_has_lost_the_state():
     assert is_canceled(nodes)
 
 
-def test_only_one_node_is_evicted_if_both_replicas_have_an_unresponsive_node():
+def test_only_one_node_is_evicted_if_each_of_the_two_replicas_has_a_silent_node():
     nodes = running_nodes("a", "b")
     for name in ("v", "w"):
         nodes.join(f"rdzv/other:{name}")
@@ -106,7 +107,7 @@ def test_a_silent_node_is_kept_if_the_replica_that_continued_without_it_has_fail
     assert not is_canceled(nodes)
 
 
-def test_a_silent_node_is_kept_until_its_finished_replica_has_exited():
+def test_a_silent_node_is_kept_if_its_replica_has_finished_training_but_has_not_exited():
     nodes = running_nodes("a")
     nodes.silence("y")
     nodes.leave("a", 10)

@@ -1,4 +1,4 @@
-"""Rendezvous rounds of elastic agents: how they form, when they are canceled, and rank assignment.
+"""How the lighthouse forms and cancels the rendezvous rounds of an elastic job, tested in virtual time.
 
 A run is an elastic job with one agent per node. A round is the set of nodes that start their workers
 together, and it is full when it has the maximum number of nodes. A spare is a node that waits because the
@@ -62,13 +62,14 @@ class TestForming:
         nodes.start("c")
         nodes.expect_round("b", "c")
 
-    def test_a_disconnected_node_is_awaited_during_the_grace_period(self) -> None:
+    def test_no_round_forms_while_a_disconnected_node_is_within_its_grace_period(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a")
         nodes.cut("a")
         nodes.start("b")
         nodes.expect_no_round()
-        nodes.advance(0.31)  # Node a has failed, so b waits for the last call timeout.
+        # After the grace period, the node is marked as failed and its peer waits for the last call timeout.
+        nodes.advance(0.31)
         assert nodes.reason("b") is RoundReason.LAST_CALL
 
     def test_a_node_that_repeats_its_request_receives_the_same_round(self) -> None:
@@ -79,7 +80,7 @@ class TestForming:
 
 
 class TestCanceling:
-    def test_a_node_failure_cancels_the_round_and_the_other_nodes_continue(self) -> None:
+    def test_a_node_failure_cancels_the_round_and_the_surviving_node_forms_a_new_one(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -90,7 +91,7 @@ class TestCanceling:
         assert (formed.id.number, formed.restart_count) == (2, 0)
         assert nodes.status("a").called_off == ""
 
-    def test_surviving_nodes_are_awaited_while_they_stop_their_workers(self) -> None:
+    def test_the_next_round_waits_for_surviving_nodes_that_are_still_stopping_their_workers(self) -> None:
         nodes = Nodes("1:3")
         nodes.start("a", "b", "c")
         nodes.expect_round("a", "b", "c")
@@ -98,9 +99,9 @@ class TestCanceling:
         nodes.request_round("c")
         assert nodes.reason("c") is RoundReason.NODES_MISSING
         nodes.request_round("b")
-        nodes.expect_round("c", "b")  # b keeps its rank, c fills the gap
+        nodes.expect_round("c", "b")  # Node b keeps rank 1, and node c takes rank 0 from the failed node.
 
-    def test_the_wait_for_nodes_to_stop_their_workers_is_bounded(self) -> None:
+    def test_the_next_round_forms_without_a_node_that_takes_too_long_to_stop_its_workers(self) -> None:
         nodes = Nodes("1:3", last_call_s=0.0)
         nodes.start("a")
         nodes.expect_round("a")
@@ -116,7 +117,7 @@ class TestCanceling:
         nodes.request_round("b")
         assert nodes.status("c").called_off == "b is waiting to join"
 
-    def test_a_new_node_restarts_a_round_that_is_not_full(self) -> None:
+    def test_a_new_node_cancels_a_round_that_is_not_full_and_joins_the_next_one(self) -> None:
         nodes = Nodes("1:2", last_call_s=1.0)
         nodes.start("a")
         nodes.advance(1.1)
@@ -145,7 +146,7 @@ class TestCanceling:
         nodes.expect_round("s", "b")
         nodes.expect_nothing("t", RoundFormed)
 
-    def test_a_node_must_rejoin_after_a_heartbeat_timeout(self) -> None:
+    def test_a_heartbeat_timeout_cancels_the_round_and_the_node_is_instructed_to_rejoin(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -165,18 +166,22 @@ class TestKeepAlive:
         return nodes
 
     @pytest.mark.parametrize("fault", [Nodes.silence, Nodes.cut])
-    def test_silent_node_is_evicted_after_the_timeout(self, nodes, fault) -> None:
+    def test_an_unreachable_node_cancels_the_round_only_after_its_keep_alive_timeout(
+        self, nodes, fault
+    ) -> None:
         fault(nodes, "b")
         nodes.advance(14.8)
         assert not nodes.status("a").called_off
         nodes.advance(0.4)
         assert nodes.status("a").called_off
 
-    def test_an_exit_report_cancels_the_round_without_waiting_for_the_keep_alive(self, nodes) -> None:
+    def test_a_crashed_node_cancels_the_round_without_waiting_for_its_keep_alive_timeout(self, nodes) -> None:
         nodes.kill("b")
         assert "SIGKILL" in nodes.status("a").called_off
 
-    def test_disconnected_node_does_not_delay_a_restart(self, nodes) -> None:
+    def test_a_worker_restart_does_not_wait_for_the_keep_alive_timeout_of_a_disconnected_node(
+        self, nodes
+    ) -> None:
         nodes.cut("b")
         nodes.report("a", failure="connection reset")
         nodes.request_round("a")
@@ -224,7 +229,8 @@ class TestFailures:
         nodes.request_round("a", "b")
         nodes.expect_no_round()
 
-    def test_a_worker_failure_just_before_a_node_loss_is_detected_does_not_end_the_run(self) -> None:
+    def test_a_worker_failure_does_not_exceed_the_restart_limit_if_a_node_loss_explains_it(self) -> None:
+        """No restarts are left, and the node loss is detected just after the worker failure."""
         nodes = self.with_one_restart()
         nodes.report("a", failure="connection reset")
         nodes.cut("b")
@@ -235,7 +241,7 @@ class TestFailures:
 
 
 class TestEnding:
-    def test_a_new_round_forms_if_one_node_has_finished_and_the_other_fails(self) -> None:
+    def test_a_finished_node_forms_a_new_round_with_a_spare_if_its_peer_crashes(self) -> None:
         nodes = two_of_two()
         nodes.start("spare")
         nodes.report("a", finish=Finish.FOR_NOW)
@@ -244,7 +250,11 @@ class TestEnding:
         nodes.request_round("a")
         nodes.expect_round("a", "spare")
 
-    def test_run_fails_if_too_few_nodes_can_restart(self) -> None:
+    def test_the_run_fails_if_too_few_nodes_can_restart_after_a_crash(self) -> None:
+        """The run needs two nodes.
+
+        One has crashed, one has finished permanently, and only a spare is left.
+        """
         nodes = two_of_two()
         nodes.start("spare")
         nodes.report("a", finish=Finish.FOR_GOOD)
@@ -272,7 +282,7 @@ class TestEnding:
         nodes.report("b", finish=Finish.FOR_GOOD)
         assert nodes.status("b").end is RunEnd.SUCCEEDED
 
-    def test_workers_that_have_finished_run_again_with_those_that_failed(self) -> None:
+    def test_a_finished_node_takes_part_in_the_next_round_if_the_workers_of_its_peer_fail(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -283,7 +293,7 @@ class TestEnding:
         nodes.request_round("a")
         nodes.expect_round("a", "b")
 
-    def test_permanently_finished_nodes_are_not_awaited(self) -> None:
+    def test_the_next_round_does_not_wait_for_a_node_that_has_finished_and_will_not_restart(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -295,7 +305,7 @@ class TestEnding:
         nodes.report("b", finish=Finish.FOR_GOOD)
         assert nodes.status("a").end is RunEnd.SUCCEEDED
 
-    def test_next_job_with_the_same_id_does_not_inherit_success(self) -> None:
+    def test_a_new_job_that_reuses_the_id_of_a_successful_run_gets_a_round_of_its_own(self) -> None:
         nodes = Nodes("1:2", last_call_s=0.0)
         nodes.start("a")
         nodes.expect_round("a")
@@ -306,7 +316,7 @@ class TestEnding:
         nodes.request_round("b")
         nodes.expect_round("b")
 
-    def test_the_first_node_to_end_the_run_decides_its_result(self) -> None:
+    def test_the_first_reported_result_of_a_run_is_not_overwritten_by_a_later_report(self) -> None:
         nodes = two_of_two()
         nodes.report("a", end=RunEnd.FAILED, end_reason="a gave up")
         nodes.report("b", end=RunEnd.SUCCEEDED, end_reason="too late")
@@ -347,7 +357,7 @@ class TestRanks:
         nodes.expect_nothing("b", Rejected)
 
 
-def test_a_node_with_different_node_limits_is_rejected() -> None:
+def test_a_node_whose_nnodes_range_differs_from_that_of_the_run_is_rejected() -> None:
     nodes = Nodes("2:2")
     nodes.start("a")
     nodes.limits = nodes.limits._replace(max_nodes=3)
@@ -368,7 +378,7 @@ class CountedName(str):
     __hash__ = str.__hash__
 
 
-def test_a_large_job_restarts_with_a_linear_number_of_name_comparisons() -> None:
+def test_forming_a_round_takes_a_linear_number_of_node_name_comparisons() -> None:
     count, incarnation = 200, Incarnation(1, 1)
     run = Run(RUN)
     names = [CountedName(f"node{number}") for number in range(count)]
@@ -412,7 +422,7 @@ class TestRestartOfTheLighthouse:
         nodes.advance(10.0)
         assert (nodes.status("a").round.number, nodes.status("a").called_off) == (1, "")
 
-    def test_a_node_that_does_not_reconnect_cancels_the_round(self) -> None:
+    def test_the_round_is_canceled_if_a_node_does_not_reconnect_after_a_lighthouse_restart(self) -> None:
         nodes = two_of_two()
         self.restart(nodes, "a")
         nodes.silence("b")
@@ -421,7 +431,7 @@ class TestRestartOfTheLighthouse:
             nodes.status("a").called_off == "b was lost: it did not reconnect after the lighthouse restarted"
         )
 
-    def test_a_new_node_forms_no_round_while_earlier_nodes_reconnect(self) -> None:
+    def test_after_a_lighthouse_restart_a_new_node_forms_no_round_while_earlier_nodes_reconnect(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")

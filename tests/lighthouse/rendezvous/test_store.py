@@ -1,4 +1,4 @@
-"""A round's key-value store: set, blocking get, add, the size limit, and the end of the round."""
+"""The key-value store that the lighthouse provides for each rendezvous round of an elastic job."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_get_blocks_until_all_its_keys_are_set(nodes: Nodes) -> None:
     assert answer and answer.values == (b"1", b"2")
 
 
-def test_a_repeated_add_is_applied_once(nodes: Nodes) -> None:
+def test_an_add_request_that_is_resent_increments_the_value_only_once(nodes: Nodes) -> None:
     first = nodes.store("a", ADD, "n", amount=1)
     nodes.trainer("a").progress -= 1  # Repeat the request, as if the response were lost.
     again = nodes.store("a", ADD, "n", amount=1)
@@ -43,13 +43,15 @@ def test_a_repeated_add_is_applied_once(nodes: Nodes) -> None:
     assert last and last.amount == 3
 
 
-def test_adding_to_a_value_that_is_not_a_number_is_an_error(nodes: Nodes) -> None:
+def test_adding_to_a_value_that_cannot_be_parsed_as_an_integer_is_an_error(nodes: Nodes) -> None:
     nodes.store("a", SET, "x", values=(b"9" * 5_000,))
     answer = nodes.store("a", ADD, "x", amount=1)
     assert answer and "'x'" in answer.problem
 
 
-def test_pending_and_new_requests_report_a_canceled_round(nodes: Nodes) -> None:
+def test_pending_and_new_requests_report_that_the_round_is_canceled_after_a_node_crashes(
+    nodes: Nodes,
+) -> None:
     assert nodes.store("b", GET, "x") is None
     nodes.kill("a")
     answer = nodes.store_answer("b")
@@ -58,7 +60,9 @@ def test_pending_and_new_requests_report_a_canceled_round(nodes: Nodes) -> None:
     assert answer and answer.round_over
 
 
-def test_the_store_of_a_round_is_bounded(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_set_that_exceeds_the_size_limit_is_rejected_but_an_overwrite_is_allowed(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(store, "BYTES_MAX", 10)
     assert (answer := nodes.store("a", SET, "x", values=(b"0123456789",))) and not answer.problem
     assert (answer := nodes.store("a", SET, "x", values=(b"9876543210",))) and not answer.problem
