@@ -1,4 +1,8 @@
-"""Reloading the configuration of a running guard: which workers start, stop, restart or keep running."""
+"""Reloading the configuration file of a running guard, tested with real processes.
+
+The guard is ProcGuard's process supervisor. On a reload, it starts, stops or restarts its workers to match
+the file. Tasks are work items that the guard assigns to workers.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ time.sleep(1000)
 
 
 def logging_worker(directory: Path, name: str, **keys: Any) -> dict[str, Any]:
-    """Return a worker that logs its start and exit to the file "diary"."""
+    """Return the config of a worker that logs its start and exit to the file "diary" in ``directory``."""
     env = {"NAME": name, **keys.pop("env", {})}
     return worker(name, python(LOGS_EVENTS), working_dir=str(directory), env=env, **keys)
 
@@ -76,7 +80,7 @@ def test_a_renamed_worker_keeps_its_tasks(tmp_path: Path) -> None:
         assert json.loads(environ_of(pid)["PROCGUARD_TASKS"]) == ["s0", "s1"]
 
 
-def test_stops_and_starts_keep_the_order_of_depends_on(tmp_path: Path) -> None:
+def test_reload_stops_dependents_before_their_dependencies_and_starts_them_afterward(tmp_path: Path) -> None:
     def chain(**env: str) -> list[dict[str, Any]]:
         return [
             logging_worker(tmp_path, "c", depends_on=["b"], env=env),
@@ -98,7 +102,8 @@ def test_stops_and_starts_keep_the_order_of_depends_on(tmp_path: Path) -> None:
         assert starts[-3:] == ["a", "b", "c"]
 
 
-def test_invalid_config_changes_nothing_and_is_reported_like_check_config(tmp_path: Path) -> None:
+def test_reloading_an_invalid_config_fails_and_leaves_the_workers_running(tmp_path: Path) -> None:
+    """``procguard reload`` prints the same errors as ``procguard check-config``."""
     with Guard(tmp_path, [worker("a"), worker("b")]) as guard:
         guard.start()
         before = guard.until_running("a", "b")
@@ -120,7 +125,9 @@ def test_invalid_config_changes_nothing_and_is_reported_like_check_config(tmp_pa
         assert not guard.state()["reloading"]
 
 
-def test_reload_lists_settings_that_need_a_guard_restart_and_updates_workers(tmp_path: Path) -> None:
+def test_reload_applies_worker_changes_and_lists_the_settings_that_need_a_guard_restart(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         guard.until_running("a")
@@ -134,7 +141,7 @@ def test_reload_lists_settings_that_need_a_guard_restart_and_updates_workers(tmp
             ]
 
 
-def test_changed_env_file_values_restart_the_worker(tmp_path: Path) -> None:
+def test_reload_restarts_a_worker_only_if_the_values_in_its_env_file_changed(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("TOKEN=1")
     with Guard(tmp_path, [worker("a", env_file=".env"), worker("b")]) as guard:
         guard.start()
@@ -147,7 +154,7 @@ def test_changed_env_file_values_restart_the_worker(tmp_path: Path) -> None:
         assert environ_of(guard.until_running("a", "b")["a"])["TOKEN"] == "2"
 
 
-def test_manually_stopped_worker_stays_stopped_unless_its_config_changed(tmp_path: Path) -> None:
+def test_manually_stopped_worker_stays_stopped_on_reload_unless_its_config_changed(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a"), worker("b"), worker("c")]) as guard:
         guard.start()
         guard.until_running("a", "b", "c")
@@ -158,7 +165,7 @@ def test_manually_stopped_worker_stays_stopped_unless_its_config_changed(tmp_pat
         assert guard.states()["a"] == "stopped"
 
 
-def test_sighup_reloads_and_logs_the_result(tmp_path: Path) -> None:
+def test_sighup_reloads_a_valid_config_and_logs_the_error_for_an_invalid_one(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         pids = guard.until_running("a")
@@ -175,7 +182,8 @@ def test_sighup_reloads_and_logs_the_result(tmp_path: Path) -> None:
 def start_on_terminal(guard: Guard, *at: str) -> tuple[int, int]:
     """Start the guard on a pseudo-terminal, and return its PID and the master descriptor.
 
-    Closing the descriptor hangs up the terminal. ``at`` is a wrapper command that runs the guard.
+    Closing the descriptor hangs up the terminal. Any further arguments form a wrapper command that runs the
+    guard.
     """
     pid, terminal = pty.fork()
     if pid == 0:
@@ -186,9 +194,11 @@ def start_on_terminal(guard: Guard, *at: str) -> tuple[int, int]:
     return pid, terminal
 
 
-def test_under_nohup_sighup_reloads_and_a_terminal_hangup_is_ignored(tmp_path: Path) -> None:
+def test_guard_under_nohup_reloads_on_an_explicit_sighup_but_ignores_a_terminal_hangup(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
-        # If its output is a terminal, nohup writes nohup.out to the working directory.
+        # The guard's output is redirected, because nohup would otherwise create nohup.out in the repository.
         pid, terminal = start_on_terminal(guard, "sh", "-c", 'exec nohup "$@" >/dev/null 2>&1', "sh")
         worker_pid = guard.until_running("a")["a"]
         os.kill(pid, signal.SIGHUP)
@@ -205,7 +215,7 @@ def has_terminal(pid: int) -> bool:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[4]) != 0
 
 
-def test_terminal_hangup_stops_the_guard_instead_of_reloading(tmp_path: Path) -> None:
+def test_terminal_hangup_stops_the_guard_but_an_explicit_sighup_reloads_the_config(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         pid, terminal = start_on_terminal(guard)
         worker_pid = guard.until_running("a")["a"]
@@ -217,7 +227,11 @@ def test_terminal_hangup_stops_the_guard_instead_of_reloading(tmp_path: Path) ->
         assert not lives(worker_pid)
 
 
-def test_reload_after_a_guard_restart_detects_changed_and_removed_workers(tmp_path: Path) -> None:
+def test_reload_applies_config_changes_that_were_made_while_the_guard_was_down(tmp_path: Path) -> None:
+    """A restarted guard leaves the running workers as they are until the next reload.
+
+    That reload restarts the changed worker and stops the removed one.
+    """
     slow = python("import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(1000)")
     gone = worker("gone", slow, stop_signal="SIGINT", stop_timeout=100)
     with Guard(tmp_path, [worker("same"), worker("changed"), gone]) as guard:
@@ -254,7 +268,11 @@ def test_reload_can_replace_or_remove_all_workers(tmp_path: Path) -> None:
         guard.until_running("c")
 
 
-def test_reload_updates_the_replica_id_of_lighthouse_workers(tmp_path: Path) -> None:
+def test_reload_passes_the_newly_configured_replica_ids_to_the_workers(tmp_path: Path) -> None:
+    """Each worker gets the ``REPLICA_ID`` from the reloaded file.
+
+    The guard is configured to use a lighthouse (the quorum server), so it also sets this variable itself.
+    """
     lighthouse = {"adapter_type": "lighthouse", "adapter_config": {"port_base": 1, "timeout": 1}}
     with Guard(tmp_path, [worker("a")], communication=lighthouse) as guard:
         guard.start()

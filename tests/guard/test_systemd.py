@@ -1,4 +1,7 @@
-"""Notifications to systemd, over a real datagram socket."""
+"""The sd_notify messages that the guard (ProcGuard's process supervisor) sends to systemd.
+
+A Unix datagram socket stands in for systemd.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ def notify_socket(tmp_path: Path) -> Iterator[socket.socket]:
         yield listening
 
 
-def test_ready_watchdog_and_stopping_are_sent(notify_socket: socket.socket) -> None:
+def test_ready_watchdog_and_stopping_notifications_are_sent_to_the_notify_socket(
+    notify_socket: socket.socket,
+) -> None:
     environ = {"NOTIFY_SOCKET": notify_socket.getsockname(), "WATCHDOG_USEC": "3000000", "PATH": "/bin"}
     service = ServiceManager(environ)
     assert environ == {"PATH": "/bin"}, "workers must not inherit the systemd variables"
@@ -35,7 +40,7 @@ def test_ready_watchdog_and_stopping_are_sent(notify_socket: socket.socket) -> N
     ]
 
 
-def test_abstract_socket_is_supported() -> None:
+def test_notification_reaches_a_socket_in_the_linux_abstract_namespace() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(f"\0procguard-test-{os.getpid()}")
         listening.setblocking(False)
@@ -54,7 +59,9 @@ def test_abstract_socket_is_supported() -> None:
         {"NOTIFY_SOCKET": "relative", "WATCHDOG_USEC": ""},
     ],
 )
-def test_missing_or_invalid_settings_disable_the_watchdog_without_errors(environ: dict[str, str]) -> None:
+def test_missing_or_invalid_systemd_environment_variables_disable_the_watchdog_without_errors(
+    environ: dict[str, str],
+) -> None:
     service = ServiceManager(environ)
     assert service.watchdog_interval_s is None
     service.ready("guarding")

@@ -1,4 +1,8 @@
-"""Control commands: argument validation, dispatch to the guard, and errors for unknown names."""
+"""Validation and dispatch of the commands that clients send to the guard, ProcGuard's process supervisor.
+
+The commands (such as ``status``, ``stop`` and ``reload``) are dispatched to a fake guard that records its
+calls.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +23,12 @@ CHANGING = ("start", "stop", "restart", "kill")
 
 
 def dispatch(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
+    """Dispatch one command to a new fake guard, and return the result and the recorded calls."""
     commands = FakeCommands()
     return dispatch_request(commands, Request(verb, args)), commands.calls
 
 
-def test_each_command_reaches_the_guard() -> None:
+def test_commands_are_dispatched_to_the_matching_guard_method_with_their_arguments() -> None:
     assert dispatch("start", ids=["w1"]) == ({"w1": True}, [("start", ["w1"])])
     assert dispatch("stop", ids=["w1", "w0"], force=True)[1] == [("stop", ["w1", "w0"], True)]
     assert dispatch("stop", ids=["w1"])[1] == [("stop", ["w1"], False)]
@@ -34,26 +39,28 @@ def test_each_command_reaches_the_guard() -> None:
     assert [w["worker_id"] for w in dispatch("status")[0]["workers"]] == ["w0", "w1"]
 
 
-def test_ids_none_selects_all_workers_and_duplicate_ids_are_removed() -> None:
+def test_stop_selects_all_workers_if_ids_is_none_and_ignores_duplicate_ids() -> None:
     assert dispatch("stop", ids=None)[0] == {"w0": True, "w1": True}
     assert dispatch("stop", ids=["w1", "w1"])[1] == [("stop", ["w1"], False)]
 
 
 @pytest.mark.parametrize("verb", ["log_paths", *CHANGING])
-def test_resolving_worker_ids_takes_no_snapshot(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A snapshot walks the process tree of every worker."""
+def test_commands_that_take_worker_ids_do_not_query_the_status_of_the_workers(
+    verb: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Querying the status is expensive, because it walks the process tree of every worker."""
     monkeypatch.delattr(FakeCommands, "status")
     result, _ = dispatch(verb, **({"id": "w0"} if verb == "log_paths" else {"ids": ["w0"]}))
     assert result == ({} if verb == "log_paths" else {"w0": True})
 
 
-def test_reload_is_dispatched_without_worker_ids() -> None:
+def test_reload_command_is_dispatched_without_arguments_and_returns_the_reload_result() -> None:
     commands = FakeCommands()
     assert dispatch_request(commands, Request("reload", {})) == commands.reloaded
     assert commands.calls == [("reload", [])]
 
 
-def test_events_honor_count_and_after_seq() -> None:
+def test_events_command_returns_the_newest_events_or_those_after_a_given_sequence_number() -> None:
     commands = FakeCommands()
     commands.happened = [{"seq": seq} for seq in range(1, 8)]
     assert dispatch_request(commands, Request("events", {"count": 2})) == [{"seq": 6}, {"seq": 7}]
@@ -84,7 +91,9 @@ def test_events_honor_count_and_after_seq() -> None:
         ("events", {"after_seq": 1.5}, "events: after_seq must be a non-negative integer"),
     ],
 )
-def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], message: str) -> None:
+def test_unknown_command_or_invalid_argument_raises_a_usage_error_and_executes_nothing(
+    verb: str, args: dict[str, Any], message: str
+) -> None:
     commands = FakeCommands()
     with pytest.raises(UsageError) as error:
         dispatch_request(commands, Request(verb, args))
@@ -93,14 +102,14 @@ def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], message:
 
 
 @pytest.mark.parametrize("verb", CHANGING)
-def test_unknown_worker_rejects_the_whole_command_with_suggestions(verb: str) -> None:
+def test_command_with_one_misspelled_worker_id_affects_no_worker_and_suggests_similar_ids(verb: str) -> None:
     commands = FakeCommands(worker("trainer-0"), worker("trainer-1"), worker("loader"))
     with pytest.raises(UsageError, match="no worker 'trainer_1'; did you mean trainer-1 or trainer-0"):
         dispatch_request(commands, Request(verb, {"ids": ["loader", "trainer_1"]}))
     assert commands.calls == []
 
 
-def test_unknown_worker_without_a_close_match_lists_the_known_workers() -> None:
+def test_error_for_an_unknown_worker_lists_the_known_workers_if_none_has_a_similar_id() -> None:
     with pytest.raises(UsageError, match="no worker 'zzz'; known workers: w0, w1"):
         dispatch("stop", ids=["zzz"])
     commands = FakeCommands(*(worker(f"w{i}") for i in range(50)))
@@ -112,7 +121,7 @@ def test_unknown_worker_without_a_close_match_lists_the_known_workers() -> None:
     assert dispatch_request(commands, Request("stop", {"ids": None})) == {}
 
 
-def test_every_command_validates_its_arguments() -> None:
+def test_every_command_raises_a_usage_error_when_given_only_an_unknown_argument() -> None:
     for verb in VERBS:
         with pytest.raises(UsageError, match=r"unknown argument 'what'|must be"):
             dispatch(verb, what=1)
@@ -139,7 +148,7 @@ REQUESTS = st.fixed_dictionaries(
 
 
 @given(st.binary(max_size=60) | (REQUESTS | ANYTHING).map(lambda request: json.dumps(request).encode()))
-def test_any_request_succeeds_or_raises_a_usage_error(line: bytes) -> None:
+def test_randomly_generated_request_either_succeeds_or_raises_a_usage_error(line: bytes) -> None:
     try:
         result = dispatch_request(FakeCommands(), read_request(line))
     except UsageError as error:

@@ -1,4 +1,7 @@
-"""ControlClient errors when the guard is missing, invalid, unresponsive or owned by another user."""
+"""ControlClient, which sends commands to the guard (ProcGuard's process supervisor) over a Unix socket.
+
+The tests use fake guards and sockets to check the client's results, errors and reconnection.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,9 @@ def fake_server(path: Path, response: bytes | None) -> Iterator[None]:
         listener.close()
 
 
-def test_client_returns_results_and_raises_guard_errors(directory: Path) -> None:
+def test_client_returns_the_results_of_commands_and_raises_the_errors_that_the_guard_reports(
+    directory: Path,
+) -> None:
     with fake_guard(directory) as (server, commands), ControlClient(server.path) as client:
         assert client.ask("stop", ids=["w0"], force=True) == {"w0": True}
         assert client.ask("status")["recovery"] is None
@@ -63,7 +68,9 @@ def test_client_returns_results_and_raises_guard_errors(directory: Path) -> None
             client.ask("start", ids=["w0"])
 
 
-def test_missing_guard_raises_guard_unreachable(directory: Path) -> None:
+def test_client_raises_guard_unreachable_with_the_cause_if_no_guard_listens_at_the_path(
+    directory: Path,
+) -> None:
     with pytest.raises(GuardUnreachable, match=r"socket does not exist"):
         ControlClient(directory / "none.sock").ask("status")
     listen_at(directory / "s.sock").close()
@@ -76,7 +83,9 @@ def test_missing_guard_raises_guard_unreachable(directory: Path) -> None:
         ControlClient(directory / ("x" * 200)).ask("status")
 
 
-def test_permission_error_names_the_guards_owner(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_on_connect_names_the_user_who_owns_the_guard_and_suggests_sudo(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Socket(socket.socket):
         def connect(self, address: object) -> None:
             raise PermissionError(13, "Permission denied")
@@ -97,7 +106,7 @@ def test_no_request_is_sent_to_a_socket_of_another_user(
         assert commands.calls == []
 
 
-def test_unresponsive_guard_times_out(directory: Path) -> None:
+def test_request_to_a_slow_guard_times_out_and_the_next_request_succeeds(directory: Path) -> None:
     commands = FakeCommands()
     commands.slow = {"stop"}
     with fake_guard(directory, commands) as (server, _), ControlClient(server.path, timeout_s=0.05) as client:
@@ -106,7 +115,7 @@ def test_unresponsive_guard_times_out(directory: Path) -> None:
         client.timeout_s = DEADLINE_S
         assert (
             client.ask("status")["recovery"] is None
-        )  # A new connection is used, so the late response cannot be mistaken for this one.
+        )  # The client reconnects after a timeout, so it cannot read the late response.
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"{}\n", b"\xff\n", b"[[\n"])
@@ -119,7 +128,9 @@ def test_invalid_response_raises_guard_error(directory: Path, response: bytes) -
         client.ask("status")
 
 
-def test_closed_connection_raises_guard_unreachable(directory: Path) -> None:
+def test_client_raises_guard_unreachable_if_the_server_disconnects_without_responding(
+    directory: Path,
+) -> None:
     with (
         fake_server(directory / "s.sock", None),
         ControlClient(directory / "s.sock") as client,
@@ -137,7 +148,8 @@ def test_an_open_client_reconnects_after_a_restart_of_the_guard(directory: Path)
             client.ask("tasks")
 
 
-def test_mutating_command_is_not_retried_automatically(directory: Path) -> None:
+def test_restart_command_is_not_resent_automatically_after_the_connection_is_lost(directory: Path) -> None:
+    """The client raises an error instead, because the guard may already have executed the command."""
     with ControlClient(directory / "s.json.sock") as client:
         with fake_guard(directory):
             client.ask("tasks")

@@ -1,4 +1,7 @@
-"""The output of ``procguard status --json``, which must stay stable because scripts parse it."""
+"""How the guard (ProcGuard's process supervisor) answers queries about its status and past failures.
+
+Scripts parse the output of ``procguard status --json``, so its format must stay stable.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +52,7 @@ DOCUMENT = Document(
 def commands(
     about: Any, document: Document = DOCUMENT, reports: FailureReports | None = None
 ) -> GuardCommands:
+    """Return GuardCommands backed by the fake workers in ``STATUSES`` and the state in ``document``."""
     configs = {"a": WorkerConfig(worker_id="a", command="x", max_restarts=9, restart_window=60)}
     workers = dict.fromkeys([*STATUSES, *document.workers])
     parts: dict[str, Any] = {
@@ -66,14 +70,14 @@ def commands(
     return GuardCommands(get_guard_status=about, ended_at={"a": 4.0}, reload=dict, **parts)
 
 
-def test_unknown_failure_id_is_rejected() -> None:
+def test_requesting_a_failure_report_with_an_unknown_id_raises_a_usage_error() -> None:
     guard = commands(None)
     assert guard.failures(9) == []
     with pytest.raises(UsageError, match="no failure 'x'"):
         guard.failure("x")
 
 
-def test_status_json_has_the_stable_field_names_and_values() -> None:
+def test_status_json_exactly_matches_the_expected_field_names_order_and_values() -> None:
     about = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
     line = result_line(dispatch_request(commands(lambda: about), Request("status", {})))
     assert line == result_line(SNAPSHOT)
@@ -88,7 +92,7 @@ def test_status_json_has_the_stable_field_names_and_values() -> None:
         (WorkerRecord(wanted=True, left_out="configured with restart: never"), 1, False),
     ],
 )
-def test_a_failed_worker_is_shown_as_recovering_while_its_restart_is_possible(
+def test_status_shows_a_failed_worker_as_recovering_only_if_it_is_going_to_be_restarted(
     record: WorkerRecord, step: int, recovering: bool
 ) -> None:
     journal = Journal(1, ("b",), ("b",), (Step.STOP, Step.RESTART), step)
@@ -111,9 +115,13 @@ def test_a_failed_worker_is_shown_as_recovering_while_its_restart_is_possible(
         ({"exit": {"kind": "of a later version", "text": "?"}}, "unknown", "?"),
     ],
 )
-def test_worker_marked_as_failed_by_an_earlier_guard_keeps_its_cause(
+def test_status_shows_the_cause_of_a_worker_failure_from_before_the_guard_restarted(
     report: dict[str, Any], kind: str, text: str
 ) -> None:
+    """For a permanently failed worker, the ``last_exit`` field is filled from its stored failure report.
+
+    An old report is ignored if the worker has since finished successfully.
+    """
     reports = FailureReports(None)
     reports.add("d", 5.0, report)
     exhausted = WorkerRecord(left_out="failed again", exhausted=True)
@@ -127,7 +135,7 @@ def test_worker_marked_as_failed_by_an_earlier_guard_keeps_its_cause(
     assert last_exit(WorkerRecord(left_out=LEFT_OUT_FINISHED)) is None, "that failure was an earlier one"
 
 
-def test_status_describes_the_guard_process(tmp_path: Path) -> None:
+def test_status_reports_the_pid_config_path_state_and_host_of_the_guard(tmp_path: Path) -> None:
     guard = guard_with(tmp_path)
     try:
         guard.start_workers()

@@ -1,4 +1,7 @@
-"""Encoding and validating the request and response lines of the control protocol."""
+"""Encoding and parsing of the messages between the guard (ProcGuard's process supervisor) and its clients.
+
+Each request and each response is one line of JSON.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from procguard.guard.control.protocol import (
 )
 
 
-def test_request_round_trips() -> None:
+def test_request_is_unchanged_after_encoding_and_parsing() -> None:
     line = request_line("stop", {"ids": ["w\udc80", "ü"], "force": True})
     assert line.endswith(b"\n")
     assert line.isascii()
@@ -44,19 +47,19 @@ def test_request_round_trips() -> None:
         (b'{"verb": "stop", "arg": {}}', "stop: unknown key 'arg'"),
     ],
 )
-def test_invalid_request_is_rejected(line: bytes, message: str) -> None:
+def test_malformed_request_raises_a_usage_error_with_a_short_explanation(line: bytes, message: str) -> None:
     with pytest.raises(UsageError) as error:
         read_request(line)
     assert message in str(error.value)
     assert len(str(error.value)) < 250
 
 
-def test_oversized_request_is_not_sent() -> None:
+def test_encoding_an_oversized_request_raises_a_usage_error() -> None:
     with pytest.raises(UsageError, match="--all"):
         request_line("stop", {"ids": ["w" * REQUEST_BYTES_MAX]})
 
 
-def test_responses_round_trip() -> None:
+def test_parsing_an_encoded_response_returns_its_result_or_raises_its_error() -> None:
     assert read_response(result_line({"w0": True})) == {"w0": True}
     assert read_response(result_line(None)) is None
     with pytest.raises(UsageError, match="no worker"):
@@ -65,7 +68,7 @@ def test_responses_round_trip() -> None:
         read_response(error_line("the disk is full", False))
 
 
-def test_oversized_response_becomes_an_error() -> None:
+def test_oversized_result_is_encoded_as_an_error_response() -> None:
     line = result_line("x" * RESPONSE_BYTES_MAX)
     with pytest.raises(UsageError, match="too large"):
         read_response(line)
@@ -74,7 +77,7 @@ def test_oversized_response_becomes_an_error() -> None:
 @pytest.mark.parametrize(
     "answer", [{}, {"ok": True}, {"ok": False}, {"ok": 1, "result": 1}, {"ok": False, "error": 3}]
 )
-def test_invalid_response_is_rejected(answer: dict[str, object]) -> None:
+def test_response_with_missing_or_mistyped_fields_raises_a_protocol_error(answer: dict[str, object]) -> None:
     with pytest.raises(ProtocolError, match="not a guard response"):
         read_response(json.dumps(answer).encode())
 

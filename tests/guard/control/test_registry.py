@@ -1,4 +1,8 @@
-"""The registry of a user's guards lists only those that are listening on their control socket."""
+"""The registry in which clients look up a user's running guards (ProcGuard's process supervisors).
+
+The registry is a directory with one JSON file, called an entry, per guard. A guard counts as running if it is
+listening on its Unix socket.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ def entry(directory: Path, name: str, started_at: float = 1.0) -> Entry:
     return Entry(os.getpid(), str(directory / f"{name}.sock"), str(directory / name), None, started_at)
 
 
-def test_listening_guards_are_listed_oldest_first(directory: Path) -> None:
+def test_only_running_guards_are_listed_and_the_oldest_comes_first(directory: Path) -> None:
     young, old = entry(directory, "young", 2.0), entry(directory, "old", 1.0)
     with closing(listen_at(directory / "young.sock")), closing(listen_at(directory / "old.sock")):
         assert register(young, [directory])
@@ -42,7 +46,9 @@ def test_a_restarted_guard_replaces_its_earlier_entry(directory: Path) -> None:
         assert sorted(path.suffix for path in directory.iterdir()) == [".json", ".sock"]
 
 
-def test_entries_of_dead_guards_are_removed(directory: Path) -> None:
+def test_cleanup_removes_the_entries_of_dead_guards_and_keeps_those_of_running_guards(
+    directory: Path,
+) -> None:
     with closing(listen_at(directory / "alive.sock")):
         dead, alive = (
             register(entry(directory, "dead"), [directory]),
@@ -54,7 +60,9 @@ def test_entries_of_dead_guards_are_removed(directory: Path) -> None:
         assert alive.exists()
 
 
-def test_entry_is_written_to_the_first_private_directory(directory: Path) -> None:
+def test_entry_is_written_to_the_first_candidate_directory_that_only_its_owner_can_access(
+    directory: Path,
+) -> None:
     (directory / "open").mkdir()
     (directory / "open").chmod(0o755)
     path = register(entry(directory, "a"), [directory / "open", directory / "mine"])
@@ -76,7 +84,9 @@ def test_entries_in_a_group_writable_directory_are_ignored(directory: Path) -> N
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[]", b'{"pid": 1}', b"\xff", b"[" * 50_000, b'{"pid": null}']
 )
-def test_invalid_entry_is_skipped(directory: Path, content: bytes) -> None:
+def test_malformed_entry_is_skipped_when_listing_guards_and_is_not_deleted_by_cleanup(
+    directory: Path, content: bytes
+) -> None:
     (directory / "guard-0.json").write_bytes(content)
     (directory / "guard-1.json").mkdir()
     assert running_guards([directory]) == []

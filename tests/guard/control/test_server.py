@@ -1,6 +1,7 @@
-"""The control server's socket lifecycle, and the isolation of its clients from each other.
+"""The server through which the guard (ProcGuard's process supervisor) receives commands from clients.
 
-The registry has one entry (a file) per running guard, so that clients can find the guard's socket.
+The tests run the real server on a Unix socket, with a fake guard behind it. The registry is a directory with
+one entry (a file) per running guard, which clients use to find the guard's socket.
 """
 
 from __future__ import annotations
@@ -56,7 +57,9 @@ def test_socket_and_registry_entry_exist_only_while_the_server_runs(directory: P
     assert not server.path.exists()
 
 
-def test_second_guard_on_one_state_file_is_rejected(directory: Path) -> None:
+def test_second_server_fails_to_start_if_it_uses_the_same_state_file_as_a_running_guard(
+    directory: Path,
+) -> None:
     with (
         fake_guard(directory) as (server, _),
         pytest.raises(StateError, match="already listening"),
@@ -66,11 +69,11 @@ def test_second_guard_on_one_state_file_is_rejected(directory: Path) -> None:
     assert not server.path.exists()
 
 
-def test_socket_and_entry_of_a_killed_guard_are_replaced(directory: Path) -> None:
+def test_new_server_replaces_the_socket_and_registry_entry_left_by_a_killed_guard(directory: Path) -> None:
     killed = ControlServer(FakeCommands(), directory / "s.json", directories=[directory / "run"])
     killed.start()
     assert killed._listener
-    killed._closing.set()  # Stop without cleanup, as after a SIGKILL.
+    killed._closing.set()  # Stop the first server without cleanup, as if it had been killed.
     killed._listener.shutdown(socket.SHUT_RDWR)
     killed._thread.join(DEADLINE_S)
     killed._listener.close()
@@ -86,7 +89,9 @@ def test_socket_and_entry_of_a_killed_guard_are_replaced(directory: Path) -> Non
         assert len(list((directory / "run").iterdir())) == 1
 
 
-def test_deleted_socket_and_entry_are_recreated(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_running_server_recreates_its_socket_and_registry_entry_if_they_are_deleted(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = directory / "run"
     monkeypatch.setattr(control_server, "FILE_CHECK_INTERVAL_S", 0.02)
     with fake_guard(directory, folders=[run]) as (server, _):
@@ -100,14 +105,16 @@ def test_deleted_socket_and_entry_are_recreated(directory: Path, monkeypatch: py
     assert not server.path.exists()
 
 
-def test_close_keeps_a_file_that_replaced_the_socket(directory: Path) -> None:
+def test_closing_the_server_does_not_delete_a_regular_file_that_has_replaced_its_socket(
+    directory: Path,
+) -> None:
     with fake_guard(directory) as (server, _):
         server.path.unlink()
         server.path.write_text("another's")
     assert server.path.read_text() == "another's"
 
 
-def test_server_runs_and_warns_without_a_usable_registry(
+def test_server_warns_but_still_responds_if_other_users_can_read_the_registry_directory(
     directory: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (directory / "run").mkdir(mode=0o755)
@@ -120,7 +127,7 @@ def test_server_runs_and_warns_without_a_usable_registry(
     assert "--socket" in caplog.text
 
 
-def test_close_is_safe_before_start_and_when_repeated(directory: Path) -> None:
+def test_server_can_be_closed_before_it_starts_and_can_be_closed_twice(directory: Path) -> None:
     server = ControlServer(FakeCommands(), directory / "s.json")
     server.close()
     server.start()
@@ -138,7 +145,7 @@ class Client:
 
     def __init__(self, path: Path) -> None:
         self.socket = socket.socket(socket.AF_UNIX)
-        self.socket.connect(str(path))  # waits while the backlog is full
+        self.socket.connect(str(path))  # Blocks while the listen backlog is full.
         self.socket.settimeout(DEADLINE_S)
         self._file = self.socket.makefile("rb")
 
@@ -196,7 +203,7 @@ def harness(directory: Path) -> Iterator[Harness]:
         yield Harness(directory, stack)
 
 
-def test_one_connection_serves_many_requests(harness: Harness) -> None:
+def test_one_connection_serves_many_requests_including_malformed_and_pipelined_ones(harness: Harness) -> None:
     client = harness.client()
     assert client.request()["result"]["guard"]["pid"] == 4242
     assert client.request(STOP) == {"ok": True, "result": {"w0": True}}
@@ -206,7 +213,7 @@ def test_one_connection_serves_many_requests(harness: Harness) -> None:
     assert client.answer() == {"ok": True, "result": {"w0": True}}
 
 
-def test_error_response_distinguishes_usage_errors(harness: Harness) -> None:
+def test_error_response_indicates_whether_the_error_is_a_usage_error(harness: Harness) -> None:
     client = harness.client()
     harness.commands.refusal = GuardError("the disk is full")
     assert client.request(STOP) == {"ok": False, "error": "the disk is full", "usage": False}
@@ -214,7 +221,7 @@ def test_error_response_distinguishes_usage_errors(harness: Harness) -> None:
     assert client.request(STOP) == {"ok": False, "error": "no such thing", "usage": True}
 
 
-def test_internal_error_returns_a_summary_and_logs_the_traceback(
+def test_unexpected_exception_is_summarized_for_the_client_and_logged_with_its_traceback(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = harness.client()
@@ -229,7 +236,7 @@ def test_internal_error_returns_a_summary_and_logs_the_traceback(
 # --- misbehaving clients
 
 
-def test_slow_stop_does_not_block_other_clients(harness: Harness) -> None:
+def test_slow_stop_command_does_not_block_other_clients(harness: Harness) -> None:
     harness.commands.slow = {"stop"}
     slow, quick = harness.client(), harness.client()
     slow.send(STOP)
@@ -239,7 +246,9 @@ def test_slow_stop_does_not_block_other_clients(harness: Harness) -> None:
     assert slow.answer()["ok"] is True
 
 
-def test_client_may_disconnect_during_its_command(harness: Harness) -> None:
+def test_server_keeps_serving_after_a_client_disconnects_in_the_middle_of_its_command(
+    harness: Harness,
+) -> None:
     harness.commands.slow = {"stop"}
     client, other = harness.client(), harness.client()
     client.send(STOP)
@@ -251,7 +260,7 @@ def test_client_may_disconnect_during_its_command(harness: Harness) -> None:
     until(lambda: len(harness.server._connections) == 1, "the connection is dropped")
 
 
-def test_partial_request_times_out_without_blocking_other_clients(
+def test_client_with_an_incomplete_request_times_out_without_blocking_other_clients(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_server, "IDLE_TIMEOUT_S", 0.5)
@@ -263,14 +272,14 @@ def test_partial_request_times_out_without_blocking_other_clients(
         assert half.is_disconnected()
 
 
-def test_oversized_request_is_rejected(harness: Harness) -> None:
+def test_client_that_sends_an_oversized_request_gets_an_error_and_is_disconnected(harness: Harness) -> None:
     client = harness.client()
     client.send(b"x" * REQUEST_BYTES_MAX)
     assert "more than" in client.answer()["error"]
     assert client.is_disconnected()
 
 
-def test_client_that_never_reads_is_dropped_without_blocking_others(
+def test_client_that_never_reads_its_responses_is_disconnected_without_blocking_others(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_server, "IDLE_TIMEOUT_S", 0.5)
@@ -294,7 +303,9 @@ def test_longest_idle_client_is_evicted_at_the_connection_limit(harness: Harness
     assert not any(client.is_disconnected(0.0005) for client in (first, *others))
 
 
-def test_client_that_never_reads_is_evicted_at_the_connection_limit(harness: Harness) -> None:
+def test_new_client_is_served_when_clients_that_never_read_responses_fill_the_connection_limit(
+    harness: Harness,
+) -> None:
     harness.commands.workers = [worker("w" * 10_000) for _ in range(50)]
     for silent in harness.clients(CONNECTIONS_MAX):
         silent.send(STATUS)
@@ -302,7 +313,9 @@ def test_client_that_never_reads_is_evicted_at_the_connection_limit(harness: Har
     assert harness.client().request(TASKS)["ok"] is True
 
 
-def test_client_with_a_running_request_is_never_evicted(harness: Harness) -> None:
+def test_new_client_is_rejected_at_the_connection_limit_if_all_clients_have_a_running_request(
+    harness: Harness,
+) -> None:
     clients = harness.clients(CONNECTIONS_MAX)
     harness.commands.slow = {"stop"}
     for client in clients:
@@ -314,8 +327,8 @@ def test_client_with_a_running_request_is_never_evicted(harness: Harness) -> Non
     assert all(client.answer()["ok"] for client in clients)
 
 
-def test_a_flood_of_requests_is_slowed_down(harness: Harness) -> None:
-    """The rate limit spans all connections, so that the guard has time for its workers."""
+def test_requests_are_rate_limited_across_all_connections(harness: Harness) -> None:
+    """The limit keeps a flood of requests from delaying the supervision of the workers."""
     began_at = time.monotonic()
     clients = harness.clients(10)
     for client in clients:
@@ -325,7 +338,7 @@ def test_a_flood_of_requests_is_slowed_down(harness: Harness) -> None:
     assert time.monotonic() - began_at >= 100 * REQUEST_INTERVAL_S
 
 
-def test_accept_resumes_after_running_out_of_descriptors(
+def test_server_accepts_connections_again_after_running_out_of_file_descriptors(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     here = harness.client()

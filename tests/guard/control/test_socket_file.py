@@ -1,4 +1,7 @@
-"""The control socket's location and ownership. Only the socket of a dead guard is replaced."""
+"""Creation of the Unix socket on which the guard (ProcGuard's process supervisor) listens for commands.
+
+The socket is normally placed next to the guard's state file. A per-user runtime directory is the fallback.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ def short_dir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield Path(name)
 
 
-def test_only_the_owner_may_connect(short_dir: Path) -> None:
+def test_socket_file_is_accessible_only_to_its_owner(short_dir: Path) -> None:
     with closing(listen_at(short_dir / "s.sock")):
         assert stat.S_IMODE(os.stat(short_dir / "s.sock").st_mode) == 0o600
         assert listener_pid(short_dir / "s.sock") == os.getpid()
@@ -52,7 +55,9 @@ def test_a_dead_guards_socket_is_replaced(short_dir: Path) -> None:
             assert peer_of(accepted) == (os.getpid(), os.geteuid())
 
 
-def test_running_guards_socket_is_not_replaced(short_dir: Path) -> None:
+def test_binding_fails_and_keeps_the_existing_socket_if_another_guard_is_listening_on_it(
+    short_dir: Path,
+) -> None:
     path = short_dir / "s.sock"
     with closing(listen_at(path)):
         inode = path.stat().st_ino
@@ -61,7 +66,9 @@ def test_running_guards_socket_is_not_replaced(short_dir: Path) -> None:
         assert path.stat().st_ino == inode
 
 
-def test_a_socket_with_a_full_backlog_is_not_replaced(short_dir: Path) -> None:
+def test_binding_fails_if_another_guard_is_listening_even_when_its_listen_backlog_is_full(
+    short_dir: Path,
+) -> None:
     path = short_dir / "s.sock"
     with closing(listen_at(path)) as listener:
         listener.listen(0)
@@ -82,7 +89,7 @@ def test_a_socket_with_a_full_backlog_is_not_replaced(short_dir: Path) -> None:
                 client.close()
 
 
-def test_file_that_is_not_a_socket_is_kept(short_dir: Path) -> None:
+def test_binding_fails_and_keeps_the_file_if_a_regular_file_is_at_the_socket_path(short_dir: Path) -> None:
     path = short_dir / "s.sock"
     path.write_text("precious")
     with pytest.raises(StateError, match="not a socket"):
@@ -136,7 +143,7 @@ def test_a_socket_path_that_is_too_long_falls_back_to_the_runtime_directory(shor
         open_listener(deep / "s.json", [])
 
 
-def test_directory_without_socket_support_falls_back_to_the_runtime_directory(
+def test_socket_falls_back_to_the_runtime_directory_if_the_file_system_does_not_support_sockets(
     short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (short_dir / "state").mkdir()
@@ -154,7 +161,9 @@ def test_directory_without_socket_support_falls_back_to_the_runtime_directory(
         assert path.parent == short_dir / "run"
 
 
-def test_non_private_directories_are_not_used(short_dir: Path) -> None:
+def test_runtime_directory_is_rejected_if_it_is_a_symlink_or_accessible_to_other_users(
+    short_dir: Path,
+) -> None:
     deep = short_dir / ("d" * PATH_BYTES_MAX)
     (short_dir / "open").mkdir(mode=0o777)
     (short_dir / "open").chmod(0o777)

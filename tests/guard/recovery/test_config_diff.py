@@ -1,4 +1,8 @@
-"""Comparing two configurations for a reload."""
+"""Comparison of the old and new configuration when ProcGuard's process supervisor reloads its config file.
+
+The comparison classifies each worker as started, restarted, stopped or unchanged, and finds the changed
+settings.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,10 @@ def test_workers_are_classified_as_started_restarted_stopped_or_unchanged() -> N
 
 
 @given(before=WORKERS, after=WORKERS, running=SOME, outdated=SOME)
-def test_each_worker_is_in_exactly_one_category(
+def test_each_worker_is_classified_exactly_once_for_any_pair_of_configurations(
     before: dict[str, int], after: dict[str, int], running: set[str], outdated: set[str]
 ) -> None:
+    """The workers in ``outdated`` still run with an older configuration, so they must count as changed."""
     change = diff_workers(before, after, running=running, outdated=outdated)
     listed = [worker_id for ids in change for worker_id in ids]
     assert sorted(listed) == sorted({*before, *after})
@@ -37,7 +42,9 @@ def test_each_worker_is_in_exactly_one_category(
 
 
 @given(workers=WORKERS, running=SOME)
-def test_identical_configuration_changes_nothing(workers: dict[str, int], running: set[str]) -> None:
+def test_all_workers_are_classified_as_unchanged_if_the_configurations_are_identical(
+    workers: dict[str, int], running: set[str]
+) -> None:
     assert diff_workers(workers, dict(workers), running=running) == WorkerChanges(unchanged=tuple(workers))
 
 

@@ -1,4 +1,7 @@
-"""The order in which workers stop, and what happens to the dependents of a failed worker."""
+"""How the guard (ProcGuard's process supervisor) honors ``depends_on`` when it stops and starts workers.
+
+A worker's dependents are the workers that list it in their ``depends_on`` setting. No real processes run.
+"""
 
 from __future__ import annotations
 
@@ -23,19 +26,21 @@ def make_guard(settings, **hooks):
     return Guard(World(), None, CONFIGS, lambda place: None, settings, **hooks)
 
 
-def test_stop_order_respects_indirect_dependencies_through_workers_that_keep_running():
+def test_stop_order_includes_indirect_dependencies_and_ignores_dependency_cycles():
+    """If "a" depends on "b" and "b" on "c", then "a" must stop before "c", even if "b" keeps running."""
     depends_on = {"a": ["b"], "b": ["c"], "x": ["y"], "y": ["x"]}
     assert stop_order("acxy", depends_on) == {"a": set(), "c": {"a"}, "x": set(), "y": set()}
 
 
-def test_longest_stop_time_is_the_sum_along_the_slowest_dependency_chain():
+def test_worst_case_stop_time_is_the_sum_of_the_stop_timeouts_along_the_slowest_dependency_chain():
     depends_on = {"a": ["b"], "b": ["c"], "d": ["c"]}
     assert max_stop_duration({"c": 1, "b": 2, "a": 4, "d": 5, "e": 6}, depends_on) == 7
     assert max_stop_duration({}, depends_on) == 0
 
 
 @pytest.mark.parametrize("trigger", ["shutdown", "stop", "restart"])
-def test_dependents_exit_first_and_unrelated_workers_do_not_wait(trigger):
+def test_dependents_stop_before_their_dependencies_while_unrelated_workers_stop_in_parallel(trigger):
+    """Worker "client" depends on "server", which depends on "database". Worker "other" is unrelated."""
     guard = make_guard({})
     guard.failures.resume(CONFIGS)
     signaled = {name: threading.Event() for name in CONFIGS}
@@ -44,7 +49,8 @@ def test_dependents_exit_first_and_unrelated_workers_do_not_wait(trigger):
     def on_stop(name):
         living_at_signal[name] = set(guard.world.living)
         signaled[name].set()
-        # "other" is signaled while "client" is exiting, and keeps running until "database" is signaled.
+        # Make "client" wait until "other" gets its stop signal, and "other" until "database" does. Both waits
+        # succeed only if the stops run in parallel.
         if name in ("client", "other"):
             overlapped.append(signaled["other" if name == "client" else "database"].wait(TIMEOUT_S))
 
@@ -90,7 +96,7 @@ def test_dependents_are_not_started_if_a_dependency_crashes_at_startup(settings)
     assert set(guard.world.living) == set(CONFIGS)
 
 
-def test_operator_learns_that_a_dependent_was_skipped():
+def test_start_returns_false_for_a_worker_whose_dependency_crashed_at_startup():
     guard = make_guard({"enable_auto_recovery": False})
     guard.manager.on_start = guard.world.end
     assert guard.failures.start(["database", "server"])["server"] is False
@@ -104,7 +110,7 @@ def test_dependents_do_not_start_if_a_dependency_cannot_be_started():
 
 
 @pytest.mark.parametrize("stop_all", [True, False])
-def test_running_dependents_outlive_a_failed_dependency(stop_all, caplog):
+def test_dependents_run_and_restart_with_a_warning_after_their_dependency_fails_permanently(stop_all, caplog):
     guard = make_guard({"stop_all_on_failure": stop_all})
     guard.failures.resume(CONFIGS)
     for name in ("database", "server"):

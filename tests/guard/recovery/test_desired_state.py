@@ -1,4 +1,7 @@
-"""Stopping and starting workers for a reload, including a guard crash midway. Runs in virtual time."""
+"""How the guard (ProcGuard's process supervisor) stops and starts workers when it reloads its configuration.
+
+The workers and the clock are simulated.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,9 @@ def guard(world: World, tmp_path: Path) -> Iterator[Guard]:
     guard.state.close()
 
 
-def test_dependents_stop_first_and_start_last(world: World, guard: Guard) -> None:
+def test_reload_stops_dependents_before_their_dependencies_and_starts_them_afterward(
+    world: World, guard: Guard
+) -> None:
     other = world.living["other"]
     with guard.failures.between_recoveries() as desired:
         assert not desired.stop_for_reload(["b"], ["a", "c"])
@@ -39,7 +44,9 @@ def test_dependents_stop_first_and_start_last(world: World, guard: Guard) -> Non
     assert world.living["other"] == other
 
 
-def test_reload_resets_the_failure_state_of_a_changed_worker(world: World, guard: Guard) -> None:
+def test_reload_restarts_a_permanently_failed_worker_whose_config_changed_and_clears_its_failure(
+    world: World, guard: Guard
+) -> None:
     guard.state.update_worker("a", wanted=False, left_out="gave up", exhausted=True)
     guard.state.update_worker_state("a", note=5)
     with guard.failures.between_recoveries() as desired:
@@ -50,19 +57,21 @@ def test_reload_resets_the_failure_state_of_a_changed_worker(world: World, guard
     assert "a" in world.living
 
 
-def test_stop_for_reload_returns_the_unkillable_workers(guard: Guard) -> None:
+def test_stopping_workers_for_a_reload_returns_the_ids_of_those_that_could_not_be_killed(
+    guard: Guard,
+) -> None:
     guard.manager.unkillable = {"b"}
     with guard.failures.between_recoveries() as desired:
         assert desired.stop_for_reload(["b"], ["a"]) == {"b"}
 
 
 @pytest.mark.parametrize("kill_point", range(20))
-def test_next_guard_starts_the_right_workers_after_an_interrupted_reload(
+def test_guard_that_is_killed_during_a_reload_runs_all_configured_workers_after_it_restarts(
     world: World, tmp_path: Path, kill_point: int
 ) -> None:
-    """A guard is killed during a reload.
+    """The restarted guard must not restart the unchanged workers, or treat the stopped ones as failed.
 
-    The next guard must run all workers of the new configuration, without restarting the unchanged ones.
+    ``kill_point`` selects the operation of the reload at which the guard is killed.
     """
     path = tmp_path / "state.json"
     first = Guard(world, path, CHAIN, lambda place: None, {})
