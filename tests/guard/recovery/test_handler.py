@@ -1,13 +1,14 @@
-"""How FailureHandler responds to worker failures and operator commands, in virtual time.
+"""How FailureHandler responds to worker failures and operator commands.
 
-A guard is the supervisor process that owns the handler. The "next guard" is a guard that starts later with
-the same state file. In a recovery, the handler stops workers (the stop phase) and then restarts them (the
-start phase). Tasks are work items that are assigned to workers. The watchdog reason is the stop reason that
-is recorded for a hung worker.
+The handler is part of the guard, ProcGuard's process supervisor. The ``machine`` fixture simulates the worker
+processes and the clock. The "next guard" is a guard that starts later with the same state file.
 
-In test names, ``stop_all`` means the setting ``stop_all_on_failure``, with which a recovery also restarts the
-healthy workers. ``restart_always`` and ``restart_never`` mean the worker settings ``restart: always`` and
-``restart: never``.
+In a recovery, the handler stops workers (the stop phase) and then restarts them (the start phase). If a
+communication adapter is configured, it then waits until the workers form a quorum (the quorum wait). Tasks
+are work items that are assigned to workers. A worker has "finished" if it exited successfully.
+
+In test names, ``stop_all`` means the setting ``stop_all_on_failure``. It is on by default, and makes a
+recovery restart the healthy workers too.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ ABC = workers_with_tasks("abc")
 
 
 class Machine:
-    """A World and the successive guards that supervise it."""
+    """Simulated worker processes and a clock, with the successive guards that supervise those workers."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -80,7 +81,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 # --- recovery sequence
 
 
-def test_basic_failure_handler_usage(tmp_path: Path) -> None:
+def test_handler_with_default_settings_restarts_all_workers_when_one_fails(tmp_path: Path) -> None:
     manager = FakeManager(World(), ABC, lambda place: None)
     state = StateManager(tmp_path / "state.json")
     for worker_id in ABC:
@@ -97,7 +98,7 @@ def test_basic_failure_handler_usage(tmp_path: Path) -> None:
     state.close()
 
 
-def test_all_workers_stop_before_any_restarts(machine: Machine) -> None:
+def test_recovery_stops_all_workers_before_it_restarts_any(machine: Machine) -> None:
     guard = machine.running()
     assert machine.fail(guard, "b").kind is OutcomeKind.RECOVERED
     asked = [reported.split()[0] for reported in guard.manager.asked]
@@ -139,9 +140,13 @@ def test_failure_during_the_stop_phase_is_handled_in_the_same_recovery(machine: 
     [({}, [("b", "a")], {"a": 2, "b": 2, "c": 2}), (NO_STOP_ALL, [("b",), ("a",)], {"a": 1, "b": 1})],
     ids=["all workers stop again", "a separate recovery"],
 )
-def test_failure_during_the_start_phase_is_recovered(
+def test_all_workers_end_up_running_if_a_second_worker_fails_during_the_start_phase(
     machine: Machine, settings: dict[str, Any], recoveries: list[Any], starts: dict[str, int]
 ) -> None:
+    """With ``stop_all_on_failure``, the same recovery stops and restarts all workers again.
+
+    Without it, a separate recovery restarts the second worker.
+    """
     guard = machine.running(**settings)
 
     def crash(worker_id: str) -> None:
@@ -157,14 +162,17 @@ def test_failure_during_the_start_phase_is_recovered(
     assert guard.state.get_worker_state("b")["restarts"] == 1
 
 
-def test_a_worker_that_hangs_is_stopped_and_started(machine: Machine) -> None:
+def test_hung_worker_is_stopped_and_restarted_as_a_new_process(machine: Machine) -> None:
     guard = machine.running(**NO_STOP_ALL)
     before = machine.world.living["b"].pid
     assert guard.failures.handle_failure(["b"]).restarted == ("b",)
     assert machine.world.living["b"].pid != before
 
 
-def test_only_the_hung_worker_is_stopped_with_the_watchdog_reason(machine: Machine) -> None:
+def test_stop_reason_is_watchdog_for_a_hung_worker_and_recovery_for_all_other_workers(
+    machine: Machine,
+) -> None:
+    """The handler records a ``StopReason`` for each worker that it stops."""
     guard = machine.running()
     why = "no heartbeat for 10.0 s"
     assert guard.failures.handle_failure(["b", "c"], hung={"b": why})
@@ -174,7 +182,8 @@ def test_only_the_hung_worker_is_stopped_with_the_watchdog_reason(machine: Machi
     assert guard.manager.reasons == {"a": stopped, "b": stopped, "c": stopped}
 
 
-def test_hang_during_the_stop_phase_keeps_the_watchdog_reason(machine: Machine) -> None:
+def test_worker_that_hangs_during_the_stop_phase_of_a_recovery_is_recorded_as_hung(machine: Machine) -> None:
+    """The worker is added to the ongoing recovery, and is stopped with ``StopReason.WATCHDOG``."""
     guard = machine.running(**NO_STOP_ALL)
 
     def hang(worker_id: str) -> None:
@@ -186,7 +195,11 @@ def test_hang_during_the_stop_phase_keeps_the_watchdog_reason(machine: Machine) 
     assert guard.manager.reasons["b"] == Stop(StopReason.WATCHDOG, "no heartbeat")
 
 
-def test_hang_during_the_checkpoint_hook_keeps_the_watchdog_reason(machine: Machine) -> None:
+def test_worker_that_hangs_during_the_checkpoint_hook_of_a_recovery_is_recorded_as_hung(
+    machine: Machine,
+) -> None:
+    """The worker is added to the ongoing recovery, and is stopped with ``StopReason.WATCHDOG``."""
+
     class Checkpoints:
         def before_stop(self, worker_ids: Sequence[str]) -> None:
             guard.failures.handle_failure(["b"], hung={"b": "no heartbeat"})
@@ -209,7 +222,9 @@ def test_failure_report_for_an_earlier_pid_of_a_restarted_worker_is_ignored(mach
     assert machine.world.starts == {}
 
 
-def test_failure_report_is_ignored_during_the_restart_delay(machine: Machine) -> None:
+def test_failure_report_is_ignored_while_the_worker_waits_for_its_restart_delay_to_expire(
+    machine: Machine,
+) -> None:
     guard = machine.running(**NO_STOP_ALL)
     machine.fail(guard, "b")
     machine.fail(guard, "b")
@@ -235,19 +250,22 @@ def test_without_auto_recovery_a_clean_exit_is_not_logged_as_a_failure(
     assert "failed" not in caplog.text
 
 
-def test_errors_name_the_unknown_workers(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
+def test_unknown_worker_ids_raise_an_error_that_names_them(
+    machine: Machine, caplog: pytest.LogCaptureFixture
+) -> None:
     guard = machine.running(**NO_STOP_ALL)
     with pytest.raises(UsageError, match="failed_workers: 'x', 'y': not registered"):
         guard.failures.handle_failure(["x", "y"])
     with pytest.raises(UsageError, match="no worker 'x'; known workers: a, b, c"):
         guard.failures.start(["x"])
-    # The unknown ID does not prevent the recovery of the known worker.
+    # If a failure report also includes a known worker, that worker is recovered and the unknown ID is only
+    # logged.
     assert machine.fail(guard, "a", "x").restarted == ("a",)
     assert "'x'" in caplog.text
     assert guard.failures.handle_failure([]).kind is OutcomeKind.NOTHING_TO_DO
 
 
-def test_dependencies_start_first(machine: Machine) -> None:
+def test_dependencies_start_before_their_dependents_at_startup_and_in_a_recovery(machine: Machine) -> None:
     configs = by_id(worker("a", depends_on=["b"]), worker("b", depends_on=["c"]), worker("c"), worker("d"))
     guard = machine.guard(configs)
     guard.failures.resume(configs)
@@ -268,7 +286,7 @@ def test_a_dependent_waits_for_the_delayed_start_of_its_dependency(machine: Mach
     assert seen == {"c": 0.0, "b": pytest.approx(8.0, abs=0.1), "a": pytest.approx(8.0, abs=0.1)}
 
 
-def test_dependent_that_starts_with_unready_dependencies_is_logged_once(
+def test_worker_starts_with_a_single_warning_if_its_dependencies_never_become_ready(
     machine: Machine, caplog: pytest.LogCaptureFixture
 ) -> None:
     slow = worker("c", restart_delay=8.0, start_period=9.0)
@@ -308,7 +326,10 @@ def test_state_files_in_one_directory_have_separate_task_files() -> None:
     assert tasks_path(Path("run/job"), "a") == Path("run/job.d/tasks/a.json")
 
 
-def test_tasks_move_to_the_least_loaded_worker_and_the_failed_one_stays_down(machine: Machine) -> None:
+def test_with_task_reassignment_a_failed_worker_stays_down_and_its_tasks_go_to_another_worker(
+    machine: Machine,
+) -> None:
+    """The tasks go to the healthy worker that has the fewest tasks."""
     guard = machine.running(**REASSIGN)
     guard.state.add_task("more", worker_id="b")
     outcome = machine.fail(guard, "a")
@@ -321,7 +342,9 @@ def test_tasks_move_to_the_least_loaded_worker_and_the_failed_one_stays_down(mac
     assert guard.state.get_worker_state("a")["left_out"] == ""
 
 
-def test_worker_that_receives_a_task_is_restarted_even_if_stop_all_is_off(machine: Machine) -> None:
+def test_healthy_worker_that_receives_a_reassigned_task_is_restarted_even_without_stop_all(
+    machine: Machine,
+) -> None:
     guard = machine.running(**REASSIGN, **NO_STOP_ALL)
     machine.fail(guard, "c")
     assert guard.manager.asked == ["stop a", "stop c", "start a"]
@@ -333,15 +356,18 @@ def test_failed_worker_without_tasks_restarts_even_with_task_reassignment(machin
     assert machine.fail(guard, "a").restarted == ("a", "b")
 
 
-def test_failed_workers_keep_their_tasks_if_no_worker_is_healthy(machine: Machine) -> None:
+def test_failed_workers_restart_with_their_own_tasks_if_no_healthy_worker_can_take_them(
+    machine: Machine,
+) -> None:
     guard = machine.running(**REASSIGN)
     outcome = machine.fail(guard, "a", "b", "c")
     assert (outcome.moves, outcome.restarted) == ((), ("a", "b", "c"))
     assert machine.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
 
 
-def test_tasks_are_queued_for_the_next_start_if_no_worker_remains(machine: Machine) -> None:
-    """All workers have failed permanently, so their tasks go to the next worker that is started."""
+def test_tasks_are_queued_if_all_workers_fail_permanently_and_go_to_the_next_worker_that_starts(
+    machine: Machine,
+) -> None:
     guard = machine.running(workers_with_tasks("ab", restart="never"), **REASSIGN, **NO_STOP_ALL)
     machine.fail(guard, "a", "b")
     assert guard.state.task_queue() == ["ta", "tb"]
@@ -350,7 +376,10 @@ def test_tasks_are_queued_for_the_next_start_if_no_worker_remains(machine: Machi
     assert guard.state.task_queue() == []
 
 
-def test_tasks_of_a_removed_worker_go_to_the_next_recovered_worker(machine: Machine) -> None:
+def test_queued_tasks_of_a_removed_worker_go_to_the_next_worker_that_restarts_after_a_failure(
+    machine: Machine,
+) -> None:
+    """The tasks stay in the queue while a full disk prevents the guard from saving the assignment."""
     guard = machine.running(workers_with_tasks("ab"), **NO_STOP_ALL)
     guard.state.add_task("left", worker_id="gone")
     guard.state.forget_worker("gone")
@@ -363,7 +392,7 @@ def test_tasks_of_a_removed_worker_go_to_the_next_recovered_worker(machine: Mach
     assert guard.state.task_queue() == []
 
 
-def test_user_queued_tasks_are_not_assigned_by_a_recovery(machine: Machine) -> None:
+def test_recovery_does_not_assign_tasks_that_the_user_added_to_the_queue(machine: Machine) -> None:
     guard = machine.running()
     guard.state.enqueue_task("later")
     machine.fail(guard, "a")
@@ -371,7 +400,9 @@ def test_user_queued_tasks_are_not_assigned_by_a_recovery(machine: Machine) -> N
     assert "later" not in machine.world.holders()
 
 
-def test_tasks_do_not_move_while_the_disk_is_full(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_worker_restarts_with_its_own_tasks_if_a_full_disk_prevents_saving_a_reassignment(
+    machine: Machine, caplog: pytest.LogCaptureFixture
+) -> None:
     guard = machine.running(**REASSIGN)
     guard.state.full = True
     outcome = machine.fail(guard, "a")
@@ -380,9 +411,11 @@ def test_tasks_do_not_move_while_the_disk_is_full(machine: Machine, caplog: pyte
     assert "not reassigned" in caplog.text
 
 
-def test_tasks_too_large_for_the_environment_are_passed_only_by_file(machine: Machine) -> None:
+def test_task_list_too_large_for_an_environment_variable_is_passed_to_the_worker_only_in_a_file(
+    machine: Machine,
+) -> None:
     guard = machine.running()
-    guard.state._auto_save = False  # Avoids writing the state file for each of the 6000 tasks.
+    guard.state._auto_save = False  # Disabling auto-save avoids 6000 writes of the state file.
     for number in range(6000):
         guard.state.add_task(f"a task with quite a long name {number}", worker_id="b")
     guard.state._auto_save = True
@@ -395,7 +428,9 @@ def test_tasks_too_large_for_the_environment_are_passed_only_by_file(machine: Ma
 # --- restarts
 
 
-def test_restarts_back_off_until_the_restart_limit(machine: Machine) -> None:
+def test_restart_delay_grows_with_each_failure_and_recovery_fails_at_the_restart_limit(
+    machine: Machine,
+) -> None:
     guard = machine.running(workers_with_tasks("ab", max_restarts=3, restart_delay=2.0))
     delays = []
     for _ in range(3):
@@ -414,7 +449,9 @@ def test_restarts_back_off_until_the_restart_limit(machine: Machine) -> None:
     assert guard.failures.gave_up.reason == outcome.reason
 
 
-def test_restarts_of_healthy_workers_do_not_count_toward_their_limit(machine: Machine) -> None:
+def test_restart_caused_by_the_failure_of_another_worker_does_not_count_toward_the_restart_limit(
+    machine: Machine,
+) -> None:
     guard = machine.running(workers_with_tasks("ab", max_restarts=2))
     for victim in ("a", "b", "a", "b"):
         assert machine.fail(guard, victim).kind is OutcomeKind.RECOVERED
@@ -422,7 +459,9 @@ def test_restarts_of_healthy_workers_do_not_count_toward_their_limit(machine: Ma
     assert guard.state.get_worker_state("b")["restarts"] == 2
 
 
-def test_stable_uptime_resets_the_restart_limit(machine: Machine) -> None:
+def test_worker_never_reaches_its_restart_limit_if_its_failures_are_a_full_restart_window_apart(
+    machine: Machine,
+) -> None:
     guard = machine.running(workers_with_tasks("a", max_restarts=1, restart_window=100.0))
     for _ in range(4):
         assert machine.fail(guard, "a").kind is OutcomeKind.RECOVERED
@@ -449,7 +488,10 @@ def test_failed_worker_stays_stopped_if_its_restart_policy_is_never(machine: Mac
     assert set(machine.world.living) == {"b"}
 
 
-def test_clean_exit_of_a_restart_always_worker_restarts_no_other_worker(machine: Machine) -> None:
+def test_restarting_a_worker_after_its_clean_exit_does_not_restart_the_other_workers(
+    machine: Machine,
+) -> None:
+    """A second clean exit in quick succession is subject to the restart delay."""
     guard = machine.running()
     machine.world.end("a", WorkerState.FINISHED)
     assert guard.failures.handle_end(["a"]).restarted == ("a",)
@@ -459,7 +501,9 @@ def test_clean_exit_of_a_restart_always_worker_restarts_no_other_worker(machine:
     assert guard.manager.get_worker_status("a").state is WorkerState.WAITING
 
 
-def test_clean_exit_during_a_recovery_does_not_stop_other_workers(machine: Machine) -> None:
+def test_worker_that_exits_cleanly_during_a_recovery_is_restarted_without_stopping_the_others(
+    machine: Machine,
+) -> None:
     slow = worker("b", restart_delay=8.0)
     configs = by_id(worker("a", depends_on=["b"]), slow, worker("h", restart="always"))
     guard = machine.running(configs)
@@ -472,12 +516,18 @@ def test_clean_exit_during_a_recovery_does_not_stop_other_workers(machine: Machi
         call_with_timeout(lambda: guard.failures.handle_end(["h"]), 10.0)
 
     guard.manager.on_start = finish
-    machine.fail(guard, "b")  # Worker "a" waits 8 s for "b".
+    machine.fail(guard, "b")  # The restart delay of worker "b" keeps this recovery in progress for 8 s.
     assert [outcome.failed for outcome in guard.failures.history] == [("b",), ("b",), ("h",)]
     assert machine.world.starts == {"a": 1, "b": 1, "h": 2}
 
 
-def test_restart_always_worker_is_started_only_once_by_a_recovery(machine: Machine) -> None:
+def test_finished_worker_that_a_recovery_has_already_restarted_is_not_restarted_a_second_time(
+    machine: Machine,
+) -> None:
+    """A worker with ``restart: always`` exits cleanly just before another worker fails.
+
+    The recovery restarts both, so the handler ignores the late report of the clean exit.
+    """
     guard = machine.running(workers_with_tasks("a", restart="always") | workers_with_tasks("b"))
     machine.world.end("a", WorkerState.FINISHED)
     assert machine.fail(guard, "b").restarted == ("a", "b")
@@ -485,7 +535,9 @@ def test_restart_always_worker_is_started_only_once_by_a_recovery(machine: Machi
     assert machine.world.starts == {"a": 1, "b": 1}
 
 
-def test_failure_during_a_rerun_after_a_clean_exit_gets_its_own_recovery(machine: Machine) -> None:
+def test_failure_while_another_worker_restarts_after_a_clean_exit_starts_a_separate_recovery(
+    machine: Machine,
+) -> None:
     """Worker "b" fails while "a" is being restarted after a clean exit. A separate recovery handles "b"."""
     guard = machine.running(workers_with_tasks("a", restart="always") | workers_with_tasks("bc"))
 
@@ -529,9 +581,13 @@ def test_failed_start_is_retried_up_to_max_recovery_attempts(machine: Machine) -
         ({"enable_auto_recovery": False}, OutcomeKind.DISABLED, {"a", "c"}),
     ],
 )
-def test_failed_initial_start_counts_as_a_failure(
+def test_worker_that_cannot_be_started_when_the_guard_starts_is_reported_as_failed(
     machine: Machine, settings: dict[str, Any], kind: OutcomeKind, living: set[str]
 ) -> None:
+    """By default, the recovery fails and all workers are stopped.
+
+    If ``stop_all_on_failure`` or auto recovery is off, the other workers keep running.
+    """
     guard = machine.guard(**settings)
     guard.manager.unstartable = {"b"}
     outcome = guard.failures.resume(ABC)
@@ -542,7 +598,7 @@ def test_failed_initial_start_counts_as_a_failure(
     assert set(machine.world.living) == living
 
 
-def test_failed_initial_start_is_retried(machine: Machine) -> None:
+def test_worker_that_fails_to_start_when_the_guard_starts_is_retried_and_then_runs(machine: Machine) -> None:
     guard = machine.guard(**NO_STOP_ALL)
     guard.manager.unstartable = {"b"}
     guard.manager.on_start = lambda worker_id: guard.manager.unstartable.clear() if worker_id == "c" else None
@@ -568,16 +624,17 @@ def test_start_that_fails_once_succeeds_on_the_second_attempt(machine: Machine) 
     assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_tasks_do_not_move_if_the_failed_worker_cannot_be_killed(machine: Machine) -> None:
+def test_tasks_are_not_reassigned_if_the_failed_worker_cannot_be_killed(machine: Machine) -> None:
     guard = machine.running(**REASSIGN, **NO_STOP_ALL)
     guard.manager.unkillable = {"a"}
     outcome = guard.failures.handle_failure(["a"])
     assert (outcome.moves, outcome.left_out) == ((), (("a", "it could not be killed"),))
     assert machine.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
-    assert machine.world.starts == {"b": 1}  # b was stopped to receive the task, and restarted without it
+    # Worker "b" was stopped so that it could take over a task, and was restarted without that task.
+    assert machine.world.starts == {"b": 1}
 
 
-def test_stop_all_recovery_fails_if_a_worker_cannot_be_killed(machine: Machine) -> None:
+def test_with_stop_all_the_recovery_fails_if_a_worker_cannot_be_killed(machine: Machine) -> None:
     guard = machine.running()
     guard.manager.unkillable = {"c"}
     outcome = machine.fail(guard, "a")
@@ -602,7 +659,7 @@ def test_recovery_fails_if_its_last_attempt_times_out(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("settings", [{}, NO_STOP_ALL])
-def test_process_manager_exception_counts_as_a_failed_stop(
+def test_exception_while_stopping_a_worker_is_logged_and_the_recovery_succeeds_on_a_retry(
     machine: Machine, settings: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     guard = machine.running(**settings)
@@ -637,7 +694,7 @@ class SlowQuorumAdapter:
         return self.ready_after_s <= 0
 
 
-def test_recovery_waits_for_the_quorum(machine: Machine) -> None:
+def test_recovery_completes_only_after_the_restarted_workers_form_a_quorum(machine: Machine) -> None:
     quorum = SlowQuorumAdapter(machine, ready_after_s=0.0)
     guard = machine.running(adapter=quorum)
     quorum.ready_after_s = 12.0
@@ -648,7 +705,9 @@ def test_recovery_waits_for_the_quorum(machine: Machine) -> None:
     assert machine.world.living["c"].environment["FROM_ADAPTER"] == "c"
 
 
-def test_all_workers_restart_up_to_max_recovery_attempts_if_no_quorum_forms(machine: Machine) -> None:
+def test_recovery_restarts_all_workers_max_recovery_attempts_times_and_fails_if_no_quorum_forms(
+    machine: Machine,
+) -> None:
     guard = machine.running(
         adapter=SlowQuorumAdapter(machine, 10_000.0), recovery_timeout=20.0, max_recovery_attempts=2
     )
@@ -656,12 +715,14 @@ def test_all_workers_restart_up_to_max_recovery_attempts_if_no_quorum_forms(mach
     why = "the workers were not ready within recovery_timeout (20 s); reached max_recovery_attempts (2)"
     assert (outcome.kind, outcome.reason) == (OutcomeKind.GAVE_UP, why)
     assert machine.world.starts == {"a": 2, "b": 2, "c": 2}
-    # A second attempt does not count as a second failure.
+    # The retry does not count toward the failed worker's restart limit.
     assert guard.state.get_worker_state("b")["restarts"] == 1
     assert 40.0 <= outcome.duration_s <= 42.0
 
 
-def test_failure_during_the_quorum_wait_restarts_the_recovery(machine: Machine) -> None:
+def test_second_failure_during_the_quorum_wait_restarts_all_workers_again_in_the_same_recovery(
+    machine: Machine,
+) -> None:
     quorum = SlowQuorumAdapter(machine, 3.0)
     guard = machine.running(adapter=quorum)
 
@@ -681,6 +742,11 @@ def test_failure_during_the_quorum_wait_restarts_the_recovery(machine: Machine) 
 def test_clean_exit_during_the_quorum_wait_is_handled_in_the_same_recovery(
     machine: Machine, may_restart: bool
 ) -> None:
+    """A worker with ``restart: always`` exits cleanly, and the other workers keep running.
+
+    It is restarted if its restart limit allows (``may_restart``). Otherwise, the recovery completes without
+    it.
+    """
     quorum = SlowQuorumAdapter(machine, 0.0)
     always = workers_with_tasks("a", restart="always", max_restarts=5 if may_restart else 0)
     guard = machine.running(always | workers_with_tasks("bc"), adapter=quorum)
@@ -711,6 +777,8 @@ def test_clean_exit_during_the_quorum_wait_is_handled_in_the_same_recovery(
 
 
 class RaisingHooks:
+    """A checkpoint and communication adapter whose methods all raise."""
+
     def before_stop(self, worker_ids: Sequence[str]) -> None:
         raise RuntimeError("no space for a checkpoint")
 
@@ -721,7 +789,7 @@ class RaisingHooks:
         raise OSError("no lighthouse")
 
 
-def test_adapter_exceptions_do_not_block_the_recovery(
+def test_recovery_succeeds_and_logs_the_errors_if_checkpoint_and_communication_adapters_raise(
     machine: Machine, caplog: pytest.LogCaptureFixture
 ) -> None:
     guard = machine.running(adapter=RaisingHooks(), checkpoint=RaisingHooks())
@@ -729,7 +797,9 @@ def test_adapter_exceptions_do_not_block_the_recovery(
     assert all(text in caplog.text for text in ("no space for a checkpoint", "model", "no lighthouse"))
 
 
-def test_hanging_hook_times_out(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
+def test_recovery_succeeds_and_logs_a_timeout_if_the_checkpoint_hook_hangs(
+    machine: Machine, caplog: pytest.LogCaptureFixture
+) -> None:
     over = threading.Event()
 
     class Hanging(RaisingHooks):
@@ -745,7 +815,9 @@ def test_hanging_hook_times_out(machine: Machine, caplog: pytest.LogCaptureFixtu
     over.set()
 
 
-def test_a_hook_may_report_a_failure_but_not_start_a_worker(machine: Machine) -> None:
+def test_checkpoint_hook_can_add_a_failure_to_the_current_recovery_but_cannot_start_a_worker(
+    machine: Machine,
+) -> None:
     reported: list[Any] = []
 
     class Hook(RaisingHooks):
@@ -764,7 +836,9 @@ def test_a_hook_may_report_a_failure_but_not_start_a_worker(machine: Machine) ->
 # --- operator commands
 
 
-def test_stopped_worker_stays_stopped_across_recoveries_and_guard_restarts(machine: Machine) -> None:
+def test_worker_stopped_by_an_operator_stays_stopped_across_recoveries_and_guard_restarts(
+    machine: Machine,
+) -> None:
     guard = machine.running()
     assert guard.failures.stop(["c"]) == {"c": True}
     assert guard.failures.stop("c") == {"c": True}
@@ -779,7 +853,9 @@ def test_stopped_worker_stays_stopped_across_recoveries_and_guard_restarts(machi
 
 
 @pytest.mark.parametrize("when", ["on_stop", "on_start"])
-def test_operator_stop_during_a_recovery_is_honored(machine: Machine, when: str) -> None:
+def test_worker_that_an_operator_stops_during_a_recovery_is_not_restarted(
+    machine: Machine, when: str
+) -> None:
     guard = machine.running()
 
     def operator(worker_id: str) -> None:
@@ -791,15 +867,19 @@ def test_operator_stop_during_a_recovery_is_honored(machine: Machine, when: str)
     assert set(machine.world.living) == {"a", "b"}
 
 
-def test_next_guard_completes_an_interrupted_stop(machine: Machine) -> None:
+def test_next_guard_stops_a_running_worker_whose_stop_request_was_saved_but_not_executed(
+    machine: Machine,
+) -> None:
     guard = machine.running()
     guard.state.update_worker("c", wanted=False)
     machine.guard().failures.resume(ABC)
     assert set(machine.world.living) == {"a", "b"}
 
 
-def test_manually_started_worker_is_kept_by_the_next_guard(machine: Machine) -> None:
-    """The disk is full during the start, so the state file still says that the worker must not run."""
+def test_next_guard_keeps_a_manually_started_worker_running_even_if_the_start_was_not_saved(
+    machine: Machine,
+) -> None:
+    """The disk is full when the operator starts the worker, so the state file still marks it as failed."""
     never = workers_with_tasks("a", restart="never") | workers_with_tasks("b")
     guard = machine.running(never, **NO_STOP_ALL)
     machine.fail(guard, "a")
@@ -829,7 +909,7 @@ def test_commands_return_false_for_workers_that_cannot_be_stopped_or_started(mac
     assert guard.failures.start(["b", "c"]) == {"b": False, "c": True}
 
 
-def test_guard_that_is_shutting_down_rejects_starts(machine: Machine) -> None:
+def test_guard_that_is_shutting_down_rejects_start_and_restart_commands(machine: Machine) -> None:
     guard = machine.running()
     guard.failures.stop(["a"])
     guard.failures.close()
@@ -842,7 +922,9 @@ def test_guard_that_is_shutting_down_rejects_starts(machine: Machine) -> None:
     assert guard.manager.asked == ["stop a"]
 
 
-def test_operator_start_clears_a_permanent_recovery_failure(machine: Machine) -> None:
+def test_operator_can_start_the_workers_after_a_failed_recovery_and_this_clears_the_failed_state(
+    machine: Machine,
+) -> None:
     guard = machine.running(workers_with_tasks("ab", max_restarts=0))
     machine.fail(guard, "a")
     assert guard.failures.gave_up
@@ -854,7 +936,9 @@ def test_operator_start_clears_a_permanent_recovery_failure(machine: Machine) ->
 # --- guard restarts
 
 
-def test_next_guard_performs_a_pending_delayed_start(machine: Machine) -> None:
+def test_next_guard_starts_a_worker_when_the_remainder_of_its_restart_delay_has_expired(
+    machine: Machine,
+) -> None:
     guard = machine.running(**NO_STOP_ALL)
     machine.fail(guard, "b")
     machine.fail(guard, "b")
@@ -868,11 +952,9 @@ def test_next_guard_performs_a_pending_delayed_start(machine: Machine) -> None:
     assert "b" in machine.world.living
 
 
-def test_exit_while_no_guard_runs_is_a_failure_if_other_workers_run(machine: Machine) -> None:
-    """One worker exits while the guard is down.
-
-    The next guard finds the other workers running, and starts a recovery.
-    """
+def test_next_guard_restarts_all_workers_if_one_of_them_crashed_while_no_guard_was_running(
+    machine: Machine,
+) -> None:
     machine.running()
     machine.world.end("b")
     guard = machine.guard()
@@ -881,16 +963,13 @@ def test_exit_while_no_guard_runs_is_a_failure_if_other_workers_run(machine: Mac
 
 
 @pytest.mark.parametrize("c_is_unreachable", [False, True])
-def test_worker_stopped_by_an_incomplete_shutdown_has_not_failed(
+def test_next_guard_starts_workers_stopped_by_an_interrupted_shutdown_without_counting_a_failure(
     machine: Machine, c_is_unreachable: bool
 ) -> None:
-    """A guard stops only some workers before it exits.
-
-    The next guard starts them without counting a failure.
-    """
+    """The first guard stops workers "a" and "b", but exits before it has stopped "c"."""
     configs = workers_with_tasks("ab", restart="never") | workers_with_tasks("c")
     guard = machine.running(configs)
-    if c_is_unreachable:  # If it is reachable, "c" is still exiting when the guard is killed.
+    if c_is_unreachable:  # Worker "c" is either on an unreachable host or slow to exit.
         machine.world.unreachable["c"] = {}
     guard.failures.close()
     for worker_id in "ab":
@@ -901,23 +980,31 @@ def test_worker_stopped_by_an_incomplete_shutdown_has_not_failed(
     assert all(record.start_due is None for record in guard.state.document.workers.values())
 
 
-def test_worker_adopted_during_a_shutdown_restarts_without_a_failure(machine: Machine) -> None:
-    """The first guard is killed while it shuts down. Worker "a" keeps running on a remote machine."""
+def test_next_guard_restarts_a_worker_left_running_by_an_interrupted_shutdown_without_a_recovery(
+    machine: Machine,
+) -> None:
+    """The first guard is killed during its shutdown, after it has stopped worker "b" but not "c".
+
+    The next guard restarts both and counts no failure. It does not restart "a", whose host is unreachable.
+    """
     guard = machine.running()
     machine.world.unreachable["a"] = {}
     guard.failures.close()
-    machine.world.end("b", WorkerState.STOPPED)  # Worker "c" is still running when the guard is killed.
+    machine.world.end("b", WorkerState.STOPPED)
     guard = machine.guard()
-    guard.failures.worker_started("c")  # The process manager reports every adopted worker as started.
+    # The next guard gets a start notification for "c", because it finds "c" already running.
+    guard.failures.worker_started("c")
     join_background_threads(guard)
     assert guard.failures.resume(ABC).kind is OutcomeKind.NOTHING_TO_DO
     assert machine.world.starts == {"b": 1, "c": 1}
 
 
-def test_shutdown_flag_is_cleared_on_disk_without_auto_save(machine: Machine) -> None:
-    """The ``ending`` flag marks a shutdown in progress, and must be saved even if ``auto_save`` is off.
+def test_next_guard_detects_a_worker_crash_after_earlier_graceful_shutdowns_with_auto_save_off(
+    machine: Machine,
+) -> None:
+    """A flag in the state file marks a shutdown in progress, and must be cleared even without auto-save.
 
-    If it stayed set, a later guard would treat a crashed worker as one that the shutdown had stopped.
+    If the flag stayed set, a later guard would assume that the shutdown had stopped the crashed worker.
     """
     for _ in range(2):
         guard = machine.guard()
@@ -931,7 +1018,7 @@ def test_shutdown_flag_is_cleared_on_disk_without_auto_save(machine: Machine) ->
     killed = machine.guard()
     killed.state._auto_save = False
     killed.failures.resume(ABC)
-    # Prevents close() from saving, as after a SIGKILL.
+    # Simulate a SIGKILL of this guard by discarding its unsaved state.
     killed.state._saved_count = killed.state._changes_count
     machine.world.end("b")
     machine.world.starts.clear()
@@ -939,8 +1026,13 @@ def test_shutdown_flag_is_cleared_on_disk_without_auto_save(machine: Machine) ->
     assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_shutdown_before_adoption_does_not_hide_later_failures(machine: Machine) -> None:
-    """A guard that shuts down before it adopts the running workers must not mark them as being stopped."""
+def test_worker_crash_is_still_detected_after_a_guard_shuts_down_without_seeing_any_workers(
+    machine: Machine,
+) -> None:
+    """A guard that shuts down before it discovers the running workers must not record that it stopped them.
+
+    Otherwise, the next guard would mistake a later crash for an intentional stop.
+    """
     machine.running()
     machine.end()
     blind = Guard(World(), machine.path, ABC, lambda place: None, {})
@@ -957,24 +1049,26 @@ def join_background_threads(guard: Guard) -> None:
 
 
 @pytest.mark.parametrize("graceful", [True, False])
-def test_finished_worker_runs_again_only_after_a_graceful_shutdown(machine: Machine, graceful: bool) -> None:
-    """The next guard reruns a finished worker if the previous guard shut down gracefully, but not if it was
-    killed.
-    """
+def test_next_guard_reruns_a_finished_worker_only_if_the_previous_guard_shut_down_gracefully(
+    machine: Machine, graceful: bool
+) -> None:
     guard = machine.running()
     machine.world.end("c", WorkerState.FINISHED)
     guard.failures.worker_finished("c")
     join_background_threads(guard)
     if graceful:
         guard.failures.close()
-    machine.world.ended.clear()  # The next process manager does not know about the exit.
+    machine.world.ended.clear()  # The next guard can learn of the exit only from the state file.
     machine.guard().failures.resume(ABC)
     assert ("c" in machine.world.living) == graceful
 
 
-def test_worker_restarted_by_an_operator_is_not_marked_finished(machine: Machine) -> None:
+def test_finished_worker_is_not_recorded_as_finished_if_an_operator_has_already_restarted_it(
+    machine: Machine,
+) -> None:
+    """A background thread records clean exits. Here it runs only after the operator's start command."""
     guard = machine.running(**NO_STOP_ALL)
-    with guard.failures._desired._start_lock:  # Holding this lock delays recording the worker as finished.
+    with guard.failures._desired._start_lock:  # Holding this lock blocks the background thread.
         machine.world.end("c", WorkerState.FINISHED)
         guard.failures.worker_finished("c")
         assert guard.failures.start(["c"]) == {"c": True}
@@ -983,13 +1077,16 @@ def test_worker_restarted_by_an_operator_is_not_marked_finished(machine: Machine
     assert machine.fail(guard, "c").restarted == ("c",)
 
 
-def test_worker_that_is_being_started_is_not_marked_finished(machine: Machine) -> None:
+def test_late_report_of_a_clean_exit_does_not_mark_a_worker_as_finished_while_it_is_restarting(
+    machine: Machine,
+) -> None:
     guard = machine.running()
     machine.world.end("c", WorkerState.FINISHED)
 
     def noted(worker_id: str) -> None:
         guard.manager.on_start = lambda worker_id: None
-        # This runs after start() has reset the record of "c", but before start() spawns "c".
+        # Report the earlier clean exit of "c" after the start command has begun, but before it has spawned
+        # "c".
         guard.failures._desired.record_finished(["c"])
 
     guard.manager.on_start = noted
@@ -1014,11 +1111,10 @@ def test_stale_clean_exit_is_not_recorded_after_a_later_failure(machine: Machine
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_close_waits_for_pending_records_and_ignores_later_ones(machine: Machine) -> None:
-    """``close()`` waits for the thread that records a finished worker.
-
-    Workers that finish after ``close()`` are not recorded.
-    """
+def test_close_waits_for_the_thread_that_records_a_clean_exit_and_ignores_later_exits(
+    machine: Machine,
+) -> None:
+    """After ``FailureHandler.close()``, no worker is marked as finished in the state file."""
     guard = machine.running()
     closing = threading.Thread(target=guard.failures.close, daemon=True)
     with guard.failures._desired._start_lock:
@@ -1035,12 +1131,14 @@ def test_close_waits_for_pending_records_and_ignores_later_ones(machine: Machine
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_remote_workers_that_reconnect_together_are_handled_in_one_batch(machine: Machine) -> None:
+def test_unreachable_workers_that_reconnect_during_a_recovery_are_all_restarted_by_one_thread(
+    machine: Machine,
+) -> None:
     guard = machine.running(**NO_STOP_ALL)
     for worker_id in ABC:
         machine.world.unreachable[worker_id] = {}
         guard.failures.handle_failure([worker_id], hung={worker_id: "no heartbeat from its launcher"})
-    with guard.failures._recovery_lock:  # Simulates a recovery in progress.
+    with guard.failures._recovery_lock:  # Holding this lock simulates a recovery in progress.
         for worker_id in ABC:
             machine.world.reconnect(worker_id)
             guard.failures.worker_returned(worker_id)
@@ -1050,7 +1148,9 @@ def test_remote_workers_that_reconnect_together_are_handled_in_one_batch(machine
     assert not guard.failures._reconnected
 
 
-def test_scheduled_start_time_is_cleared_after_the_delayed_start(machine: Machine) -> None:
+def test_saved_start_time_of_a_worker_is_cleared_only_when_it_starts_at_or_after_that_time(
+    machine: Machine,
+) -> None:
     guard = machine.running()
     guard.state.update_worker("a", start_due=machine.world.now + 5.0)
     guard.failures.worker_started("a")
@@ -1063,7 +1163,7 @@ def test_scheduled_start_time_is_cleared_after_the_delayed_start(machine: Machin
     assert guard.state.document.workers["a"].start_due is None
 
 
-def test_delayed_restart_is_not_logged_as_complete(
+def test_recovery_log_reports_a_delayed_worker_with_its_restart_delay_instead_of_as_restarted(
     machine: Machine, caplog: pytest.LogCaptureFixture
 ) -> None:
     guard = machine.running(workers_with_tasks("ab", restart_delay=8.0))
@@ -1083,11 +1183,10 @@ def test_operator_start_skips_the_restart_delay(machine: Machine) -> None:
     assert "b" in machine.world.living
 
 
-def test_worker_killed_by_on_supervisor_death_is_not_a_failure(machine: Machine) -> None:
-    """With ``on_supervisor_death: kill``, a worker dies with its guard.
-
-    The next guard starts it without a recovery.
-    """
+def test_next_guard_starts_a_worker_configured_to_die_with_its_guard_without_counting_a_failure(
+    machine: Machine,
+) -> None:
+    """The worker has the setting ``on_supervisor_death: kill``."""
     configs = workers_with_tasks("a", on_supervisor_death="kill") | workers_with_tasks("b")
     machine.running(configs)
     machine.world.end("a")
@@ -1096,7 +1195,9 @@ def test_worker_killed_by_on_supervisor_death_is_not_a_failure(machine: Machine)
 
 
 @pytest.mark.parametrize("unreachable", [False, True])
-def test_reboot_starts_all_workers_with_a_reset_restart_history(machine: Machine, unreachable: bool) -> None:
+def test_after_a_reboot_all_workers_start_without_a_recovery_and_their_restart_counts_are_reset(
+    machine: Machine, unreachable: bool
+) -> None:
     configs = workers_with_tasks("ab", max_restarts=1) | workers_with_tasks("c")
     guard = machine.running(configs)
     machine.fail(guard, "a")
@@ -1129,7 +1230,10 @@ def test_next_guard_starts_all_workers_after_a_failed_recovery(
     assert "previous guard: a failed" in caplog.text
 
 
-def test_worker_removed_from_the_config_does_not_block_a_resumed_recovery(machine: Machine) -> None:
+def test_next_guard_completes_an_interrupted_recovery_even_if_the_failed_worker_was_removed(
+    machine: Machine,
+) -> None:
+    """The failed worker is removed from the configuration before the next guard starts."""
     guard = machine.running()
     guard.manager.unkillable = {"c"}
     guard.failures._clock.sleep = lambda s: guard.failures._closing.set()
@@ -1140,7 +1244,7 @@ def test_worker_removed_from_the_config_does_not_block_a_resumed_recovery(machin
     assert set(machine.world.living) == {"a", "c"}
 
 
-def test_next_guard_resumes_a_recovery_interrupted_by_close(machine: Machine) -> None:
+def test_next_guard_completes_a_recovery_that_a_graceful_shutdown_interrupted(machine: Machine) -> None:
     quorum = SlowQuorumAdapter(machine, 1000.0)
     guard = machine.running(adapter=quorum)
     quorum.on_wait = guard.failures._closing.set
@@ -1154,7 +1258,9 @@ def test_next_guard_resumes_a_recovery_interrupted_by_close(machine: Machine) ->
     assert not guard.failures.in_progress
 
 
-def test_next_guard_starts_stopped_workers_before_the_quorum_wait(machine: Machine) -> None:
+def test_next_guard_restarts_the_stopped_workers_before_it_resumes_waiting_for_a_quorum(
+    machine: Machine,
+) -> None:
     """The first guard shuts down, stopping all workers, while its recovery is waiting for a quorum."""
 
     class Together(SlowQuorumAdapter):
@@ -1186,7 +1292,7 @@ def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wa
 
     quorum.on_wait = finish_and_die
     assert machine.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
-    machine.world.ended.clear()  # The next process manager does not know about the exit.
+    machine.world.ended.clear()  # The next guard can learn of the exit only from the state file.
     quorum.ready_after_s, quorum.on_wait = 0.0, lambda: None
     assert machine.guard(adapter=quorum).failures.resume(ABC).kind is OutcomeKind.RECOVERED
     assert set(machine.world.living) == {"a", "b"}
@@ -1207,7 +1313,9 @@ def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wa
         ({"task_reassignment": "yes"}, "recovery.task_reassignment: 'yes': "),
     ],
 )
-def test_invalid_settings_are_rejected(config: dict[str, Any], reported: str) -> None:
+def test_invalid_recovery_settings_raise_a_usage_error_that_names_the_setting(
+    config: dict[str, Any], reported: str
+) -> None:
     with pytest.raises(UsageError) as caught:
         FailureHandler(StateManager(), FakeManager(World(), ABC, lambda place: None), config)
     assert str(caught.value).startswith(reported)

@@ -1,7 +1,9 @@
-"""If a guard is killed during a recovery, the next guard completes the recovery and repeats no step.
+"""Recovery from a worker failure when the guard (ProcGuard's process supervisor) is itself killed midway.
 
-The guard is killed before and after each side effect: state file writes, process manager calls and hooks.
-Each such moment is a kill point. Only the state file and the running workers survive the kill.
+The next guard, which starts with the same state file, must complete the recovery. Only that file and the
+simulated worker processes survive the kill. A guard can be killed before or after each side effect, such as
+writing the state file or stopping a worker. Each such moment is a kill point. Tasks are work items that are
+assigned to workers.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ CASES = {
 
 
 class Scenario:
-    """Successive guards that share one state file and one World."""
+    """Successive guards that share one state file and one set of simulated workers."""
 
     def __init__(self, case: Case, path: Path, *kill_at: int) -> None:
         self.case = case
@@ -157,6 +159,7 @@ def places(case: Case, path: Path) -> int:
 
 @pytest.mark.parametrize("name", CASES)
 def test_recovery_is_completed_after_the_guard_is_killed_at_any_point(name: str, directory: Path) -> None:
+    """After a kill at any kill point, the next guard must not stop or start any worker a second time."""
     case = CASES[name]
     count = places(case, directory / "whole.json")
     assert count >= 8
@@ -172,7 +175,9 @@ def test_recovery_is_completed_after_the_guard_is_killed_at_any_point(name: str,
     "name",
     ["all stop", "only the failed worker stops", "all stop, tasks move", "tasks move to running workers"],
 )
-def test_killing_the_guard_on_a_full_disk_loses_and_duplicates_no_task(name: str, directory: Path) -> None:
+def test_no_task_is_lost_or_duplicated_if_the_guard_is_killed_while_the_disk_is_full(
+    name: str, directory: Path
+) -> None:
     """The recovery cannot save its progress. The next guard must still run each saved task exactly once."""
     case = CASES[name]
     count = places(case, directory / "whole.json")
@@ -182,7 +187,9 @@ def test_killing_the_guard_on_a_full_disk_loses_and_duplicates_no_task(name: str
         guard.state.full = True
         for worker_id in case.failed:
             scenario.world.end(worker_id)
-        with contextlib.suppress(Killed):  # With a full disk, the recovery may end before this kill point.
+        # Without its state file writes, the recovery has fewer kill points and may complete without being
+        # killed.
+        with contextlib.suppress(Killed):
             guard.failures.handle_failure(case.failed)
         scenario.resume()
         assert scenario.world.duplicated_tasks == []

@@ -1,4 +1,7 @@
-"""With real worker processes, a guard kills itself during a recovery, and the next guard resumes it."""
+"""Recovery from a worker failure when the guard (ProcGuard's process supervisor) is killed midway.
+
+The guard and the workers are real processes. Tasks are work items that are assigned to workers.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +94,13 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("place", [1, 3, 4, 5])
-def test_next_guard_completes_the_recovery(directory: Path, place: int) -> None:
+def test_new_guard_completes_the_task_reassignment_that_a_killed_guard_began(
+    directory: Path, place: int
+) -> None:
+    """The first guard sends itself SIGKILL just before or after a state file write, chosen by the parameter.
+
+    After the new guard resumes, each healthy worker runs exactly once and each task has exactly one owner.
+    """
     code = [sys.executable, "-c", FIRST_GUARD, str(directory), str(place)]
     guard = subprocess.run(
         code, timeout=DEADLINE_S, check=False, env={**os.environ, "PYTHONPATH": ":".join(sys.path)}

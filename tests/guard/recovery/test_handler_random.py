@@ -1,9 +1,9 @@
-"""Recovery invariants under random sequences of worker, operator, disk and guard events.
+"""Property-based test of failure recovery in the guard (ProcGuard's process supervisor).
 
-Workers fail alone or together, hang, cannot be killed or started, and fail during other recoveries. Operators
-stop, start and restart them. The disk fills up temporarily, and hooks raise. The guard is killed at random
-points, including during a graceful shutdown, and the next guard resumes. The invariants must hold whenever
-the guard is idle.
+Simulated workers crash, hang, or cannot be killed or started, sometimes in the middle of a recovery.
+Operators stop, start and restart them. The disk fills up temporarily, and checkpoint hooks raise exceptions.
+The guard is killed at random points, and a new guard resumes from its state file. Tasks are work items that
+are assigned to workers.
 """
 
 from __future__ import annotations
@@ -121,13 +121,14 @@ class Simulation:
         self.guard.manager.unstartable = set(self.unstartable)
 
     def crash_worker(self, victim: str | None) -> None:
-        """Kill a worker during a recovery, and report the failure as the monitor would."""
+        """Kill a worker during a recovery, and report the failure as the monitor would.
+
+        As with a report from another thread, the call does not wait for the recovery.
+        """
         if victim is not None and victim in self.world.living and victim not in self.world.unreachable:
             self.world.end(victim)
             failures = self.guard.failures
-            call_with_timeout(
-                lambda: failures.handle_failure([victim]), 10.0
-            )  # Does not wait, like a call from another thread.
+            call_with_timeout(lambda: failures.handle_failure([victim]), 10.0)
 
     def reachable(self, worker_ids: Sequence[str]) -> list[str]:
         """Return the workers that are running and reachable."""
@@ -262,9 +263,14 @@ def memory_directory() -> Iterator[Path]:
     hooks=False,
     kill_at=[],
 )
-def test_invariants_hold_for_any_event_sequence(
+def test_workers_and_tasks_match_the_recorded_state_after_any_sequence_of_faults_and_commands(
     events: list[tuple[str, Any]], recovery: dict[str, Any], hooks: bool, kill_at: list[int]
 ) -> None:
+    """After each event, no recovery is left unfinished and no task is held by two workers.
+
+    Once the faults are cleared, exactly the workers that should run are running, unless a recovery has failed
+    permanently.
+    """
     with memory_directory() as directory:
         simulation = Simulation(directory / "state.json", recovery, hooks, kill_at)
         for kind, what in events:

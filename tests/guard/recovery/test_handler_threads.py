@@ -1,4 +1,8 @@
-"""Concurrent failure reports and operator commands are serialized without deadlock."""
+"""Thread safety of FailureHandler, which restarts failed workers in ProcGuard's process supervisor.
+
+The workers are simulated. A recovery stops the workers, restarts them, and optionally waits until they are
+ready. Tasks are work items that are assigned to workers.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,11 @@ def guard_of(world: World, configs: str = "abcd", **hooks: object) -> Guard:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_concurrent_failures_and_commands_keep_the_state_consistent(seed: int) -> None:
+def test_concurrent_failure_reports_and_commands_do_not_deadlock_or_corrupt_the_state(seed: int) -> None:
+    """Six threads randomly report failures and stop, start or restart workers.
+
+    Afterward, the running workers and their tasks must match the recorded state.
+    """
     print(f"seed {seed}")
     with memory_directory() as directory:
         world = World()
@@ -48,7 +56,7 @@ def test_concurrent_failures_and_commands_keep_the_state_consistent(seed: int) -
                         guard.failures.handle_failure([worker_id])
                     else:
                         getattr(guard.failures, what)([worker_id])
-            except BaseException as error:  # noqa: BLE001 - checked by the main thread
+            except BaseException as error:  # noqa: BLE001 - the main thread asserts that no error occurred
                 errors.append(error)
 
         threads = [threading.Thread(target=act, args=(Random(f"{seed} {n}"),), daemon=True) for n in range(6)]
@@ -69,7 +77,8 @@ def test_concurrent_failures_and_commands_keep_the_state_consistent(seed: int) -
         guard.state.close()
 
 
-def test_report_failure_returns_immediately_and_delivers_the_outcome_later() -> None:
+def test_report_failure_returns_immediately_and_passes_the_recovery_outcome_to_a_callback() -> None:
+    """A second failure is reported during the recovery, so both reports get the same outcome."""
     world, entered, release = World(), threading.Event(), threading.Event()
 
     class Slow:
@@ -102,12 +111,12 @@ def test_report_failure_returns_immediately_and_delivers_the_outcome_later() -> 
     assert world.starts == {"a": 2, "b": 2, "c": 2, "d": 2}
 
 
-def test_stop_during_a_recovery_returns_without_waiting_and_the_worker_stays_stopped() -> None:
+def test_stop_command_does_not_wait_for_an_ongoing_recovery_and_the_worker_stays_stopped() -> None:
     world, stopped = World(), threading.Event()
     asked: list[tuple[str, ...]] = []
 
     class Ready:
-        """Reports readiness only once worker "c", which is never ready, has been stopped."""
+        """An adapter that reports the workers as ready only after worker "c" has been stopped."""
 
         def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
             asked.append(tuple(worker_ids))
@@ -132,7 +141,7 @@ def test_stop_during_a_recovery_returns_without_waiting_and_the_worker_stays_sto
     assert set(world.living) == set("abd")
 
 
-def test_close_interrupts_a_waiting_recovery() -> None:
+def test_closing_the_handler_interrupts_a_recovery_that_is_waiting_for_workers_to_become_ready() -> None:
     world, asked = World(), threading.Event()
 
     class NeverReady:

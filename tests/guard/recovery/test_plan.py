@@ -1,4 +1,9 @@
-"""Recovery planning: which workers stop and start, and in what order."""
+"""The pure functions that plan a recovery from a worker failure: which workers stop and start, and when.
+
+Tasks are work items that are assigned to workers. With task reassignment, a failed worker's tasks move to
+healthy workers, which must restart to receive them. With ``stop_all``, a recovery restarts all running
+workers, not only the failed ones.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +46,18 @@ def journal_for(
         (WorkerView(WorkerState.RUNNING, wanted=True, stays_stopped=True), False),
     ],
 )
-def test_whether_a_worker_should_run_depends_on_its_state(view: WorkerView, runs: bool) -> None:
+def test_should_run_follows_the_process_state_the_operator_request_and_the_restart_policy(
+    view: WorkerView, runs: bool
+) -> None:
+    """``WorkerView.should_run`` is true for a worker that is active or that the operator wants to run.
+
+    It is false if the operator stopped the worker, if the worker must not be restarted, or if it exited
+    successfully without ``restart: always``.
+    """
     assert view.should_run is runs
 
 
-def test_workers_to_stop_depend_on_stop_all_and_task_reassignment() -> None:
+def test_healthy_worker_is_stopped_only_with_stop_all_or_if_it_receives_a_reassigned_task() -> None:
     views = {
         "a": DEAD,
         "b": RUNNING,
@@ -58,7 +70,7 @@ def test_workers_to_stop_depend_on_stop_all_and_task_reassignment() -> None:
     assert journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True).stop == ("a", "b")
 
 
-def test_checkpoint_ready_and_resume_steps_are_planned_only_if_enabled() -> None:
+def test_plan_has_only_stop_and_restart_steps_unless_checkpointing_or_readiness_wait_is_enabled() -> None:
     views = {"a": DEAD}
     assert journal_for(views, "a").steps == (Step.STOP, Step.RESTART)
     full = plan.new_journal(
@@ -72,7 +84,7 @@ def test_checkpoint_ready_and_resume_steps_are_planned_only_if_enabled() -> None
     assert done.step is None
 
 
-def test_second_failure_in_a_recovery_also_stops_the_workers_that_receive_reassigned_tasks() -> None:
+def test_another_worker_is_stopped_to_take_over_a_task_if_the_planned_recipient_also_fails() -> None:
     views = {"a": DEAD, "b": RUNNING, "c": RUNNING}
     tasks = table(t1="a", t2="b")
     first = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
@@ -85,7 +97,7 @@ def decided(journal: Journal, views: dict[str, WorkerView], tasks: TaskTable, **
     return plan.decide_restarts(journal, views, tasks, 100.0, lambda: 0.0, **more)
 
 
-def test_second_recovery_attempt_does_not_count_restarts_twice() -> None:
+def test_retrying_a_recovery_does_not_count_the_same_failure_twice_toward_the_restart_limit() -> None:
     views = {"a": DEAD, "b": RUNNING}
     first = decided(journal_for(views, "a"), views, TaskTable())
     assert set(first.restarts) == {"a"}
@@ -95,12 +107,13 @@ def test_second_recovery_attempt_does_not_count_restarts_twice() -> None:
     assert set(decided(rewound, views, TaskTable()).restarts) == {"b"}
 
 
-def test_recovery_does_not_reschedule_a_start_that_is_already_scheduled() -> None:
+def test_recovery_keeps_the_start_time_of_a_worker_that_is_already_scheduled_to_start() -> None:
     views = {"a": DEAD, "b": WorkerView(WorkerState.WAITING, wanted=True, start_due=130.0)}
     assert decided(journal_for(views, "a"), views, TaskTable()).start_times == {"a": 100.0, "b": 130.0}
 
 
-def test_restart_limit_fails_the_recovery_only_if_the_worker_is_required() -> None:
+def test_recovery_fails_at_a_workers_restart_limit_only_if_the_job_cannot_continue_without_it() -> None:
+    """The job can continue if ``stop_all`` is off, or if another worker can take over the worker's tasks."""
     never = WorkerView(WorkerState.FAILED, wanted=True, policy=plan.RestartPolicy(0))
     views = {"a": never, "b": RUNNING}
     assert decided(journal_for(views, "a"), views, TaskTable()).journal.hopeless.startswith("a failed")
@@ -110,7 +123,8 @@ def test_restart_limit_fails_the_recovery_only_if_the_worker_is_required() -> No
     assert decided(journal_for(both, "a", "b", reassign=True), both, table(t1="a")).journal.hopeless
 
 
-def test_tasks_move_only_to_workers_with_takes_tasks() -> None:
+def test_tasks_are_not_reassigned_to_a_worker_that_is_configured_not_to_accept_tasks() -> None:
+    """If no other worker accepts tasks, the failed worker restarts and keeps its own."""
     server = RUNNING._replace(takes_tasks=False)
     views = {"a": DEAD, "b": RUNNING, "server": server}
     tasks = table(t1="a", t2="b")
@@ -140,7 +154,7 @@ def test_tasks_move_only_to_workers_with_takes_tasks() -> None:
         ("", {"a": ["b"]}, []),
     ],
 )
-def test_start_order_follows_depends_on(
+def test_start_order_groups_workers_so_that_dependencies_start_before_their_dependents(
     starting: str, depends_on: dict[str, list[str]], expected: list[list[str]]
 ) -> None:
     assert start_order(starting, depends_on) == expected

@@ -1,4 +1,7 @@
-"""What happens to the tasks of workers that were removed from the configuration."""
+"""What the guard (ProcGuard's process supervisor) does with the tasks of workers removed from its config.
+
+Tasks are work items. Each one is either assigned to a worker or waiting in a queue.
+"""
 
 from __future__ import annotations
 
@@ -33,23 +36,26 @@ def test_tasks_of_a_removed_worker_are_queued(state: StateManager, tmp_path: Pat
     assert forget_removed_workers(state, ["a"], tmp_path, {}) == []
 
 
-def test_task_configured_for_another_worker_moves_to_it_immediately(
+def test_task_of_a_removed_worker_skips_the_queue_if_the_new_config_assigns_it_to_another_worker(
     state: StateManager, tmp_path: Path
 ) -> None:
     assert forget_removed_workers(state, ["a"], tmp_path, {"task of b": "c", "other": "a"}) == ["b"]
     assert (state.tasks_of("c"), state.task_queue()) == (["task of b"], [])
 
 
-def test_a_worker_that_no_guard_has_run_keeps_its_tasks(state: StateManager, tmp_path: Path) -> None:
-    """A worker that only owns tasks, such as a remote worker, does not count as removed."""
+def test_unconfigured_worker_keeps_its_tasks_if_the_guard_has_never_run_it(
+    state: StateManager, tmp_path: Path
+) -> None:
+    """A worker that appears in the state only as a task owner, such as a remote worker, is not "removed"."""
     forget_removed_workers(state, ["a", "b"], tmp_path, {})
     assert state.tasks_of("remote") == ["task of remote"]
 
 
 @pytest.mark.parametrize("known_by", ["record", "token"])
-def test_removed_worker_keeps_its_tasks_while_it_runs(
+def test_removed_worker_keeps_its_tasks_until_its_process_exits(
     state: StateManager, tmp_path: Path, known_by: str
 ) -> None:
+    """The guard finds the process either by its recorded PID or by a unique token in its environment."""
     book = RecordBook(tmp_path)
     token = book.new_token("b")
     environ = {**os.environ, "PROCGUARD_START": token if known_by == "token" else "0" * 32}
