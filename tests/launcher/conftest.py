@@ -1,4 +1,4 @@
-"""Fixtures that run real remote agents (launchers) and clean up after them."""
+"""Fixtures that run real remote agents (``procguard-worker``) and clean up after them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""The state machine of the remote agent (launcher), tested in virtual time.
+"""The state machine of the agent that runs one worker on a remote machine, tested with a simulated clock.
 
-The tests cover worker restarts, and the reliable delivery of the guard's commands and the worker's events.
+The agent sends heartbeats and worker events to the guard (ProcGuard's process supervisor), and executes the
+guard's commands. It saves its state to disk, so that it can resume after its own crash. A worker has
+"finished" if it exited successfully.
 """
 
 from __future__ import annotations
@@ -127,23 +129,27 @@ def harness() -> Harness:
 # --- startup ---
 
 
-def test_worker_starts_without_waiting_for_a_guard(harness: Harness) -> None:
+def test_agent_starts_its_worker_without_waiting_for_a_guard(harness: Harness) -> None:
     assert harness.step(LauncherStarted(adopted=False)) == [LOCAL_START]
 
 
 @pytest.mark.parametrize("changes", [{"wanted": False}, {"finished": True}])
-def test_stopped_or_finished_worker_is_not_started(changes: dict[str, bool]) -> None:
+def test_restarted_agent_does_not_start_a_worker_that_was_stopped_or_has_finished(
+    changes: dict[str, bool],
+) -> None:
     assert Harness(NEW.model_copy(update=changes)).step(LauncherStarted(adopted=False)) == []
 
 
-def test_running_worker_is_not_started_twice(harness: Harness) -> None:
+def test_agent_does_not_start_its_worker_if_it_finds_the_worker_already_running(harness: Harness) -> None:
     assert harness.step(LauncherStarted(adopted=True)) == []
 
 
 # --- restarts ---
 
 
-def test_connected_guard_decides_about_restarts(harness: Harness) -> None:
+def test_agent_with_a_connected_guard_restarts_a_failed_worker_only_on_the_guards_command(
+    harness: Harness,
+) -> None:
     harness.register()
     assert harness.worker_event(EventKind.FAILED, text="killed") == []
     harness.now += TIMEOUT_S - 1
@@ -151,7 +157,9 @@ def test_connected_guard_decides_about_restarts(harness: Harness) -> None:
     assert harness.advance(10 * TIMEOUT_S) == []
 
 
-def test_agent_restarts_a_failed_worker_after_the_guard_times_out(harness: Harness) -> None:
+def test_agent_restarts_a_failed_worker_itself_if_the_guard_stops_answering_heartbeats(
+    harness: Harness,
+) -> None:
     harness.register()
     harness.heartbeat(start(1, environment={"A": "b"}, tasks=({"task_id": "t"},)))
     harness.worker_event(EventKind.STARTED, pid=1)
@@ -162,7 +170,7 @@ def test_agent_restarts_a_failed_worker_after_the_guard_times_out(harness: Harne
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-def test_agent_restarts_the_worker_if_the_guard_dies_during_a_recovery(
+def test_agent_restarts_its_worker_if_the_guard_stops_it_for_a_recovery_and_then_goes_silent(
     harness: Harness, recovers: bool
 ) -> None:
     harness.register(recovers=recovers)
@@ -171,7 +179,9 @@ def test_agent_restarts_the_worker_if_the_guard_dies_during_a_recovery(
     assert harness.advance(TIMEOUT_S + 1) == [LOCAL_START]
 
 
-def test_worker_stays_down_if_the_connected_guard_does_not_restart_it(harness: Harness) -> None:
+def test_failed_worker_stays_down_if_the_guard_answers_heartbeats_but_never_restarts_it(
+    harness: Harness,
+) -> None:
     harness.register()
     harness.worker_event(EventKind.FAILED, text="killed")
     for _ in range(int(GUARD_RESTART_TIMEOUT_S)):
@@ -181,7 +191,10 @@ def test_worker_stays_down_if_the_connected_guard_does_not_restart_it(harness: H
 
 
 @pytest.mark.parametrize("guard", ["none", "recovery disabled", "silent"])
-def test_agent_restarts_the_worker_if_no_guard_recovers_it(harness: Harness, guard: str) -> None:
+def test_agent_restarts_a_failed_worker_with_backoff_if_no_guard_will_restart_it(
+    harness: Harness, guard: str
+) -> None:
+    """The guard was never reached, has automatic recovery disabled, or has stopped responding."""
     if guard != "none":
         harness.register(recovers=guard == "silent")
     if guard == "silent":
@@ -193,7 +206,7 @@ def test_agent_restarts_the_worker_if_no_guard_recovers_it(harness: Harness, gua
     assert again == StartWorker(2.0, {}, ())
 
 
-def test_restart_limit_survives_an_agent_restart() -> None:
+def test_worker_restarts_from_before_an_agent_crash_still_count_toward_the_restart_limit() -> None:
     harness = Harness(max_restarts=2)
     assert harness.worker_event(EventKind.FAILED)
     harness.begin(harness.saved)
@@ -201,7 +214,9 @@ def test_restart_limit_survives_an_agent_restart() -> None:
     assert harness.worker_event(EventKind.FAILED) == []
 
 
-def test_worker_is_not_restarted_after_a_stop_or_during_shutdown(harness: Harness) -> None:
+def test_failed_worker_is_not_restarted_after_a_stop_command_or_while_the_agent_shuts_down(
+    harness: Harness,
+) -> None:
     harness.register()
     harness.heartbeat(stop(1))
     assert harness.worker_event(EventKind.FAILED, text="killed") == []
@@ -235,7 +250,9 @@ def test_duplicate_command_is_executed_once(harness: Harness) -> None:
     assert heartbeat is not None and heartbeat.received == 2
 
 
-def test_pending_command_is_executed_after_an_agent_crash(harness: Harness) -> None:
+def test_command_that_was_received_but_not_completed_before_an_agent_crash_runs_once_afterward(
+    harness: Harness,
+) -> None:
     harness.register()
     harness.heartbeat(stop(1, StopReason.RECOVERY), start(2))
     harness.step(CommandDone(1, 1, True))
@@ -259,7 +276,9 @@ def test_unacknowledged_command_result_is_resent_after_an_agent_crash(harness: H
     assert not harness.core.has_unconfirmed
 
 
-def test_a_signal_is_never_sent_twice(harness: Harness) -> None:
+def test_signal_command_interrupted_by_an_agent_crash_is_reported_as_failed_and_not_repeated(
+    harness: Harness,
+) -> None:
     harness.register()
     kill = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=9)
     assert harness.heartbeat(kill) == [SignalWorker(9, 1, 1)]
@@ -268,7 +287,8 @@ def test_a_signal_is_never_sent_twice(harness: Harness) -> None:
     assert harness.saved.results == (CommandResult(number=1, ok=False, error=SIGNAL_INTERRUPTED_ERROR),)
 
 
-def test_new_guard_restarts_the_command_numbering(harness: Harness) -> None:
+def test_agent_accepts_commands_numbered_from_1_again_after_the_guard_restarts(harness: Harness) -> None:
+    """The agent also discards the results of the previous guard's commands."""
     harness.register()
     harness.heartbeat(start(1), start(2))
     harness.step(CommandDone(1, 1, True))
@@ -286,14 +306,16 @@ def test_new_guard_restarts_the_command_numbering(harness: Harness) -> None:
 # --- events ---
 
 
-def test_events_are_resent_until_acknowledged(harness: Harness) -> None:
-    """Event numbers also continue where they left off when the agent restarts."""
+def test_agent_keeps_each_worker_event_for_resending_until_the_guard_acknowledges_it(
+    harness: Harness,
+) -> None:
+    """Event sequence numbers also keep increasing after the agent restarts."""
     harness.register()
     for pid in (1, 2, 3):
         harness.worker_event(EventKind.STARTED, pid=pid)
     harness.heartbeat(event_seq=2)
     assert [event.seq for event in harness.core.events] == [3]
-    harness.heartbeat(event_seq=1)  # An answer that arrives out of order.
+    harness.heartbeat(event_seq=1)  # An older acknowledgment that arrives late has no effect.
     assert [event.seq for event in harness.core.events] == [3]
     assert harness.core.next_event == 3
     harness.begin(harness.saved)

@@ -1,4 +1,4 @@
-"""How the remote agent (launcher) handles invalid HTTP responses from its guard."""
+"""How a remote worker's agent handles bad HTTP responses from the guard, ProcGuard's process supervisor."""
 
 from __future__ import annotations
 
@@ -44,9 +44,13 @@ def server_responding_with(answer: bytes) -> Iterator[ManagerUrl]:
         (b"SSH-2.0-OpenSSH_9.2\r\n", UsageError, "not HTTP"),
     ],
 )
-def test_invalid_response_raises_the_matching_error(
+def test_bad_response_is_classified_as_a_transient_outage_or_as_a_wrong_server(
     answer: bytes, kind: type[ProcGuardError], expected: str
 ) -> None:
+    """A truncated or empty response, or status 502, raises ``GuardUnreachable``, which the agent retries.
+
+    A response from a server that is not a guard raises ``UsageError``.
+    """
     with server_responding_with(answer) as url:
         link = GuardLink(url, None)
         with pytest.raises(ProcGuardError, match=expected) as caught:

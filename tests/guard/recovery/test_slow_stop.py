@@ -1,4 +1,8 @@
-"""A worker that is slow to exit does not delay the recovery of other workers."""
+"""How the guard (ProcGuard's process supervisor) behaves while a restarting worker is slow to exit.
+
+Each test begins in the middle of an operator's ``restart`` command. The simulated worker has received its
+stop signal, but does not exit until the test allows it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ TIMEOUT_S = 30
 
 
 class SlowRestart:
-    """A restart of worker "a", which exits when ``exit`` is set."""
+    """An ongoing restart of worker "a", which does not exit until the ``exit`` event is set."""
 
     def __init__(self, pool):
         self.world = World()
@@ -41,7 +45,7 @@ class SlowRestart:
         if not self.needs_quorum:
             return True
         self.exit.set()
-        self.world.now = 1000.0  # the recovery must not succeed by timing out
+        self.world.now = 1000.0  # Reset the clock, so that the wait for a quorum cannot time out.
         return self.world.starts["a"] == 2
 
     def fail(self, name):
@@ -57,7 +61,7 @@ def restart():
         restart.recovery.close()
 
 
-def test_another_worker_recovers_during_a_restart(restart):
+def test_crashed_worker_is_restarted_without_waiting_for_the_slow_worker_to_exit(restart):
     restart.world.end("b")
     assert restart.fail("b").restarted == ("b",)
     restart.exit.set()
@@ -65,14 +69,19 @@ def test_another_worker_recovers_during_a_restart(restart):
     assert restart.world.starts == {"a": 2, "b": 2}
 
 
-def test_recovery_starts_a_restarting_worker_that_it_needs_for_a_quorum(restart):
+def test_recovery_that_needs_the_slow_worker_for_a_quorum_succeeds_without_deadlock(restart):
+    """Another worker crashes, and its recovery waits until both workers are ready to train together.
+
+    The slow worker exits during that wait and must be started again, so that the first recovery attempt
+    succeeds.
+    """
     restart.needs_quorum = True
     restart.world.end("b")
     assert restart.fail("b").attempts == 1
     assert restart.future.result(TIMEOUT_S) == {"a": True}
 
 
-def test_exit_caused_by_a_restart_is_not_a_failure_but_a_later_exit_is(restart):
+def test_failure_report_for_a_worker_is_ignored_during_its_restart_but_handled_afterward(restart):
     assert restart.fail("a").kind is OutcomeKind.NOTHING_TO_DO
     restart.exit.set()
     restart.future.result(TIMEOUT_S)
@@ -80,14 +89,14 @@ def test_exit_caused_by_a_restart_is_not_a_failure_but_a_later_exit_is(restart):
     assert restart.fail("a").restarted == ("a",)
 
 
-def test_stop_during_a_restart_leaves_the_worker_stopped(restart):
+def test_stop_command_during_a_restart_cancels_the_restart_and_leaves_the_worker_stopped(restart):
     restart.recovery.stop(["a"])
     restart.exit.set()
     assert restart.future.result(TIMEOUT_S) == {"a": False}
     assert "a" not in restart.world.living
 
 
-def test_shutdown_during_a_restart_starts_nothing(restart):
+def test_restart_command_fails_and_leaves_the_worker_stopped_if_the_guard_shuts_down_meanwhile(restart):
     restart.recovery.close()
     restart.exit.set()
     with pytest.raises(GuardError):

@@ -1,6 +1,8 @@
-"""A worker that waits for ``depends_on`` does not delay any other worker. Runs in virtual time.
+"""How the guard (ProcGuard's process supervisor) handles a worker that is waiting for a dependency.
 
-A start is deferred if the guard postpones it until the worker's dependency is ready.
+The guard defers a worker's start until the workers in its ``depends_on`` setting are ready. The workers and
+the clock are simulated. The ``trigger`` parameter is what requested the start, such as guard startup or
+recovery from a crash.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ TIMEOUT_S = 30
 
 
 class Scenario:
-    """The clock stands still, so a wait ends only when the test makes the dependency ready."""
+    """A failure handler with a frozen clock, so that a wait ends only when the dependency becomes ready."""
 
     def __init__(self, pool):
         self.pool = pool
@@ -93,7 +95,9 @@ TRIGGERS = pytest.mark.parametrize("trigger", ["startup", "restart", "reload", "
 
 @TRIGGERS
 @pytest.mark.parametrize("crashed", ["other", "slow"])
-def test_other_workers_recover_while_a_worker_waits_for_its_dependency(scenario, trigger, crashed):
+def test_other_crashed_workers_are_restarted_while_a_worker_waits_for_its_dependency(
+    scenario, trigger, crashed
+):
     blocked = scenario.block_dependent(trigger)
     assert scenario.crash(crashed).result(TIMEOUT_S).restarted == (crashed,)
     assert set(scenario.world.living) == {"slow", "other", "follower"}
@@ -104,17 +108,18 @@ def test_other_workers_recover_while_a_worker_waits_for_its_dependency(scenario,
 
 
 @TRIGGERS
-def test_stopping_a_waiting_worker_cancels_its_start(scenario, trigger):
+def test_stopping_a_worker_that_is_waiting_for_its_dependency_cancels_its_start(scenario, trigger):
     blocked = scenario.block_dependent(trigger)
     scenario.recovery.stop(["dependent"])
     blocked.result(TIMEOUT_S)
     assert "dependent" not in scenario.world.living
 
 
-def test_deferred_restart_counts_as_one_restart_and_calls_after_restart(scenario):
+def test_deferred_restart_is_counted_once_even_if_the_crash_is_reported_twice(scenario):
+    """The checkpoint hook ``after_restart`` is also called once for the worker, after it has started."""
     blocked = scenario.block_dependent("recovery")
     scenario.crash("other").result(TIMEOUT_S)
-    scenario.crash("dependent").result(TIMEOUT_S)  # a duplicate report
+    scenario.crash("dependent").result(TIMEOUT_S)  # Report the same crash a second time.
     scenario.unready.clear()
     assert blocked.result(TIMEOUT_S).deferred == ("dependent",)
     assert scenario.restored == [("other", True), ("dependent", True)]
@@ -122,7 +127,9 @@ def test_deferred_restart_counts_as_one_restart_and_calls_after_restart(scenario
 
 
 @pytest.mark.parametrize("trigger", ["startup", "recovery"])
-def test_deferred_start_that_fails_is_retried_and_reported(scenario, trigger):
+def test_worker_is_marked_as_failed_after_three_attempts_if_its_deferred_start_keeps_failing(
+    scenario, trigger
+):
     scenario.block_dependent(trigger)
     scenario.crash("other").result(TIMEOUT_S)
     scenario.manager.unstartable.add("dependent")
@@ -132,7 +139,7 @@ def test_deferred_start_that_fails_is_retried_and_reported(scenario, trigger):
     assert (list(dict(outcome.left_out)), outcome.attempts) == (["dependent"], 3)
 
 
-def test_operator_learns_that_a_deferred_start_failed(scenario):
+def test_restart_command_returns_false_if_the_deferred_start_of_the_worker_fails(scenario):
     blocked = scenario.block_dependent("restart")
     scenario.manager.unstartable.add("dependent")
     scenario.unready.clear()

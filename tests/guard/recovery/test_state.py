@@ -1,4 +1,9 @@
-"""``StateManager`` stores workers, tasks and the task queue, even with concurrent use or a full disk."""
+"""StateManager, which keeps the state of the guard (ProcGuard's process supervisor) in a JSON file.
+
+The state includes the workers and their tasks. A task is a work item with an optional JSON payload, and is
+assigned to a worker or waits in a queue. With ``auto_save``, the default, each change is written to the file
+immediately.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,9 @@ class FullDisk(StateManager):
         super()._write(content, durable)
 
 
-def test_public_api_round_trip(path: Path) -> None:
+def test_worker_and_task_changes_are_visible_to_a_new_state_manager_that_loads_the_same_file(
+    path: Path,
+) -> None:
     state = StateManager(path)
     state.update_worker_state("w1", status="running", pid=4711)
     state.update_worker_state("w1", status="failed")
@@ -90,7 +97,7 @@ def test_without_auto_save_close_writes_pending_changes(path: Path) -> None:
     assert StateManager(path).task_queue() == ["t1"]
 
 
-def test_failed_save_on_close_is_logged_and_releases_the_lock(
+def test_close_logs_the_error_and_releases_the_file_lock_if_saving_fails(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = FullDisk(path, auto_save=False)
@@ -116,7 +123,7 @@ def test_without_auto_save_a_change_stays_in_memory_until_save_is_called(path: P
     assert state.task_queue() == ["t1"]
 
 
-def test_forget_worker_queues_its_tasks(path: Path) -> None:
+def test_removing_a_worker_from_the_state_moves_its_tasks_to_the_queue(path: Path) -> None:
     state = StateManager(path)
     state.add_task("t1", worker_id="w1")
     state.update_worker_state("w1", status="running")
@@ -124,7 +131,7 @@ def test_forget_worker_queues_its_tasks(path: Path) -> None:
     assert (state.get_worker_state("w1"), state.task_queue()) == ({}, ["t1"])
 
 
-def test_timestamps_from_another_boot_are_reset(path: Path) -> None:
+def test_scheduled_start_time_and_restart_history_of_a_worker_are_reset_after_a_reboot(path: Path) -> None:
     state = StateManager(path, boot_id="one")
     state.update_worker("w1", start_due=5.0, restarts=RestartHistory((1.0,), 1), wanted=True)
     same = StateManager(path, boot_id="one").document.workers["w1"]
@@ -136,7 +143,9 @@ def test_timestamps_from_another_boot_are_reset(path: Path) -> None:
 # --- errors
 
 
-def test_a_corrupt_file_is_renamed_with_one_warning(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_state_file_is_renamed_with_one_warning_and_a_new_file_is_written(
+    path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path.write_text("{ nonsense", encoding="utf-8")
     state = StateManager(path)
     state.add_task("t1")
@@ -146,9 +155,10 @@ def test_a_corrupt_file_is_renamed_with_one_warning(path: Path, caplog: pytest.L
     assert StateManager(path).task_queue() == ["t1"]
 
 
-def test_full_disk_is_reported_once_and_writes_are_retried(
+def test_changes_on_a_full_disk_are_kept_in_memory_and_saved_once_space_is_available(
     caplog: pytest.LogCaptureFixture, path: Path
 ) -> None:
+    """Only the first change that cannot be saved raises an exception and logs an error."""
     caplog.set_level(logging.INFO)
     state = FullDisk(path)
     state.full = True
@@ -171,7 +181,7 @@ def test_full_disk_is_reported_once_and_writes_are_retried(
         state.add_task("t6")
 
 
-def test_update_if_kept_changes_nothing_on_a_full_disk(path: Path) -> None:
+def test_update_that_must_be_saved_raises_and_changes_nothing_if_the_disk_is_full(path: Path) -> None:
     """``update_if_kept`` applies a change only if it can also write the change to the state file."""
     state = FullDisk(path)
     state.add_task("t1", worker_id="a")
@@ -188,7 +198,7 @@ def test_update_if_kept_changes_nothing_on_a_full_disk(path: Path) -> None:
     assert StateManager(path).document.chains_count == 9
 
 
-def test_second_guard_can_lock_only_after_the_first_closes(path: Path) -> None:
+def test_second_state_manager_can_lock_the_file_only_after_the_first_one_is_closed(path: Path) -> None:
     first, second = StateManager(path), StateManager(path)
     first.lock()
     first.add_task("t1")
@@ -196,7 +206,7 @@ def test_second_guard_can_lock_only_after_the_first_closes(path: Path) -> None:
         second.lock()
     first.close()
     second.lock()
-    assert second.task_queue() == ["t1"]  # lock() loads the changes made since construction.
+    assert second.task_queue() == ["t1"]  # Taking the lock also reloads the file.
     second.close()
 
 
@@ -253,12 +263,12 @@ def test_invalid_arguments_are_rejected_without_changing_the_state(
     assert state.document is before
 
 
-def test_deeply_nested_payload_round_trips(path: Path) -> None:
+def test_deeply_nested_task_payload_is_unchanged_after_saving_and_loading(path: Path) -> None:
     StateManager(path).add_task("t", deep(150))
     assert StateManager(path).tasks()["t"]["payload"] == deep(150)
 
 
-def test_payloads_are_copied_when_stored(path: Path) -> None:
+def test_mutating_a_payload_after_storing_or_reading_it_does_not_change_the_stored_state(path: Path) -> None:
     state = StateManager(path)
     payload = {"list": [1]}
     state.add_task("t", payload)
@@ -280,7 +290,7 @@ def run_all(*calls: Callable[[], object]) -> None:
         ready.wait()
         try:
             call()
-        except BaseException as error:  # noqa: BLE001 - checked by the main thread
+        except BaseException as error:  # noqa: BLE001 - the main thread asserts that no error occurred
             errors.append(error)
 
     threads = [threading.Thread(target=run, args=(call,), daemon=True) for call in calls]
@@ -314,7 +324,7 @@ def test_concurrent_updates_are_all_saved(path: Path) -> None:
     assert state.writes <= 4 * (60 + 4 + 4)
 
 
-def test_reads_do_not_wait_for_a_slow_write(path: Path) -> None:
+def test_reads_return_the_latest_state_without_waiting_for_a_slow_disk_write(path: Path) -> None:
     writing, release = threading.Event(), threading.Event()
 
     class SlowDisk(StateManager):
@@ -333,7 +343,7 @@ def test_reads_do_not_wait_for_a_slow_write(path: Path) -> None:
         other.start()
     deadline = time.monotonic() + 30.0
     while len(state.task_queue()) < 6 and time.monotonic() < deadline:
-        time.sleep(0.001)  # The tasks are in memory while their threads wait for the write.
+        time.sleep(0.001)  # New tasks must become visible while the disk write is still blocked.
     assert len(state.task_queue()) == 6
     release.set()
     for thread in (first, *others):

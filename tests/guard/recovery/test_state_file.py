@@ -1,4 +1,4 @@
-"""The state file is written atomically, renamed if it is corrupt, and locked by one guard at a time.
+"""Reading, writing and locking the JSON state file of the guard, ProcGuard's process supervisor.
 
 The tests may run as root, so they provoke errors without relying on file permissions.
 """
@@ -68,7 +68,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "deep" / "er" / "state.json"
 
 
-def test_document_round_trips(path: Path) -> None:
+def test_state_is_read_back_unchanged_from_a_file_that_only_its_owner_can_access(path: Path) -> None:
     StateFile(path).write(serialize(FULL), durable=True)
     assert Read(path).document == FULL
     assert path.stat().st_mode & 0o777 == 0o600
@@ -110,7 +110,9 @@ def test_a_corrupt_file_is_renamed_and_reported(path: Path, content: bytes) -> N
     assert not path.exists()
 
 
-def test_several_corrupt_files_are_all_kept(path: Path) -> None:
+def test_successive_corrupt_files_are_renamed_to_numbered_backups_without_overwriting_each_other(
+    path: Path,
+) -> None:
     path.parent.mkdir(parents=True)
     for content in ("first", "second"):
         path.write_text(content, encoding="utf-8")
@@ -129,7 +131,7 @@ def test_an_oversized_file_is_treated_as_corrupt(path: Path) -> None:
         path.with_name("state.json.broken-1").unlink()
 
 
-def test_a_file_from_a_newer_version_is_rejected_and_kept(path: Path) -> None:
+def test_file_from_a_newer_procguard_version_raises_an_error_and_is_left_unchanged(path: Path) -> None:
     path.parent.mkdir(parents=True)
     content = b'{"version": 2, "workers": {"a": {"new": 1}}}'
     path.write_bytes(content)
@@ -153,7 +155,7 @@ def test_a_failed_write_keeps_the_previous_file(path: Path, monkeypatch: pytest.
     assert Read(path).document == FULL
 
 
-def test_device_file_is_rejected_and_kept() -> None:
+def test_device_file_at_the_state_file_path_raises_an_error_and_is_not_renamed() -> None:
     if not os.path.exists("/dev/full"):
         pytest.skip("/dev/full is missing")
     with pytest.raises(StateError, match="is not a file"):
@@ -161,20 +163,20 @@ def test_device_file_is_rejected_and_kept() -> None:
     assert os.path.exists("/dev/full")
 
 
-def test_a_directory_or_a_fifo_is_rejected(tmp_path: Path) -> None:
+def test_directory_or_fifo_at_the_state_file_path_raises_an_error(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     for name in ("fifo", "."):
         with pytest.raises(StateError, match="is not a file"):
             Read(tmp_path / name)
 
 
-def test_uncreatable_directory_is_reported(tmp_path: Path) -> None:
+def test_state_error_is_raised_if_the_parent_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("", encoding="utf-8")
     with pytest.raises(StateError, match="cannot be created"):
         StateFile(tmp_path / "file" / "state.json")
 
 
-def test_write_follows_a_symlink(tmp_path: Path) -> None:
+def test_writing_to_a_symlink_updates_its_target_and_keeps_the_link(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "target")
     StateFile(tmp_path / "link").write(serialize(FULL), durable=False)
     assert (tmp_path / "link").is_symlink()
@@ -187,7 +189,7 @@ def test_only_one_guard_can_hold_the_lock(path: Path) -> None:
     first.lock()
     with pytest.raises(StateError, match=rf"in use by another guard \(pid {os.getpid()}\)"):
         second.lock()
-    first.write(serialize(FULL), durable=False)  # The lock survives replacement of the file.
+    first.write(serialize(FULL), durable=False)  # Rewriting the state file must not release the lock.
     with pytest.raises(StateError, match="in use"):
         second.lock()
     first.close()
@@ -196,7 +198,7 @@ def test_only_one_guard_can_hold_the_lock(path: Path) -> None:
     second.close()
 
 
-def test_a_killed_guard_leaves_no_lock(path: Path) -> None:
+def test_lock_is_released_when_the_process_that_holds_it_is_killed(path: Path) -> None:
     code = (
         "import sys, os, signal; from procguard.guard.recovery.state_file import StateFile;"
         "StateFile(sys.argv[1]).lock(); print('locked', flush=True); signal.pause()"

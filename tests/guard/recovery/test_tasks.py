@@ -1,4 +1,8 @@
-"""Task ownership: every unfinished task belongs to exactly one worker or to the queue."""
+"""The functions that assign tasks to the workers of ProcGuard's process supervisor.
+
+A task is a work item, such as a data shard. Every unfinished task must either belong to exactly one worker or
+wait in the queue. A task is orphaned if it was queued because its worker failed or was removed.
+"""
 
 from __future__ import annotations
 
@@ -29,26 +33,27 @@ def test_a_failed_workers_tasks_go_to_the_least_loaded_workers() -> None:
     assert tasks.tasks_of(after, "a") == []
 
 
-def test_failed_workers_receive_no_tasks() -> None:
+def test_tasks_of_a_failed_worker_are_never_reassigned_to_another_failed_worker() -> None:
     moves = tasks.plan_moves(table(t1="a", t2="b"), {"a", "b"}, ["a", "b", "c"])
     assert {move.target for move in moves} == {"c"}
 
 
-def test_tasks_are_queued_if_no_worker_is_healthy_and_are_assigned_later() -> None:
+def test_tasks_are_queued_if_no_worker_is_healthy_and_are_assigned_when_workers_start() -> None:
     before = table("mine", t1="a", t2="b")
     after = tasks.apply_moves(before, tasks.plan_moves(before, {"a", "b"}, []))
     assert after.queue == ("mine", "t1", "t2")
     assert after.tasks["t1"].orphan_of == "a"
     given = tasks.assign_orphans(after, ["b", "c"], ["b", "c"])
     assert given.queue == ("mine",)
-    assert given.tasks["t1"].worker_id == "b"  # Both workers are idle, and ties are broken by name.
-    assert given.tasks["t2"].worker_id == "b"  # The task returns to its previous owner.
+    # Task t1 goes to the first idle worker by name, because its previous owner is not starting.
+    assert given.tasks["t1"].worker_id == "b"
+    assert given.tasks["t2"].worker_id == "b"  # Task t2 returns to its previous owner.
     assert tasks.assign_orphans(after, [], []) is after
     assert tasks.assign_orphans(after, ["c"], []) is after, "c does not accept tasks"
 
 
-def test_orphaned_task_goes_to_its_configured_worker_unless_its_previous_owner_starts() -> None:
-    """A task is orphaned if it was queued because its worker failed or was removed."""
+def test_orphaned_task_returns_to_its_previous_owner_if_that_worker_is_starting() -> None:
+    """Otherwise, the task goes to the worker that the configuration file assigns it to."""
     before = table(t1="gone", t2="gone", t3="a")
     orphans = tasks.apply_moves(before, tasks.plan_moves(before, {"gone", "a"}, []))
     configured = {"t1": "new", "t2": "new", "t3": "new"}
@@ -60,7 +65,7 @@ def test_orphaned_task_goes_to_its_configured_worker_unless_its_previous_owner_s
     }
 
 
-def test_planned_move_is_skipped_if_the_task_has_since_been_reassigned_or_completed() -> None:
+def test_planned_reassignment_is_skipped_if_the_task_was_since_assigned_elsewhere_or_completed() -> None:
     before = table(t1="a")
     moves = tasks.plan_moves(before, {"a"}, ["b"])
     assert tasks.apply_moves(tasks.assign(before, "t1", "c"), moves).tasks["t1"].worker_id == "c"
@@ -73,7 +78,9 @@ def test_dequeue_assigns_the_oldest_queued_task() -> None:
     assert tasks.dequeue(table(t1="a"), "b")[1] is None
 
 
-def test_completed_tasks_are_remembered_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_completed_tasks_are_dropped_when_their_number_exceeds_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(tasks, "COMPLETED_COUNT_MAX", 2)
     after = table(t1="a", t2="a", t3="a", t4="a")
     for name in ("t1", "t2", "t3", "t3"):
@@ -90,7 +97,9 @@ def test_completed_tasks_are_remembered_up_to_a_limit(monkeypatch: pytest.Monkey
         (lambda b: tasks.assign(tasks.complete(b, "t1"), "t1", "b"), "task 't1' is completed"),
     ],
 )
-def test_invalid_task_operations_are_rejected(change: Any, reported: str) -> None:
+def test_operations_on_duplicate_unknown_or_completed_tasks_raise_a_usage_error(
+    change: Any, reported: str
+) -> None:
     with pytest.raises(UsageError) as caught:
         change(table(t1="a"))
     assert str(caught.value).startswith(reported)
@@ -106,13 +115,15 @@ def test_invalid_task_operations_are_rejected(change: Any, reported: str) -> Non
         TaskTable({"t1": Task(worker_id="a", completed=True)}),
     ],
 )
-def test_inconsistent_task_table_is_detected(broken: TaskTable) -> None:
+def test_consistency_check_raises_if_the_queue_and_the_task_assignments_contradict_each_other(
+    broken: TaskTable,
+) -> None:
     with pytest.raises(ValueError, match="t1"):
         tasks.check(broken)
 
 
 class TaskOperations(RuleBasedStateMachine):
-    """Applies random task operations in any order."""
+    """Applies random task operations, and checks that no task is ever lost or duplicated."""
 
     names = st.sampled_from(["t1", "t2", "t3", "t4"])
     workers = st.sampled_from("abc")

@@ -1,4 +1,8 @@
-"""A recovery treats a running worker as starting until the worker is ready."""
+"""How recovery in ProcGuard's process supervisor derives a worker's state from its process and its health.
+
+The inputs are the state of the worker's process and the health status that the monitor reports. Recovery uses
+the result to decide whether a worker is ready.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,8 @@ from procguard.process.health.events import HealthStatus
 
 
 def combined_state(state: WorkerState, health: HealthStatus) -> WorkerState:
+    """Return the state that recovery sees for a worker with this process state and health status."""
+
     class Manager:
         def statuses(self) -> dict[str, WorkerStatus]:
             return {"a": WorkerStatus("a", state, pid=7)}
@@ -28,14 +34,16 @@ def combined_state(state: WorkerState, health: HealthStatus) -> WorkerState:
 
 
 @pytest.mark.parametrize("health", [HealthStatus.STARTING, HealthStatus.UNKNOWN, HealthStatus.DEAD])
-def test_running_worker_not_known_to_be_ready_is_starting(
+def test_running_worker_counts_as_starting_if_its_health_status_is_starting_unknown_or_dead(
     health: HealthStatus,
 ) -> None:
     assert combined_state(WorkerState.RUNNING, health) is WorkerState.STARTING
 
 
 @pytest.mark.parametrize("health", [HealthStatus.HEALTHY, HealthStatus.UNHEALTHY, HealthStatus.UNRESPONSIVE])
-def test_healthy_or_hung_worker_is_running(health: HealthStatus) -> None:
+def test_running_worker_counts_as_running_if_it_is_healthy_unhealthy_or_unresponsive(
+    health: HealthStatus,
+) -> None:
     assert combined_state(WorkerState.RUNNING, health) is WorkerState.RUNNING
 
 

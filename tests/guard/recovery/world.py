@@ -109,7 +109,7 @@ class World:
 
 
 class FakeManager:
-    """One guard's ``ProcessManager``. Running workers count as adopted."""
+    """A fake ``ProcessManager`` for one guard. It adopts the workers that are already running."""
 
     def __init__(
         self, world: World, configs: Mapping[str, WorkerConfig], kill_point: Callable[[str], None]

@@ -1,4 +1,8 @@
-"""A real guard with remote workers. Each remote agent (launcher) is a fake that records its commands."""
+"""A real guard (ProcGuard's process supervisor) that supervises workers on other machines.
+
+Each remote worker is run by an agent, which sends heartbeats to the guard and executes its commands. The
+agents are fakes that record these commands. By default, the guard restarts all workers when one fails.
+"""
 
 from __future__ import annotations
 
@@ -145,7 +149,9 @@ def pid_of(guard: ProcGuard, worker_id: str) -> int | None:
     return guard.process_manager.get_worker_status(worker_id).pid
 
 
-def test_a_remote_workers_crash_restarts_all_workers(new_guard: GuardFactory, tmp_path: Path) -> None:
+def test_crash_of_a_remote_worker_restarts_both_the_remote_and_the_local_worker(
+    new_guard: GuardFactory, tmp_path: Path
+) -> None:
     guard = new_guard()
     agent = FakeLauncher(guard.remote_workers.launchers)
     agent.register()
@@ -170,7 +176,9 @@ def test_a_local_workers_crash_restarts_the_remote_worker(new_guard: GuardFactor
     assert agent.done[-1].environment["PROCGUARD_TASKS"] == "[]"
 
 
-def test_commands_reach_remote_workers(new_guard: GuardFactory, tmp_path: Path) -> None:
+def test_stop_start_restart_and_kill_commands_are_forwarded_to_the_agent_of_a_remote_worker(
+    new_guard: GuardFactory, tmp_path: Path
+) -> None:
     guard = new_guard()
     agent = FakeLauncher(guard.remote_workers.launchers)
     agent.register()
@@ -182,7 +190,7 @@ def test_commands_reach_remote_workers(new_guard: GuardFactory, tmp_path: Path) 
     assert agent.verbs == ["stop", "start", "stop", "start", "signal"]
 
 
-def test_unreachable_agent_does_not_block_recovery_and_gets_its_commands_later(
+def test_recovery_completes_without_an_unreachable_agent_which_gets_its_commands_on_reconnect(
     new_guard: GuardFactory,
 ) -> None:
     guard = new_guard(timeout_s=0.5)
@@ -198,7 +206,10 @@ def test_unreachable_agent_does_not_block_recovery_and_gets_its_commands_later(
     assert agent.verbs[:2] == ["stop", "start"]
 
 
-def test_guard_that_loses_all_agents_restarts_no_worker(new_guard: GuardFactory) -> None:
+def test_guard_restarts_no_worker_if_all_agents_become_unreachable_together_and_then_reconnect(
+    new_guard: GuardFactory,
+) -> None:
+    """Afterward, the only command that any agent has received is a stop that the test itself requests."""
     guard = new_guard(timeout_s=0.5, config=CONFIG.replace("{worker_id: here, command: sleep 1000}", ""))
     pair = [FakeLauncher(guard.remote_workers.launchers, worker_id) for worker_id in ("remote", "other")]
     for one in pair:
@@ -210,11 +221,11 @@ def test_guard_that_loses_all_agents_restarts_no_worker(new_guard: GuardFactory)
         one.silent = False
         one.beat()
     assert guard.failure_handler.stop(["remote"]) == {"remote": True}
-    # The stop can be sent twice if the guard is handling the agent's return at that moment.
+    # Duplicates are ignored, because the guard may send the stop twice while the agent reconnects.
     assert [{*one.verbs} for one in pair] == [{"stop"}, set()]
 
 
-def test_guard_keeps_serving_its_agents_after_a_failed_recovery(
+def test_guard_keeps_running_and_can_start_remote_workers_after_a_recovery_has_failed(
     new_guard: GuardFactory, tmp_path: Path
 ) -> None:
     guard = new_guard()
@@ -233,13 +244,15 @@ def test_guard_keeps_serving_its_agents_after_a_failed_recovery(
     assert other.pid is not None
 
 
-def test_next_guard_remembers_a_remote_worker_and_keeps_it_stopped(new_guard: GuardFactory) -> None:
-    """The worker was stopped under the previous guard, and its agent has started it again since then."""
+def test_restarted_guard_stops_a_remote_worker_that_an_operator_had_stopped_but_is_running_again(
+    new_guard: GuardFactory,
+) -> None:
+    """The guard remembers the operator's stop command across its own restart."""
     guard = new_guard()
     agent = FakeLauncher(guard.remote_workers.launchers)
     agent.register()
     assert guard.failure_handler.stop(["remote"]) == {"remote": True}
-    # The agent starts the worker while no guard is running.
+    # The agent starts the worker without a command from the guard.
     agent.execute(RemoteCommand(number=9, verb=CommandVerb.START))
     guard.close()
     assert agent.pid is not None, "shutdown does not stop remote workers"
@@ -254,7 +267,10 @@ def test_next_guard_remembers_a_remote_worker_and_keeps_it_stopped(new_guard: Gu
     until(lambda: agent.pid is None)
 
 
-def test_unreachable_remote_worker_can_be_forgotten(new_guard: GuardFactory) -> None:
+def test_remote_worker_can_be_unregistered_only_after_its_agent_becomes_unreachable(
+    new_guard: GuardFactory,
+) -> None:
+    """The worker's tasks (its assigned work items) then return to the guard's queue."""
     guard = new_guard(
         timeout_s=0.5, config=CONFIG.replace("stop_all_on_failure: true", "stop_all_on_failure: false")
     )
@@ -273,7 +289,9 @@ def test_unreachable_remote_worker_can_be_forgotten(new_guard: GuardFactory) -> 
         guard.remote_workers.launchers.forget("remote")
 
 
-def test_duplicate_worker_id_is_rejected(new_guard: GuardFactory) -> None:
+def test_agent_cannot_register_a_worker_id_that_a_local_or_remote_worker_already_uses(
+    new_guard: GuardFactory,
+) -> None:
     guard = new_guard()
     with pytest.raises(Conflict, match=r"'here' .*local worker"):
         FakeLauncher(guard.remote_workers.launchers, "here").register()

@@ -1,7 +1,7 @@
-"""The guard's session for one remote worker, in virtual time: status reports and pending commands.
+"""RemoteSession, with which the guard (ProcGuard's process supervisor) tracks one worker on another machine.
 
-The remote agent (launcher) runs the worker and sends heartbeats to the guard. The agent is lost when its
-heartbeats time out.
+An agent on that machine runs the worker, executes the guard's commands, and sends heartbeats that carry the
+worker's status and events. The agent is "lost" when its heartbeats time out. The tests use a simulated clock.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def session(worker: WorkerReport = RUNNING) -> RemoteSession:
     return RemoteSession(registration(worker), TIMEOUT_S, now=0.0)
 
 
-def test_events_are_published_once_and_in_order() -> None:
+def test_worker_events_are_emitted_once_and_in_order_even_if_heartbeats_repeat_them() -> None:
     remote = session(DOWN)
     started = RemoteEvent(seq=1, kind=EventKind.STARTED, at=1.0, pid=7)
     ended = RemoteEvent(seq=2, kind=EventKind.ENDED, at=2.0, exit=ExitReport(kind=ExitKind.ERROR, code=3))
@@ -81,19 +81,20 @@ def test_events_are_published_once_and_in_order() -> None:
     assert remote.event_seq == 3
 
 
-def test_newer_report_wins_when_heartbeats_arrive_out_of_order() -> None:
+def test_newest_worker_status_is_kept_when_heartbeats_arrive_out_of_order() -> None:
     """Otherwise, a worker that was just stopped would appear to run until the next heartbeat."""
     remote = session(RUNNING.model_copy(update={"number": 4}))
     remote.heartbeat(heartbeat(DOWN.model_copy(update={"number": 6})), 1.0)
     remote.heartbeat(heartbeat(RUNNING.model_copy(update={"number": 5})), 2.0)
     assert remote.status(0.0).state is WorkerState.STOPPED
-    assert remote.next_deadline() == 2.0 + TIMEOUT_S  # The stale heartbeat still renews the deadline.
-    # The agent's host has rebooted.
+    # An out-of-order heartbeat still resets the heartbeat timeout.
+    assert remote.next_deadline() == 2.0 + TIMEOUT_S
+    # A new registration is accepted despite its lower sequence number, as after a reboot of the agent's host.
     remote.register(registration(RUNNING.model_copy(update={"number": 1})), 3.0)
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
-def test_worker_process_that_started_before_the_guard_is_adopted() -> None:
+def test_worker_that_is_already_running_when_its_agent_registers_gets_exactly_one_start_event() -> None:
     remote = session()
     adopted = Publish(WorkerStarted("w", 7, 5.0, adopted=True))
     assert remote.heartbeat(heartbeat(), 1.0) == (adopted,)
@@ -129,8 +130,12 @@ def test_heartbeat_timeout_marks_the_remote_worker_as_failed() -> None:
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
-def test_guard_that_reaches_no_agent_defers_failures_until_another_agent_reconnects() -> None:
-    """If all agents are unreachable, the guard itself may be the one that is cut off from the network."""
+def test_worker_is_not_marked_as_failed_while_all_agents_are_unreachable() -> None:
+    """If all agents are unreachable, the guard itself may be cut off from the network.
+
+    The worker is marked as failed only if its agent stays silent for a full timeout after another agent
+    reconnects.
+    """
     remote = session()
     assert [type(effect) for effect in remote.time_passed(10.0, reaches_others=False)] == [HealthChanged]
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
@@ -158,8 +163,10 @@ def test_a_stopped_worker_is_not_marked_as_failed_when_its_agent_is_lost() -> No
 
 
 @pytest.mark.parametrize("state", [WorkerState.FAILED, WorkerState.STOPPED])
-def test_worker_of_a_lost_agent_is_unreachable(state: WorkerState) -> None:
-    """A lost agent may have restarted its worker, so a stop of that worker fails.
+def test_stopping_an_exited_worker_of_a_lost_agent_fails_if_the_agent_may_have_restarted_it(
+    state: WorkerState,
+) -> None:
+    """The guard cannot know whether the worker is running, so it reports the worker as unreachable.
 
     The stop succeeds only if the agent had reported that it would not restart the worker.
     """
@@ -175,10 +182,10 @@ def test_worker_of_a_lost_agent_is_unreachable(state: WorkerState) -> None:
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
 
 
-def test_commands_complete_immediately_when_the_agent_is_lost() -> None:
-    """When the agent is lost, a pending stop returns failure and a pending start returns success.
+def test_pending_commands_return_a_result_as_soon_as_the_agent_is_lost() -> None:
+    """A pending stop command returns failure, and a pending start command returns success.
 
-    Both commands are still sent when the agent reconnects. A pending signal fails and is dropped.
+    Both stay queued until the agent reconnects. A pending command to send a signal fails and is discarded.
     """
     remote = session()
     for command in (SIGNAL, STOP, START):
@@ -192,7 +199,7 @@ def test_commands_complete_immediately_when_the_agent_is_lost() -> None:
     )
 
 
-def test_commands_for_a_lost_agent_do_not_accumulate() -> None:
+def test_only_the_latest_stop_command_and_any_start_after_it_stay_queued_for_a_lost_agent() -> None:
     remote = session()
     remote.time_passed(10.0)
     for _ in range(3):
@@ -209,7 +216,7 @@ def test_commands_for_a_lost_agent_do_not_accumulate() -> None:
     assert [command.verb for command in remote.commands_after(0)] == [CommandVerb.STOP]
 
 
-def test_next_guard_keeps_the_pending_commands_of_a_lost_agent() -> None:
+def test_session_restored_after_a_guard_restart_keeps_the_pending_commands_of_a_lost_agent() -> None:
     remote = session()
     remote.time_passed(10.0)
     remote.command(STOP)
@@ -219,7 +226,7 @@ def test_next_guard_keeps_the_pending_commands_of_a_lost_agent() -> None:
     assert after.command(START)[0] == 2
 
 
-def test_a_second_agent_is_rejected_while_the_first_is_connected() -> None:
+def test_second_agent_for_the_same_worker_is_rejected_until_the_first_agent_times_out() -> None:
     remote = session()
     with pytest.raises(Conflict, match=r"'w' is in use .* node7 \(pid 70\)"):
         remote.register(registration(launcher=OTHER), 9.9)
