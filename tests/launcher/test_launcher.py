@@ -1,4 +1,8 @@
-"""Real remote agents (launchers) and workers, with a fake guard that the tests can stop and restart."""
+"""The agent (``procguard-worker``) that runs one worker on a remote machine, tested as a real process.
+
+The agent registers with the guard (ProcGuard's process supervisor), executes its commands, and uploads the
+worker's output. The tests replace the guard with a fake HTTP server.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ COUNT_COMMAND = f"{sys.executable} -u count.py"
 
 @pytest.fixture(autouse=True)
 def program(tmp_path: Path) -> None:
+    """Write the script that ``COUNT_COMMAND`` runs."""
     (tmp_path / "count.py").write_text(
         "import itertools, os, time\n"
         "variables = [os.environ.get(name) for name in ('PROCGUARD_TASKS', 'COLOR', 'REPLICA_ID')]\n"
@@ -44,7 +49,9 @@ def has_consecutive_numbers(log: bytes) -> bool:
     return bool(expected)
 
 
-def test_agent_executes_commands_and_uploads_output(guard: FakeGuard, launch: Launch) -> None:
+def test_agent_executes_stop_start_and_signal_commands_and_uploads_the_workers_output(
+    guard: FakeGuard, launch: Launch
+) -> None:
     launcher = launch(guard, COUNT_COMMAND, "--env", "COLOR=blue")
     first = guard.event(EventKind.STARTED)
     until(lambda: b"tasks [] blue None" in guard.logs["stdout"], "the worker's first line")
@@ -52,7 +59,8 @@ def test_agent_executes_commands_and_uploads_output(guard: FakeGuard, launch: La
     assert guard.command(CommandVerb.STOP, reason=StopReason.RECOVERY).ok
     assert guard.event(EventKind.ENDED).exit.kind is ExitKind.OPERATOR  # type: ignore[union-attr]
     tasks = ({"task_id": "shard-1", "payload": None},)
-    # COLOR stands in for variables such as PATH and LD_PRELOAD, which a guard must not set.
+    # The agent must apply REPLICA_ID from the start command, but ignore arbitrary environment variables.
+    # Otherwise, a guard could set PATH or LD_PRELOAD.
     sent = {"REPLICA_ID": "r7", "COLOR": "red"}
     assert guard.command(CommandVerb.START, tasks=tasks, environment=sent).ok
     second = guard.event(EventKind.STARTED, after=first.seq)
@@ -72,9 +80,10 @@ def test_agent_executes_commands_and_uploads_output(guard: FakeGuard, launch: La
     until(lambda: has_consecutive_numbers(bytes(guard.logs["stdout"])), "the worker's output")
 
 
-def test_agent_keeps_the_worker_running_while_the_guard_is_unreachable(
+def test_agent_restarts_a_worker_killed_during_a_guard_outage_and_loses_no_events_or_output(
     guard: FakeGuard, launch: Launch
 ) -> None:
+    """When the guard later restarts, the agent registers again without restarting the worker."""
     launch(guard, COUNT_COMMAND)
     started = guard.event(EventKind.STARTED)
     guard.close()
@@ -92,7 +101,9 @@ def test_agent_keeps_the_worker_running_while_the_guard_is_unreachable(
     until(lambda: has_consecutive_numbers(bytes(guard.logs["stdout"])), "the worker's output")
 
 
-def test_restarted_agent_adopts_its_worker(guard: FakeGuard, launch: Launch) -> None:
+def test_agent_restarted_after_sigkill_resumes_supervising_its_still_running_worker(
+    guard: FakeGuard, launch: Launch
+) -> None:
     launcher = launch(guard, COUNT_COMMAND)
     started = guard.event(EventKind.STARTED)
     until(lambda: guard.logs["stdout"], "output")
@@ -108,7 +119,9 @@ def test_restarted_agent_adopts_its_worker(guard: FakeGuard, launch: Launch) -> 
     until(lambda: has_consecutive_numbers(bytes(guard.logs["stdout"])), "the worker's output")
 
 
-def test_second_agent_for_the_same_worker_is_rejected(guard: FakeGuard, launch: Launch) -> None:
+def test_second_agent_for_the_same_worker_exits_with_an_error_that_names_the_first_agents_pid(
+    guard: FakeGuard, launch: Launch
+) -> None:
     first = launch(guard, COUNT_COMMAND)
     guard.event(EventKind.STARTED)
     second = launch(guard, COUNT_COMMAND)
@@ -117,7 +130,9 @@ def test_second_agent_for_the_same_worker_is_rejected(guard: FakeGuard, launch: 
     assert f"(pid {first.pid})" in message
 
 
-def test_agent_stops_its_worker_and_exits_if_its_worker_id_is_taken_over(launch: Launch) -> None:
+def test_agent_stops_its_worker_and_exits_if_another_agent_has_registered_its_worker_id(
+    launch: Launch,
+) -> None:
     guard = FakeGuard(timeout_s=0.3)
     try:
         launcher = launch(guard, COUNT_COMMAND)
@@ -132,7 +147,7 @@ def test_agent_stops_its_worker_and_exits_if_its_worker_id_is_taken_over(launch:
     assert pid is not None and not lives(pid)
 
 
-def test_duplicate_worker_id_or_wrong_token_starts_no_worker(
+def test_agent_exits_without_starting_its_worker_if_the_guard_rejects_its_worker_id_or_api_token(
     guard: FakeGuard, launch: Launch, tmp_path: Path
 ) -> None:
     guard.refusal = 409, "worker_id = 'w0' is in use: its launcher runs on far (pid 7)"
@@ -146,7 +161,10 @@ def test_duplicate_worker_id_or_wrong_token_starts_no_worker(
     assert not list(tmp_path.glob("logs/w0.log"))
 
 
-def test_finished_worker_is_not_rerun_after_an_agent_crash(guard: FakeGuard, launch: Launch) -> None:
+def test_agent_restarted_after_a_crash_does_not_rerun_a_worker_that_had_exited_successfully(
+    guard: FakeGuard, launch: Launch
+) -> None:
+    """The worker runs again only when the guard sends a start command."""
     launcher = launch(guard, "true")
     ended = guard.event(EventKind.ENDED)
     assert ended.exit is not None and ended.exit.kind is ExitKind.CLEAN
@@ -170,7 +188,7 @@ def test_finished_worker_is_not_rerun_after_an_agent_crash(guard: FakeGuard, lau
         ({"COMMAND": "true", "WORKER_ID": "a/b"}, "1 to 128"),
     ],
 )
-def test_invalid_options_exit_with_2_and_a_message(
+def test_agent_with_missing_or_invalid_options_prints_an_error_and_exits_with_code_2(
     tmp_path: Path, options: dict[str, str], message: str
 ) -> None:
     (tmp_path / "bin").mkdir()

@@ -1,6 +1,6 @@
-"""``LogSender`` uploads all of a remote worker's output to the guard.
+"""LogSender, which uploads a remote worker's output in chunks to the guard (ProcGuard's process supervisor).
 
-``LogSender`` reports a backlog while unsent output remains and the guard is accepting uploads.
+The guard is a fake that stores at most ``capacity`` bytes per request.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def registered_sender(link):
 
 
 @pytest.mark.parametrize("capacity", [CHUNK_BYTES, CHUNK_BYTES // 2])
-def test_a_backlog_is_reported_until_the_guard_has_every_byte(capacity):
+def test_sender_reports_that_it_has_more_to_send_until_the_guard_has_received_all_output(capacity):
     sender = registered_sender(link := FakeLink(capacity))
     for _ in range(6):
         sender.send("launcher")
@@ -50,7 +50,7 @@ def test_a_backlog_is_reported_until_the_guard_has_every_byte(capacity):
     assert link.logs == LOGS
 
 
-def test_output_is_resent_after_an_outage_and_a_full_disk():
+def test_all_output_is_delivered_after_the_guard_was_unreachable_and_then_had_a_full_disk():
     sender = registered_sender(link := FakeLink(None))
     with pytest.raises(GuardUnreachable):
         sender.send("launcher")

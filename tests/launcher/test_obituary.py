@@ -1,4 +1,7 @@
-"""Exit reports, in which the remote agent (launcher) informs the lighthouse that a worker has exited."""
+"""Exit reports, with which the agent that runs a remote worker notifies the lighthouse of the worker's exit.
+
+The lighthouse is the server that tracks the live replicas and forms quorums.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,14 @@ KILLED = Exit(ExitKind.SIGNAL, signal="SIGKILL")
         (Exit(ExitKind.UNKNOWN), Cause(CauseKind.PROCESS_EXIT)),
     ],
 )
-def test_only_a_clean_or_requested_exit_is_reported_as_a_departure(exit_: Exit, cause: Cause) -> None:
-    """A departure is a graceful leave. Every other exit is reported as a failure."""
+def test_successful_or_operator_requested_exit_is_reported_as_a_graceful_leave(
+    exit_: Exit, cause: Cause
+) -> None:
+    """Every other exit is reported as a failure, with the exit code or signal if it is known."""
     assert cause_of(exit_) == cause
 
 
-def test_exit_report_identifies_the_process() -> None:
+def test_lighthouse_receives_an_exit_report_with_the_host_pid_start_time_and_cause_of_the_exit() -> None:
     with closing(ZmqLighthouseTransport("127.0.0.1", 0)) as lighthouse:
         exit_reporter = ExitReporter({"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"})
         exit_reporter.record_start(os.getpid())
@@ -57,7 +62,9 @@ def test_exit_report_identifies_the_process() -> None:
         exit_reporter.close(10.0)
 
 
-def test_no_exit_report_is_sent_without_a_lighthouse(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_exit_report_is_sent_if_no_lighthouse_address_is_configured(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     results: list[object] = []
     monkeypatch.setattr(obituary, "_report", lambda *what: results.append(what))
     exit_reporter = ExitReporter({})

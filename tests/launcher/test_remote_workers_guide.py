@@ -1,6 +1,8 @@
-"""Runs the commands of docs/guides/remote-workers.md in a copy of the repository.
+"""The commands and startup scripts that docs/guides/remote-workers.md describes.
 
-"Agent" means the remote agent (launcher), ``procguard-worker``.
+The guard is ProcGuard's process supervisor. The agent (``procguard-worker``) runs one worker on behalf of a
+guard, and connects to it over HTTP. The ``clone`` fixture is a temporary copy of the repository's scripts and
+config files.
 """
 
 from __future__ import annotations
@@ -121,8 +123,8 @@ def lines_of(page: str) -> dict[str, list[str]]:
     }
 
 
-def test_scripts_check_for_every_guard_dependency() -> None:
-    """A script that misses a dependency would accept a partial installation and never complete it."""
+def test_startup_script_checks_for_every_runtime_dependency_in_pyproject_toml() -> None:
+    """If ``scripts/find_python.sh`` omitted a dependency, it would accept an incomplete installation."""
     project = (REPOSITORY / "pyproject.toml").read_text()
     found = re.findall(r"^(?:dependencies|web) = \[\n(.*?)^\]", project, re.DOTALL | re.MULTILINE)
     packages = {name.lower() for name in re.findall(r'^ *"([\w-]+)', "".join(found), re.MULTILINE)}
@@ -132,7 +134,9 @@ def test_scripts_check_for_every_guard_dependency() -> None:
     assert {m for m in modules if not m.startswith("_") and not re.search(rf"\b{m}\b", looked_for)} == set()
 
 
-def test_documented_commands_work_on_one_machine(clone: Clone) -> None:
+def test_documented_commands_start_query_and_control_a_worker_on_the_same_machine_as_the_guard(
+    clone: Clone,
+) -> None:
     start_manager, start_worker, *requests = lines_of(PAGE.read_text())["On one machine"]
     clone.start_manager(start_manager)
     launcher = clone.start_background(start_worker)
@@ -145,7 +149,7 @@ def test_documented_commands_work_on_one_machine(clone: Clone) -> None:
     assert second not in (None, first)
     until(lambda: clone.shell(logs).count("epochs --epochs 100") == 2, "the worker's output")
 
-    # Send commands without a Content-Type header, as users often do.
+    # The guard must accept JSON commands from curl even without a JSON Content-Type header.
     command = 'curl -s -X POST http://localhost:5000/api/workers/worker1/command -d \'{"command": "%s"}\''
     assert json.loads(clone.shell(command % "stop")) == {
         "worker_id": "worker1", "command": "stop", "ok": True, "changed": True,
@@ -168,7 +172,7 @@ def test_documented_commands_work_on_one_machine(clone: Clone) -> None:
     assert last is not None and not lives(last)
 
 
-def test_documented_commands_for_two_machines_require_the_token(clone: Clone) -> None:
+def test_documented_two_machine_setup_accepts_an_agent_only_with_the_correct_api_token(clone: Clone) -> None:
     config = (clone.directory / "configs" / "manager.yaml").read_text()
     guarded = config.replace("host: 127.0.0.1", "host: 0.0.0.0\n  trust_loopback: false")
     (clone.directory / "my_manager.yaml").write_text(guarded.replace("../run", "run"))
@@ -191,7 +195,9 @@ def test_documented_commands_for_two_machines_require_the_token(clone: Clone) ->
     until(lambda: '"state":"running"' in clone.shell(ask).replace(" ", ""), "the worker runs")
 
 
-def test_agent_is_configured_by_environment_variables_or_options(clone: Clone) -> None:
+def test_agent_can_be_configured_with_either_environment_variables_or_command_line_options(
+    clone: Clone,
+) -> None:
     clone.start_manager("./start_manager.sh --config configs/manager.yaml --daemon")
     elsewhere = clone.directory / "elsewhere"
     elsewhere.mkdir()

@@ -1,4 +1,7 @@
-"""Local and remote workers under one guard, all as real processes."""
+"""End-to-end test of a guard (ProcGuard's process supervisor) with local and remote workers.
+
+All processes are real. The remote worker is run by an agent that connects to the guard over HTTP.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,14 @@ class Manager(NamedTuple):
     url: str
 
 
-def test_remote_worker_is_supervised_like_a_local_worker(tmp_path: Path, launch: Launch) -> None:
+def test_crash_recovery_and_cli_commands_work_for_a_remote_worker_as_for_a_local_one(
+    tmp_path: Path, launch: Launch
+) -> None:
+    """A local crash restarts the remote worker, and a remote crash restarts the local workers.
+
+    The remote worker also takes over the crashed local worker's task (its assigned work item). The
+    ``status``, ``logs``, ``restart`` and ``stop`` commands all work on the remote worker.
+    """
     port = free_ports()
     local_workers = [
         worker("local", python(PRINT_TASKS), tasks=["shard-0"]),

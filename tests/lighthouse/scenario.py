@@ -186,7 +186,7 @@ class Scenario:
         return trainer
 
     def rejoin(self, who: str | Trainer) -> None:
-        """Send a Hello without a claim, as a trainer does when it joins or rejoins."""
+        """Send a Hello without a previous incarnation, as a trainer does when it joins or rejoins."""
         trainer = self.trainer(who)
         trainer.incarnation = None
         self.send(trainer.trainer_peer, trainer.hello())
@@ -194,7 +194,7 @@ class Scenario:
             self.reconnect(trainer)
 
     def reconnect(self, *trainers: str | Trainer) -> None:
-        """Connect each trainer's listener and send a Hello with the trainer's claim."""
+        """Connect each trainer's listener and send a Hello with the trainer's current incarnation."""
         for who in trainers:
             trainer = self.trainer(who)
             self.step(TopicSubscribed(trainer.topic))
@@ -255,7 +255,7 @@ class Scenario:
     # --- the clock
 
     def advance(self, seconds: float) -> None:
-        """Advance the clock, sending periodic heartbeats and ending a turn at each deadline of the core."""
+        """Advance the clock, sending periodic heartbeats and stopping at each deadline of the core."""
         end = self.now + seconds
         while self.now < end:
             beat_at = self._tick * self.settings.heartbeat_interval_s

@@ -1,8 +1,8 @@
-"""How the lighthouse decides whether to admit a process that sends a Hello (a join request).
+"""How the lighthouse (the server that forms quorums) decides whether to admit a process that asks to join.
 
-The tests cover every row of the decision table, and the rejections. An incarnation identifies one membership
-of a replica, from its join until it fails or leaves. A process that has joined before sends its incarnation
-in the Hello, for example after a lighthouse restart. That incarnation is called its claim.
+The join request is called a Hello. Each time a replica joins, the lighthouse assigns it a new, higher
+incarnation number. A process that reconnects, for example after a lighthouse restart, claims its previous
+incarnation in the Hello. A replica group is a replica that consists of several ranks.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ def group(state: MemberState, tokens: Sequence[bytes], incarnation: Incarnation)
 
 
 def holder(state: MemberState, token: bytes, incarnation: Incarnation) -> Member:
+    """Return a member with a single rank, which holds the replica ID "a"."""
     return group(state, [token], incarnation)
 
 
@@ -89,24 +90,31 @@ WITHOUT_CLAIM = [
 
 
 @pytest.mark.parametrize(("known", "decision"), WITHOUT_CLAIM)
-def test_admission_of_a_hello_without_a_claim(known: Member | None, decision: Admission) -> None:
+def test_hello_that_claims_no_incarnation_is_admitted_unless_another_live_process_has_its_id(
+    known: Member | None, decision: Admission
+) -> None:
+    """A process that is already a member keeps its incarnation. Any other admitted process gets a new one.
+
+    If the member that has the replica ID is unreachable, the sender replaces it.
+    """
     assert admit(hello(), known, None, EPOCH) is decision
     assert admit(hello(), known, last_notice(OLD), EPOCH) is decision
 
 
 WITH_CLAIM = [
-    # The same process resumes, unless it claims an incarnation other than its current one.
+    # A current member keeps its incarnation if it claims that incarnation. Otherwise, it must rejoin.
     (CURRENT, holder(ALIVE, MINE, CURRENT), None, Admission.RESUME),
     (CURRENT, holder(SUSPECT, MINE, CURRENT), None, Admission.RESUME),
     (OLD, holder(ALIVE, MINE, OLD), last_notice(OLDER), Admission.RESUME),
     (OLD, holder(ALIVE, MINE, CURRENT), None, Admission.REJOIN),
     (FUTURE, holder(ALIVE, MINE, CURRENT), None, Admission.REJOIN),
-    # An earlier incarnation was adopted from a delayed Hello. The later incarnation wins.
+    # A delayed Hello registered an older incarnation of the same process. The newer claim replaces it.
     (NEWER, holder(ALIVE, MINE, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
     (NEWER, holder(SUSPECT, MINE, OLD), last_notice(OLDER), Admission.SUPERSEDE_AND_ADOPT),
     (NEWER, holder(ALIVE, MINE, OLD), last_notice(NEWER), Admission.REJOIN),
     (CURRENT, holder(ALIVE, MINE, OLD), None, Admission.REJOIN),
-    # No live member has this ID. An incarnation from before the restart is adopted unless it has ended.
+    # No live member has the replica ID. A claim from before the lighthouse restart is accepted, unless that
+    # incarnation has failed or left.
     (OLD, None, None, Admission.ADOPT),
     (OLD, None, last_notice(OLDER), Admission.ADOPT),
     (OLD, None, last_notice(OLD), Admission.REJOIN),
@@ -117,12 +125,12 @@ WITH_CLAIM = [
     (CURRENT, None, None, Admission.REJOIN),
     (CURRENT, holder(FAILED, MINE, CURRENT), last_notice(CURRENT), Admission.REJOIN),
     (FUTURE, None, None, Admission.REJOIN),
-    # The lighthouse awaits this replica because another member's claim named it.
+    # The replica has not reconnected yet, but another member has reported it as part of the last quorum.
     (OLD, holder(SUSPECT, ABSENT, OLD), None, Admission.ADOPT),
     (OLD, holder(SUSPECT, ABSENT, OLDER), None, Admission.SUPERSEDE_AND_ADOPT),
     (OLD, holder(SUSPECT, ABSENT, NEWER), None, Admission.REJOIN),
     (CURRENT, holder(SUSPECT, ABSENT, OLD), None, Admission.REJOIN),
-    # Two processes claim the same ID. The later incarnation wins, regardless of arrival order.
+    # Two processes claim the same replica ID. The newer incarnation wins, regardless of arrival order.
     (NEWER, holder(ALIVE, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
     (NEWER, holder(SUSPECT, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
     (OLD, holder(ALIVE, OTHER, NEWER), None, Admission.REJOIN),
@@ -135,16 +143,21 @@ WITH_CLAIM = [
 
 
 @pytest.mark.parametrize(("claimed", "known", "ended", "decision"), WITH_CLAIM)
-def test_admission_of_a_hello_with_a_claim(
+def test_claimed_incarnation_is_accepted_only_if_it_is_still_valid_and_the_newest_for_its_id(
     claimed: Incarnation, known: Member | None, ended: Notice | None, decision: Admission
 ) -> None:
+    """A claim is valid if it matches the sender's current membership or predates the lighthouse restart.
+
+    The sender must rejoin from scratch if that incarnation has failed or left, or if a newer one has the
+    replica ID.
+    """
     assert admit(hello(claimed), known, ended, EPOCH) is decision
 
 
 @pytest.mark.parametrize("known", [known for known, _ in WITHOUT_CLAIM])
 @pytest.mark.parametrize("claimed", [OLDER, OLD, NEWER, CURRENT, FUTURE])
 @pytest.mark.parametrize("ended", [None, OLDER, OLD, CURRENT])
-def test_a_process_with_a_claim_never_gets_a_new_incarnation(
+def test_hello_that_claims_an_incarnation_is_never_assigned_a_new_incarnation(
     claimed: Incarnation, known: Member | None, ended: Incarnation | None
 ) -> None:
     decision = admit(hello(claimed), known, last_notice(ended) if ended else None, EPOCH)
@@ -152,16 +165,17 @@ def test_a_process_with_a_claim_never_gets_a_new_incarnation(
 
 
 FURTHER_RANKS = [
-    # Before the group trains, the ranks of one run join the same incarnation.
+    # Before a replica group starts training, the ranks that were launched together share one incarnation.
     (None, group(ALIVE, [OTHER, ABSENT], CURRENT), False, Admission.JOIN_GROUP),
     (None, group(SUSPECT, [OTHER, ABSENT], CURRENT), False, Admission.JOIN_GROUP),
     (None, group(ALIVE, [OTHER, MINE], CURRENT), False, Admission.RESUME),
     (None, group(ALIVE, [OTHER, OTHER], CURRENT), False, Admission.ID_IN_USE),
     (None, group(SUSPECT, [OTHER, OTHER], CURRENT), False, Admission.SUPERSEDE_AND_JOIN),
-    # A group that has trained was complete, so a missing rank is awaited and a new process cannot fill its
-    # slot.
+    # Once a replica group has trained, a new process cannot fill in for a missing rank. It replaces the whole
+    # group instead.
     (None, group(SUSPECT, [OTHER, ABSENT], OLD), True, Admission.SUPERSEDE_AND_JOIN),
-    # After a lighthouse restart, each rank returns to the slot that it claims.
+    # After a lighthouse restart, a process that claims the group's incarnation gets its rank back if that
+    # rank is vacant.
     (OLD, group(SUSPECT, [OTHER, ABSENT], OLD), True, Admission.JOIN_GROUP),
     (OLD, group(SUSPECT, [OTHER, OTHER], OLD), True, Admission.REJOIN),
     (OLD, group(SUSPECT, [ABSENT, ABSENT], OLD), True, Admission.ADOPT),
@@ -170,15 +184,20 @@ FURTHER_RANKS = [
 
 
 @pytest.mark.parametrize(("claimed", "known", "has_requested", "decision"), FURTHER_RANKS)
-def test_admission_of_an_additional_rank_of_a_group(
+def test_process_is_added_to_a_replica_group_only_if_its_rank_is_vacant(
     claimed: Incarnation | None, known: Member | None, has_requested: bool, decision: Admission
 ) -> None:
+    """A Hello for rank 1 of a two-rank group gets the expected decision in each state of the group.
+
+    A new process can take a vacant rank only before the group requests its first quorum. After that, the
+    Hello must claim the group's incarnation.
+    """
     if known is not None:
         known.has_requested = has_requested
     assert admit(hello(claimed, group_rank=1, group_world_size=2), known, None, EPOCH) is decision
 
 
-def test_a_rank_of_another_run_does_not_join_a_live_group() -> None:
+def test_rank_from_a_different_launch_cannot_join_a_live_replica_group_with_the_same_id() -> None:
     known = group(ALIVE, [OTHER, ABSENT], CURRENT)
     unknown = hello(group_rank=1, group_world_size=2, group_run="restarted")
     assert admit(unknown, known, None, EPOCH) is Admission.ID_IN_USE
@@ -188,7 +207,7 @@ def test_a_rank_of_another_run_does_not_join_a_live_group() -> None:
     assert "rank 0 of replica_id 'a'" in rejected.text
 
 
-def test_ranks_must_agree_on_the_group_size() -> None:
+def test_rank_is_rejected_if_its_group_world_size_differs_from_that_of_its_replica_group() -> None:
     known = group(ALIVE, [OTHER, ABSENT], CURRENT)
     rejected = admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=4), known)
     assert rejected is not None
@@ -213,18 +232,25 @@ def test_the_rejection_of_a_duplicate_id_names_the_process_that_holds_the_id() -
         ({"group_world_size": 0}, "group_world_size 0"),
     ],
 )
-def test_unsupported_values_are_rejected(traits: dict[str, object], word: str) -> None:
+def test_hello_with_an_invalid_job_id_rank_or_world_size_is_rejected_with_the_name_of_the_field(
+    traits: dict[str, object], word: str
+) -> None:
     rejected = admission.validate_hello(hello(**traits))
     assert rejected is not None
     assert rejected.reason is Rejection.UNSUPPORTED
     assert word in rejected.text
 
 
-def test_a_hello_with_default_values_is_supported() -> None:
+def test_well_formed_hello_from_a_single_rank_replica_passes_validation() -> None:
     assert admission.validate_hello(hello()) is None
 
 
-def test_rejections_state_the_exit_signal_the_conflicting_values_or_the_limit() -> None:
+def test_rejection_messages_include_the_details_of_their_cause() -> None:
+    """Each rejection message names the value that caused it.
+
+    For a process that was reported dead, that is the signal. For a ``min_replicas`` mismatch, it is both
+    values. For a full lighthouse, it is the limit.
+    """
     dead = admission.reported_dead(Cause(CauseKind.PROCESS_EXIT, signal=9))
     assert dead.reason is Rejection.BURIED
     assert "SIGKILL" in dead.text

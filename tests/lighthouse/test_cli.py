@@ -1,4 +1,9 @@
-"""``procguard-lighthouse`` as a process: startup, invalid input and shutdown."""
+"""The ``procguard-lighthouse`` command, which runs the lighthouse (the server that forms quorums).
+
+The tests cover its flags, startup errors, shutdown and state directory. For compatibility, the command also
+accepts the flags of torchft's lighthouse. It ignores the "tick flags" among them, ``--quorum_tick_ms`` and
+``--failure_tick_ms``.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,8 @@ def test_the_lighthouse_logs_its_address_and_exits_cleanly_on_a_signal(number: s
         assert lighthouse.output.get(timeout=DEADLINE_S) is None
 
 
-def test_the_snapshot_shows_the_settings_in_use(tmp_path: Path) -> None:
+def test_lighthouse_combines_settings_from_its_config_file_environment_and_flags(tmp_path: Path) -> None:
+    """A flag overrides the config file. The test reads the effective settings from the running server."""
     config = tmp_path / "lighthouse.yaml"
     config.write_text("heartbeat_interval_ms: 50\nheartbeat_timeout_ms: 500\n", encoding="utf-8")
     environ = {"PROCGUARD_LIGHTHOUSE_JOIN_TIMEOUT_MS": "7000"}
@@ -66,7 +72,7 @@ def test_every_config_key_has_a_flag_whose_help_shows_the_default() -> None:
         assert not field.default or f"[default: {field.default}]" in text
 
 
-def test_the_log_has_one_json_object_per_line() -> None:
+def test_json_log_format_writes_one_object_per_line_with_a_timestamp_level_and_event() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         assert lighthouse.kill(signal.SIGTERM) == 0
         lines = [json.loads(line) for line in lighthouse.rest_of_errors().splitlines()]
@@ -85,7 +91,7 @@ def test_binding_to_all_interfaces_with_the_insecure_flag_logs_a_warning() -> No
 # --- command lines written for torchft's lighthouse
 
 
-def test_torchft_flag_spellings_are_accepted() -> None:
+def test_torchft_flags_with_underscores_are_applied_and_tick_flags_are_logged_as_ignored() -> None:
     flags = [
         "--min_replicas=2",
         "--join_timeout_ms",
@@ -100,8 +106,7 @@ def test_torchft_flag_spellings_are_accepted() -> None:
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 
-def test_no_message_about_tick_flags_is_logged_if_none_is_given() -> None:
-    """torchft's tick flags are accepted but have no effect, so the lighthouse logs that it ignores them."""
+def test_log_does_not_mention_ignored_tick_flags_if_none_were_passed() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         assert not [line for line in lighthouse.seen if "tick" in line]
 
@@ -110,20 +115,20 @@ def test_a_torchft_tick_flag_whose_value_is_not_a_number_is_an_error() -> None:
     assert "is not a valid integer" in startup_error("--port=0", "--quorum_tick_ms=often")
 
 
-def test_the_help_hides_the_torchft_flag_spellings_and_tick_flags() -> None:
+def test_help_does_not_list_the_flags_that_exist_only_for_torchft_compatibility() -> None:
     shown = CliRunner().invoke(main, ["--help"]).output
     flags = [word for word in shown.split() if word.startswith("--")]
     assert not [flag for flag in flags if "_" in flag or "tick" in flag]
 
 
-def test_the_bind_address_may_include_the_port() -> None:
+def test_lighthouse_listens_on_the_port_given_as_part_of_the_bind_address() -> None:
     port = free_ports()
     with Running(CLI, f"--bind=127.0.0.1:{port}") as lighthouse:
         lighthouse.error_line(f"Lighthouse listening on 127.0.0.1:{port}, notifications on port {port + 1}")
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="IPv6 is not available")
-def test_the_default_bind_address_of_torchft_requires_the_insecure_flag() -> None:
+def test_binding_to_all_ipv6_interfaces_as_torchft_does_by_default_requires_the_insecure_flag() -> None:
     port = free_ports()
     text = startup_error("--min_replicas=1", f"--bind=[::]:{port}")
     assert "bind = '::' (--bind) and insecure = False (default):" in text
@@ -134,7 +139,7 @@ def test_the_default_bind_address_of_torchft_requires_the_insecure_flag() -> Non
 # --- invalid input
 
 
-def test_invalid_frames_and_http_clients_do_not_stop_the_lighthouse() -> None:
+def test_lighthouse_keeps_serving_after_it_receives_garbage_bytes_or_an_http_request() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         for greeting in (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"\x00" * 4096, os.urandom(4096)):
             with socket.create_connection(("127.0.0.1", lighthouse.port), DEADLINE_S) as client:
@@ -148,6 +153,7 @@ def test_invalid_frames_and_http_clients_do_not_stop_the_lighthouse() -> None:
 
 
 def startup_error(*flags: str) -> str:
+    """Run the lighthouse, assert that it exits with code 2 and no traceback, and return its stderr."""
     with Running(CLI, *flags) as lighthouse:
         assert lighthouse.exit_code() == 2
         text = lighthouse.rest_of_errors()
@@ -169,19 +175,19 @@ def test_an_invalid_configuration_gives_a_one_line_error() -> None:
     assert "No such option" in startup_error("--prot=0")
 
 
-def test_an_unusable_state_dir_is_an_error(tmp_path: Path) -> None:
+def test_startup_fails_if_the_directory_given_as_state_dir_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     text = startup_error("--port=0", f"--state-dir={tmp_path / 'file' / 'state'}")
     assert text.startswith(f"Error: {tmp_path / 'file' / 'state'}: ")
     assert "--state-dir" in text
 
 
-def test_a_state_file_of_a_newer_version_is_an_error(tmp_path: Path) -> None:
+def test_startup_fails_if_the_state_file_was_written_by_a_newer_procguard_version(tmp_path: Path) -> None:
     (tmp_path / "epoch.json").write_text('{"version": 9, "epoch": 1}', encoding="utf-8")
     assert "newer ProcGuard" in startup_error("--port=0", f"--state-dir={tmp_path}")
 
 
-def test_a_second_lighthouse_on_one_state_dir_is_refused(tmp_path: Path) -> None:
+def test_second_lighthouse_fails_to_start_if_it_uses_the_state_dir_of_a_running_one(tmp_path: Path) -> None:
     with Lighthouse("--port=0", f"--state-dir={tmp_path}").listening():
         text = startup_error("--port=0", f"--state-dir={tmp_path}")
     assert f"{tmp_path}: in use by another lighthouse (pid " in text
@@ -190,7 +196,8 @@ def test_a_second_lighthouse_on_one_state_dir_is_refused(tmp_path: Path) -> None
 # --- persistent state
 
 
-def test_a_restart_after_sigkill_increases_the_epoch(tmp_path: Path) -> None:
+def test_generation_number_increases_when_the_lighthouse_restarts_after_sigkill(tmp_path: Path) -> None:
+    """The generation number (``epoch``) distinguishes successive runs of the lighthouse."""
     flags = ("--port=0", f"--state-dir={tmp_path}")
     with Lighthouse(*flags).listening() as first:
         assert first.kill(signal.SIGKILL) == -signal.SIGKILL
@@ -209,7 +216,9 @@ def test_a_corrupt_state_file_is_renamed_with_a_warning(tmp_path: Path) -> None:
     assert str(kept) in warning
 
 
-def test_an_unusable_default_state_dir_is_a_warning(own_state_home: Path) -> None:
+def test_lighthouse_warns_and_keeps_running_if_the_default_state_dir_cannot_be_created(
+    own_state_home: Path,
+) -> None:
     own_state_home.touch()
     with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
         (warning,) = [line for line in lighthouse.seen if "without a state directory" in line]
@@ -217,7 +226,7 @@ def test_an_unusable_default_state_dir_is_a_warning(own_state_home: Path) -> Non
         snapshot_of(lighthouse)
 
 
-def test_the_default_state_dir_depends_on_the_port(own_state_home: Path) -> None:
+def test_name_of_the_default_state_dir_includes_the_port_number(own_state_home: Path) -> None:
     with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
         path = own_state_home / "procguard" / f"lighthouse-{lighthouse.port}" / "epoch.json"
         assert json.loads(path.read_text(encoding="utf-8"))["epoch"] == lighthouse.epoch

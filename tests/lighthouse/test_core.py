@@ -1,9 +1,9 @@
-"""Membership in the lighthouse core: joining, lost connections and leases.
+"""How the lighthouse (the server that forms quorums) tracks its members, with a simulated network and clock.
 
-A process joins by sending a Hello with its token (a unique process ID), and the lighthouse replies with a
-Welcome. A trainer's listener is a helper process that sends heartbeats and subscribes to failure
-notifications (notices). A member is suspect while its listener is disconnected. Its lease is the time that it
-may go without a heartbeat.
+A trainer joins by sending a Hello. The lighthouse replies with a Welcome, which assigns a new incarnation
+number for each join. The trainer's listener is a helper process that sends its own Hello, subscribes to
+failure notifications, and sends heartbeats. A member becomes "suspect" when its listener disconnects, and is
+marked as failed unless it reconnects within a grace period.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NO_PROCESS = Process("", "", 0, 0)
 
 
 class TestHello:
-    def test_a_new_process_joins(self) -> None:
+    def test_hello_from_a_new_process_gets_a_welcome_and_makes_it_a_live_member(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -48,7 +48,9 @@ class TestHello:
         assert len({*first.values(), scenario.trainer("a").incarnation}) == 4
         assert scenario.trainer("a").incarnation > first["a"]
 
-    def test_a_repeated_hello_of_the_same_process_changes_nothing(self) -> None:
+    def test_repeated_hello_from_a_member_keeps_its_incarnation_and_causes_no_failure_notification(
+        self,
+    ) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         incarnation = a.incarnation
@@ -57,7 +59,9 @@ class TestHello:
         scenario.expect_no_notice()
 
     @pytest.mark.parametrize("end", [Scenario.kill, Scenario.leave, Scenario.silence])
-    def test_a_new_process_may_take_the_id_of_one_that_ended(self, end) -> None:
+    def test_new_process_can_reuse_the_replica_id_of_a_member_that_crashed_left_or_timed_out(
+        self, end
+    ) -> None:
         scenario = Scenario()
         first = scenario.join("a")
         end(scenario, "a")
@@ -66,7 +70,7 @@ class TestHello:
         assert scenario.state("a") is ALIVE
         assert second.incarnation > first.incarnation
 
-    def test_a_running_process_that_was_marked_as_failed_may_rejoin(self) -> None:
+    def test_process_marked_as_failed_for_missing_heartbeats_can_rejoin_with_a_new_incarnation(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         incarnation = a.incarnation
@@ -77,7 +81,8 @@ class TestHello:
         assert scenario.state("a") is ALIVE
         assert a.incarnation > incarnation
 
-    def test_an_id_in_use_is_rejected_and_its_holder_named(self) -> None:
+    def test_process_is_rejected_if_a_live_member_already_has_its_replica_id(self) -> None:
+        """The rejection names that member's host and PID. The process can join once that member exits."""
         scenario = Scenario()
         a = scenario.join("a")
         intruder = scenario.join("a")
@@ -91,7 +96,7 @@ class TestHello:
         scenario.rejoin(intruder)
         assert scenario.member("a").ranks[0].process == intruder.process
 
-    def test_a_new_process_supersedes_a_suspect_member(self) -> None:
+    def test_new_process_with_the_replica_id_of_a_suspect_member_replaces_that_member(self) -> None:
         scenario = Scenario()
         first = scenario.join("a")
         scenario.cut("a")
@@ -101,7 +106,9 @@ class TestHello:
         scenario.advance(2.0)
         scenario.expect_no_notice()
 
-    def test_a_token_cannot_join_under_a_second_name(self) -> None:
+    def test_hello_from_an_existing_member_is_ignored_if_it_has_a_different_replica_id_or_job_id(
+        self,
+    ) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         a.inbox.clear()
@@ -111,19 +118,21 @@ class TestHello:
         assert scenario.count("hellos of a token under a second name") == 2
         assert [m.replica_id for m in scenario.job().members] == ["a"]
 
-    def test_unsupported_values_are_rejected(self) -> None:
+    def test_hello_with_a_world_size_of_zero_is_rejected_and_creates_no_job(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello()._replace(group_world_size=0))
         assert scenario.expect(a, Rejected).reason is Rejection.UNSUPPORTED
         assert scenario.core.snapshot("", 0.0).jobs == ()
 
-    def test_incoming_messages_that_only_a_lighthouse_sends_are_ignored_and_counted(self) -> None:
+    def test_lighthouse_ignores_and_counts_an_incoming_message_of_a_server_to_client_type(self) -> None:
         scenario = Scenario()
         assert scenario.send(b"peer", Beacon(1, 1)) == []
         assert scenario.count("messages that only a lighthouse sends") == 1
 
-    def test_an_unknown_token_triggers_a_hello_request(self) -> None:
+    def test_heartbeat_or_request_from_an_unknown_process_is_answered_with_a_request_for_a_hello(
+        self,
+    ) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a", incarnation=Incarnation(EPOCH, 1))
         scenario.step(MessageReceived(a.listener_peer, a.heartbeat()))
@@ -133,7 +142,7 @@ class TestHello:
 
 
 class TestListener:
-    def test_a_listener_is_welcomed_once_it_has_subscribed(self) -> None:
+    def test_listener_gets_exactly_one_welcome_and_only_after_it_has_subscribed(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -145,7 +154,7 @@ class TestListener:
         scenario.step(TopicSubscribed(a.topic))
         scenario.expect_nothing(a, Welcome)
 
-    def test_a_subscribed_listener_is_welcomed_immediately(self) -> None:
+    def test_listener_that_subscribes_before_its_hello_gets_the_welcome_immediately(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -154,7 +163,7 @@ class TestListener:
         scenario.send(a.listener_peer, a.hello(claim=True, topic=True))
         scenario.expect(a, Welcome)
 
-    def test_a_disconnected_listener_is_welcomed_only_after_it_subscribes_again(self) -> None:
+    def test_listener_that_reconnects_gets_a_welcome_only_after_it_subscribes_again(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -164,7 +173,7 @@ class TestListener:
         scenario.step(TopicSubscribed(a.topic))
         scenario.expect(a, Welcome)
 
-    def test_a_failed_member_is_not_welcomed_when_its_listener_subscribes(self) -> None:
+    def test_listener_gets_no_welcome_if_its_trainer_has_failed_by_the_time_it_subscribes(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -174,7 +183,9 @@ class TestListener:
         scenario.step(TopicSubscribed(a.topic))
         scenario.expect_nothing(a, Welcome)
 
-    def test_a_superseded_member_is_not_welcomed_when_its_listener_subscribes(self) -> None:
+    def test_listener_gets_no_welcome_if_a_new_process_has_replaced_its_trainer_before_it_subscribes(
+        self,
+    ) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -199,7 +210,9 @@ class TestListener:
         assert scenario.state("a") is FAILED
         assert scenario.expect_notice("a", CauseKind.CONNECTION_LOST).incarnation == a.incarnation
 
-    def test_a_hello_without_a_heartbeat_clears_the_suspect_state(self) -> None:
+    def test_suspect_member_is_alive_again_after_its_listener_sends_a_hello_even_with_no_heartbeat(
+        self,
+    ) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -208,7 +221,8 @@ class TestListener:
         assert scenario.state("a") is ALIVE
 
     @pytest.mark.parametrize("show_alive", [Scenario.reconnect, Scenario.send_heartbeat])
-    def test_a_reconnect_within_the_grace_period_keeps_the_incarnation(self, show_alive) -> None:
+    def test_suspect_member_stays_a_member_if_it_responds_within_the_grace_period(self, show_alive) -> None:
+        """After a reconnect or a heartbeat, the member is alive again and keeps its incarnation."""
         scenario = Scenario()
         a = scenario.join("a")
         incarnation = a.incarnation
@@ -230,7 +244,7 @@ class TestListener:
         scenario.advance(0.11)
         scenario.expect_notice("a", CauseKind.CONNECTION_LOST)
 
-    def test_a_second_disconnect_makes_a_reconnected_member_suspect(self) -> None:
+    def test_member_that_has_reconnected_becomes_suspect_again_if_it_disconnects_a_second_time(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -241,7 +255,8 @@ class TestListener:
         scenario.cut("a")
         assert scenario.state("a") is SUSPECT
 
-    def test_the_lost_connection_of_a_replaced_listener_is_ignored(self) -> None:
+    def test_only_a_disconnect_of_the_current_listener_makes_a_member_suspect(self) -> None:
+        """The member replaces its listener, so the disconnect of the old listener is ignored."""
         scenario = Scenario()
         a = scenario.join("a")
         old = a.topic
@@ -252,14 +267,16 @@ class TestListener:
         scenario.step(TopicUnsubscribed(a.topic))
         assert scenario.state("a") is SUSPECT
 
-    def test_a_hello_of_the_trainer_does_not_replace_its_listener(self) -> None:
+    def test_listener_disconnect_still_makes_a_member_suspect_after_the_trainer_repeats_its_hello(
+        self,
+    ) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.send(a.trainer_peer, a.hello())
         scenario.step(TopicUnsubscribed(a.topic))
         assert scenario.state("a") is SUSPECT
 
-    def test_subscription_changes_for_unknown_topics_are_ignored(self) -> None:
+    def test_member_stays_alive_when_unrelated_clients_subscribe_or_unsubscribe(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         scenario.step(TopicSubscribed(b"train\0"))
@@ -281,7 +298,9 @@ class TestLease:
         assert notice.incarnation == a.incarnation
         assert "1.0" in str(notice.cause)
 
-    def test_heartbeats_from_a_trainer_thread_give_a_longer_lease_than_those_from_a_listener(self) -> None:
+    def test_heartbeat_timeout_is_longer_for_heartbeats_from_a_trainer_thread_than_from_a_listener(
+        self,
+    ) -> None:
         scenario = Scenario()
         a = scenario.join("a", threaded=True)
         scenario.silence("a")
@@ -294,7 +313,7 @@ class TestLease:
         scenario.advance(0.2)
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
 
-    def test_a_member_has_a_longer_lease_until_its_first_heartbeat(self) -> None:
+    def test_new_member_has_a_longer_heartbeat_timeout_until_it_sends_its_first_heartbeat(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -309,7 +328,7 @@ class TestLease:
         scenario.advance(600.0)
         scenario.expect_no_notice()
 
-    def test_the_notice_names_the_last_known_step(self) -> None:
+    def test_failure_notification_includes_the_last_training_step_that_the_member_reported(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", "b")
         a.step = 8
@@ -319,7 +338,7 @@ class TestLease:
         scenario.request_quorum("a", step=9)
         assert scenario.member("a").step == 9
 
-    def test_received_heartbeats_are_processed_before_leases_expire(self) -> None:
+    def test_member_stays_alive_if_its_heartbeat_is_read_before_the_expired_timeout_is_checked(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.silence("a")
@@ -329,7 +348,8 @@ class TestLease:
         assert scenario.member("a").ranks[0].beat_age_s == 0.0
         assert a.incarnation == scenario.member("a").incarnation
 
-    def test_an_event_loop_stall_fails_no_member(self) -> None:
+    def test_long_stall_of_the_lighthouse_event_loop_does_not_mark_any_member_as_failed(self) -> None:
+        """The stall does not count toward heartbeat timeouts or grace periods, which expire later."""
         scenario = Scenario()
         scenario.join("a", "b", "c")
         scenario.cut("b")
@@ -348,7 +368,7 @@ class TestLease:
         assert scenario.state("c") is ALIVE
         assert scenario.count("stalls of the lighthouse's own loop") == 1
 
-    def test_short_event_loop_stalls_do_not_keep_a_silent_member_alive(self) -> None:
+    def test_member_without_heartbeats_still_times_out_despite_repeated_short_lighthouse_stalls(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         scenario.silence("a")
@@ -359,6 +379,6 @@ class TestLease:
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
         assert scenario.state("b") is ALIVE
 
-    def test_an_event_loop_stall_is_logged(self) -> None:
+    def test_stall_of_the_lighthouse_event_loop_is_logged_with_its_duration(self) -> None:
         (effect,) = Scenario().step(LoopStalled(2.5))
         assert "2.500 s" in effect.text

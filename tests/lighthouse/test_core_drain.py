@@ -1,8 +1,9 @@
-"""``Drain``: an operator's request that a replica stop gracefully, so that no replica loses a step.
+"""How the lighthouse (the server that forms quorums) stops replicas gracefully, so that no step is lost.
 
-The replica learns of the drain from its next quorum. In a standing quorum, members train without requesting
-new quorums, so the lighthouse first sends them a regroup message, which names the step at which to request
-one. A leave notice notifies the peers that a replica has left.
+A drain is an operator's request to stop one replica or the whole job, as selected by ``scope``. A replica can
+also announce its own stop, for example on SIGTERM. Replicas normally learn of a stop from their next quorum.
+Because they reuse a cached quorum for many steps, the lighthouse first sends them a regroup message, which
+names the step at which to request a new quorum. The replicas and the clock are simulated.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ GROUP, WHOLE_JOB = StopScope.GROUP, StopScope.JOB
 def drain(
     scenario: Scenario, name: str, scope: StopScope = GROUP, reason: str = "new disk", operator: str = "ann"
 ) -> OperatorResult:
+    """Send a drain request for the replica ``name`` and return the lighthouse's answer."""
     incarnation = scenario.trainer(name).incarnation
     assert incarnation is not None
     scenario.effects.clear()
@@ -42,11 +44,14 @@ def drain(
 
 
 def stops(participants: tuple[Participant, ...]) -> dict[str, StopScope]:
+    """Return the stop scope that a quorum specifies for each of its replicas."""
     return {participant.replica_id: participant.stops for participant in participants}
 
 
 @pytest.mark.parametrize("scope", [GROUP, WHOLE_JOB])
-def test_a_drain_ends_a_standing_quorum_at_a_future_step(scope: StopScope) -> None:
+def test_drain_schedules_a_new_quorum_at_a_future_step_that_tells_the_drained_replica_to_stop(
+    scope: StopScope,
+) -> None:
     scenario = trained("a", "b")
     train(scenario, 3.0)
     assert drain(scenario, "a", scope) is OperatorResult.DONE
@@ -59,7 +64,7 @@ def test_a_drain_ends_a_standing_quorum_at_a_future_step(scope: StopScope) -> No
     assert quorum.participants[0].stop_reason == "ann: new disk"
 
 
-def test_a_member_that_cannot_get_a_quorum_receives_the_drain_directly() -> None:
+def test_drain_is_sent_directly_to_the_replica_if_there_are_too_few_replicas_to_form_a_quorum() -> None:
     scenario = Scenario(min_replicas=3)
     scenario.join("a", "b")
     scenario.request_quorum("a", "b")
@@ -70,8 +75,8 @@ def test_a_member_that_cannot_get_a_quorum_receives_the_drain_directly() -> None
     scenario.expect_nothing("b", Drain)
 
 
-def test_a_drain_is_delayed_until_the_step_rate_is_known() -> None:
-    """The lighthouse needs the step rate to choose the step at which the members regroup."""
+def test_regroup_message_for_a_drain_is_delayed_until_the_training_speed_is_known() -> None:
+    """The lighthouse needs the number of steps per second to choose a step that is still in the future."""
     scenario = trained("a", "b")
     drain(scenario, "a")
     assert regroups(scenario) == []
@@ -79,7 +84,7 @@ def test_a_drain_is_delayed_until_the_step_rate_is_known() -> None:
     assert len(regroups(scenario)) == 1
 
 
-def test_the_leave_notice_names_the_operator_and_the_reason() -> None:
+def test_notification_that_a_drained_replica_has_left_names_the_operator_and_the_reason() -> None:
     scenario = trained("a", "b")
     train(scenario, 3.0)
     drain(scenario, "a")
@@ -90,7 +95,7 @@ def test_the_leave_notice_names_the_operator_and_the_reason() -> None:
     assert scenario.member("a").stop_reason == ""
 
 
-def test_a_drained_member_that_keeps_training_causes_no_further_regroup() -> None:
+def test_no_second_regroup_message_is_sent_if_a_drained_replica_keeps_training() -> None:
     scenario = trained("a", "b")
     train(scenario, 3.0)
     drain(scenario, "a")
@@ -100,7 +105,7 @@ def test_a_drained_member_that_keeps_training_causes_no_further_regroup() -> Non
     assert regroups(scenario) == []
 
 
-def test_a_drain_does_not_apply_to_the_next_incarnation() -> None:
+def test_drain_no_longer_applies_after_the_replica_leaves_and_rejoins() -> None:
     scenario = trained("a", "b")
     drain(scenario, "a")
     scenario.leave("a")
@@ -109,7 +114,7 @@ def test_a_drain_does_not_apply_to_the_next_incarnation() -> None:
     assert set(stops(scenario.expect_quorum("a", "b").participants).values()) == {StopScope.NONE}
 
 
-def test_a_drain_without_an_operator_key_is_rejected() -> None:
+def test_drain_from_a_client_that_is_not_authenticated_as_an_operator_is_rejected() -> None:
     scenario = trained("a")
     assert drain(scenario, "a", operator="") is OperatorResult.NOT_ALLOWED
     assert scenario.count("drains asked for without an operator's key") == 1
@@ -123,14 +128,15 @@ def test_draining_a_member_that_has_left_succeeds_without_effect() -> None:
     assert scenario.state("a") is MemberState.LEFT
 
 
-def test_the_leave_notice_names_the_signal_that_stopped_the_replica() -> None:
+def test_notification_that_a_replica_has_left_names_the_signal_that_stopped_it() -> None:
     scenario = trained("a", "b")
     request_quorum(scenario, "a", "b", step=7, stops=GROUP, stop_reason="SIGTERM at replica a")
     scenario.leave("a", 8)
     assert str(scenario.expect_notice("a", CauseKind.LEFT).cause) == "left (SIGTERM at replica a)"
 
 
-def test_peers_continue_while_a_drained_member_saves_its_last_checkpoint() -> None:
+def test_peers_form_the_next_quorum_without_waiting_for_a_stopping_replica_to_leave() -> None:
+    """The stopping replica stays connected after its last step, as it would while saving a checkpoint."""
     scenario = trained("a", "b", "c")
     request_quorum(scenario, "b", "c", step=7)
     request_quorum(scenario, "a", step=7, stops=GROUP)
@@ -144,7 +150,10 @@ def test_peers_continue_while_a_drained_member_saves_its_last_checkpoint() -> No
 
 
 @pytest.mark.parametrize("scope", [GROUP, WHOLE_JOB])
-def test_peers_do_not_wait_for_a_stopping_member_that_withdraws_its_request(scope: StopScope) -> None:
+def test_peers_form_a_quorum_without_a_replica_that_announces_a_stop_and_skips_the_next_quorum(
+    scope: StopScope,
+) -> None:
+    """If the replica stops the whole job, the new quorum tells its peers to stop too."""
     scenario = trained("a", "b", "c")
     request_quorum(scenario, "b", "c", step=7)
     request_quorum(scenario, "a", step=7, ttl_s=0.0, stops=scope)
@@ -152,8 +161,8 @@ def test_peers_do_not_wait_for_a_stopping_member_that_withdraws_its_request(scop
     assert all((each is WHOLE_JOB) is (scope is WHOLE_JOB) for each in stops(quorum.participants).values())
 
 
-def test_a_job_stop_reaches_the_peers_even_if_the_drained_member_stops_on_its_own() -> None:
-    """The drained member withdraws its quorum request in order to stop only its own replica group."""
+def test_drain_of_the_whole_job_stops_the_peers_even_if_the_drained_replica_stops_only_itself() -> None:
+    """Before it learns of the drain, the replica announces its own stop and skips the next quorum."""
     scenario = trained("a", "b", "c")
     drain(scenario, "a", WHOLE_JOB)
     request_quorum(scenario, "b", "c", step=7)
@@ -163,7 +172,7 @@ def test_a_job_stop_reaches_the_peers_even_if_the_drained_member_stops_on_its_ow
     assert quorum.participants[0].stop_reason == "ann: new disk"
 
 
-def test_a_joining_replica_waits_for_the_only_member_to_leave_if_that_member_is_stopping() -> None:
+def test_joining_replica_gets_no_quorum_until_the_last_stopping_replica_has_left() -> None:
     scenario = trained("a")
     request_quorum(scenario, "a", step=7, stops=GROUP)
     scenario.expect_quorum("a")
