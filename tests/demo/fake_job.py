@@ -1,4 +1,4 @@
-"""A simulated job whose replicas commit steps in virtual time and produce real journal entries."""
+"""A simulated job whose replicas commit steps in virtual time and log the same events as real ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The demo checks the lighthouse's incident report against the events that the surviving replicas logged."""
+"""``procguard demo`` cross-checks the lighthouse's failure report against the logs of the replicas.
+
+The demo injects faults into a training job. The lighthouse is the server that coordinates the replicas. Its
+report lists which replica failed, when, and how many steps were lost.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ def simulated_run() -> RunHistory:
 
 
 def final_snapshot(history: RunHistory, **changes: Any) -> FinalSnapshot:
-    """Return a lighthouse report that matches the journals, except for the fields in ``changes``."""
+    """Return a lighthouse report that matches the replicas' logs, except for the fields in ``changes``."""
     (expected,) = history.incidents
     assert expected.healed_at is not None
     notified_at, requested_at = min(expected.notified_at.values()) - 0.0001, expected.at + 500
@@ -39,12 +43,12 @@ def final_snapshot(history: RunHistory, **changes: Any) -> FinalSnapshot:
     )
 
 
-def test_a_correct_lighthouse_report_has_no_disagreements() -> None:
+def test_a_lighthouse_report_that_matches_the_replica_logs_passes_the_cross_check() -> None:
     history = simulated_run()
     assert disagreements(history, final_snapshot(history)) == []
 
 
-def test_faults_before_the_lighthouse_started_are_not_compared() -> None:
+def test_a_fault_may_be_missing_from_the_report_only_if_it_predates_the_lighthouse_start() -> None:
     history = simulated_run()
     correct = final_snapshot(history)
     assert (
@@ -66,7 +70,9 @@ def test_faults_before_the_lighthouse_started_are_not_compared() -> None:
         ({"healed_s": -1.0}, "healing earlier than it occurred"),
     ],
 )
-def test_an_incorrect_lighthouse_report_is_detected(changes: dict[str, Any], message: str) -> None:
+def test_a_report_with_the_wrong_replica_step_count_or_timing_fails_the_cross_check(
+    changes: dict[str, Any], message: str
+) -> None:
     history = simulated_run()
     found = disagreements(history, final_snapshot(history, **changes))
     assert any(message in each for each in found), found

@@ -1,4 +1,7 @@
-"""``procguard demo`` end to end, with real processes and real signals."""
+"""The ``procguard demo`` command, which runs a small training job and injects faults into its replicas.
+
+The demo starts the replicas and a lighthouse (the coordination server) as real processes.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,9 @@ def running(directory: Path, *flags: str) -> Iterator[Demo]:
                     process.kill()
 
 
-def test_the_demo_job_survives_a_kill_and_a_suspension_with_identical_weights(tmp_path: Path) -> None:
+def test_all_replicas_finish_with_equal_weights_after_one_is_killed_and_one_is_suspended(
+    tmp_path: Path,
+) -> None:
     with running(tmp_path, "--json") as demo:
         code, output, errors = demo.end()
         assert code == 0, errors
@@ -96,7 +101,7 @@ def test_the_demo_job_survives_a_kill_and_a_suspension_with_identical_weights(tm
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_failed_run_is_reported_and_its_logs_are_kept(tmp_path: Path) -> None:
+def test_the_demo_exits_with_1_and_keeps_its_logs_if_the_lighthouse_is_killed(tmp_path: Path) -> None:
     with running(tmp_path) as demo:
         demo.wait_until(lambda: demo.processes("train_digits"))
         (lighthouse,) = demo.processes("lighthouse.cli")
@@ -111,14 +116,16 @@ def test_a_failed_run_is_reported_and_its_logs_are_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_a_terminated_demo_leaves_no_processes(tmp_path: Path, number: signal.Signals) -> None:
+def test_sigterm_or_sigkill_to_the_demo_leaves_none_of_its_child_processes_running(
+    tmp_path: Path, number: signal.Signals
+) -> None:
     with running(tmp_path) as demo:
         demo.wait_until(lambda: demo.processes("membership.listener"))
         demo.process.send_signal(number)
         code, _, errors = demo.end()
         demo.wait_until(lambda: not demo.processes())
         if number is signal.SIGTERM:
-            assert (code, errors) == (130, "")  # as after Ctrl-C
+            assert (code, errors) == (130, "")  # SIGTERM yields the same exit code as Ctrl-C.
             assert list(tmp_path.iterdir()) == []
 
 

@@ -24,5 +24,5 @@ from procguard.demo.journal import Entry, Notified, StepFinished, TrainingFinish
         ),
     ],
 )
-def test_each_event_type_is_parsed(line: str, entry: Entry) -> None:
+def test_each_type_of_json_log_line_is_parsed_into_the_matching_event_object(line: str, entry: Entry) -> None:
     assert parse("0", line) == entry

@@ -1,7 +1,8 @@
-"""The report of a demo run: JSON, table, summary, timeline and violated guarantees.
+"""The report that ``procguard demo`` produces after it injects faults into a training job.
 
 A guarantee is a condition that the demo checks after a run, such as identical final weights on all replicas.
-A survivor is a replica that a fault did not target.
+A survivor is a replica that a fault did not target. The lighthouse is the coordination server, which notifies
+the survivors of each failure. The runs in these tests are simulated.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def test_a_successful_run_violates_no_guarantee() -> None:
     assert failed_checks(result(proactive=False)) == []
 
 
-def test_weights_are_compared_per_rank_across_replicas() -> None:
+def test_final_weights_count_as_equal_only_if_each_rank_matches_that_rank_in_other_replicas() -> None:
     history = RunHistory("012", proactive=True, ranks=2)
     job = FakeJob(history)
     for action in scenario([Fault(Kind.KILL, "2", 1, 60, 0.5)], history):
@@ -84,7 +85,7 @@ def test_the_json_report_contains_the_results_and_timings() -> None:
     assert stop["healed_ms"] == pytest.approx(20)
 
 
-def test_the_table_has_one_row_per_fault() -> None:
+def test_the_report_table_has_one_row_per_fault_with_its_detection_and_recovery_times() -> None:
     good = result()
     assert rows(good) == [
         (
@@ -123,7 +124,7 @@ def test_the_summary_describes_the_outcome_and_the_faults() -> None:
     )
 
 
-def test_a_lighthouse_outage_is_reported_and_checked() -> None:
+def test_a_lighthouse_outage_is_reported_and_violates_a_guarantee_if_steps_are_lost_or_stall() -> None:
     history = RunHistory("012", proactive=True)
     job = FakeJob(history)
     for action in scenario(FAULTS[:1], history, outage_s=10.0):
@@ -153,7 +154,7 @@ def test_a_lighthouse_outage_is_reported_and_checked() -> None:
     ]
 
 
-def test_the_timeline_lists_the_milestones_in_order() -> None:
+def test_the_timeline_lists_each_fault_its_detection_and_the_recovery_in_chronological_order() -> None:
     lines = timeline(result().history.milestones, 100.0)
     assert [line.partition(" s  ")[2] for line in lines] == [
         "all replicas are training",
@@ -192,19 +193,19 @@ def test_differing_final_weights_violate_a_guarantee() -> None:
     assert not bad.weights_equal
 
 
-def test_low_accuracy_violates_a_guarantee() -> None:
+def test_final_accuracy_below_90_percent_violates_a_guarantee() -> None:
     bad = result()
     bad.history.add_entry(TrainingFinished("1", 200.0, 300, 0.5, "same"))
     assert failed_checks(bad) == ["the accuracy is 0.500, less than 0.9"]
 
 
-def test_a_false_failure_notification_violates_a_guarantee() -> None:
+def test_a_failure_notification_about_a_healthy_replica_violates_a_guarantee() -> None:
     bad = result()
     bad.history.add_entry(Notified("1", 200.0, "2", False))
     assert failed_checks(bad) == ["1 notifications reported healthy replicas as failed"]
 
 
-def test_a_stalled_run_reports_its_partial_results() -> None:
+def test_a_run_that_times_out_reports_its_partial_timings_and_violated_guarantees() -> None:
     history = RunHistory("012", proactive=True)
     job = FakeJob(history)
     for _ in range(10):

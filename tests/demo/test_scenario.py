@@ -1,4 +1,9 @@
-"""The demo's sequence of faults and waits, run against simulated replicas."""
+"""The scenario of ``procguard demo``, run against simulated replicas.
+
+The scenario is a sequence of actions: inject a fault, wait for a condition, restore the replica, and so on. A
+survivor is a replica that the fault did not target. With ``proactive`` set, survivors are notified of a
+failure instead of detecting it through a failed step.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,9 @@ def simulated_run(*faults: Fault, proactive: bool = True) -> FakeJob:
 
 @pytest.mark.parametrize("kills", [0, 1, 3])
 @pytest.mark.parametrize("proactive", [True, False])
-def test_every_scenario_finishes_with_all_replicas_healed(kills: int, proactive: bool) -> None:
+def test_every_scenario_runs_to_completion_and_each_failed_replica_rejoins_training(
+    kills: int, proactive: bool
+) -> None:
     job = simulated_run(*generate_faults(Random(kills), REPLICAS, kills), proactive=proactive)
     assert job.actions == ["InjectFault", "RestoreReplica"] * (kills + 1) + ["Finish"]
     assert set(job.history.final_entries) == set(REPLICAS)
@@ -35,7 +42,9 @@ def test_every_scenario_finishes_with_all_replicas_healed(kills: int, proactive:
 
 
 @pytest.mark.parametrize("kills", [1, 2, 3])
-def test_a_fault_affects_all_ranks_of_its_replica(kills: int) -> None:
+def test_killing_one_rank_is_recorded_as_a_failure_and_recovery_of_all_ranks_of_its_replica(
+    kills: int,
+) -> None:
     history = RunHistory(REPLICAS, proactive=True, ranks=2)
     job = FakeJob(history)
     faults = generate_faults(Random(kills), REPLICAS, kills, ranks=2)
@@ -65,7 +74,7 @@ def test_a_suspended_replica_is_resumed_after_the_survivors_have_trained_without
     assert incident.return_step - incident.step + 1 == STEPS_WITHOUT_VICTIM[Kind.STOP]
 
 
-def test_the_scenario_waits_until_all_survivors_are_notified() -> None:
+def test_the_scenario_does_not_proceed_past_a_fault_if_the_survivors_are_never_notified() -> None:
     history = RunHistory(REPLICAS, proactive=True)
     job = FakeJob(history, notices=False)
     with pytest.raises(AssertionError, match="the survivors detect the failure of 3"):
@@ -74,7 +83,7 @@ def test_the_scenario_waits_until_all_survivors_are_notified() -> None:
     assert job.actions == ["InjectFault"]
 
 
-def test_each_wait_describes_its_condition() -> None:
+def test_each_wait_action_has_a_readable_description_of_the_condition_it_waits_for() -> None:
     history = RunHistory(REPLICAS, proactive=True)
     job = FakeJob(history)
     conditions = []

@@ -1,4 +1,4 @@
-"""The example's model and data. The demo's results are meaningful only if its gradients are correct."""
+"""The NumPy digit classifier that ``procguard demo`` trains, and its dataset."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_the_gradient_matches_finite_differences(name: str) -> None:
     assert gradient[place] == pytest.approx((above - below) / (2 * SMALL), rel=1e-4)
 
 
-def test_replicas_learn_from_different_images() -> None:
+def test_batches_are_reproducible_but_differ_between_replicas() -> None:
     digits = Digits()
     (one, _), (again, _), (other, _) = digits.batch(3, 0), digits.batch(3, 0), digits.batch(3, 1)
     assert np.array_equal(one, again)
@@ -40,14 +40,14 @@ def test_the_images_are_split_into_training_and_test_sets() -> None:
     assert len(digits.test[0]) == 360
 
 
-def test_the_digest_detects_the_smallest_weight_change() -> None:
+def test_the_weight_checksum_changes_when_one_weight_changes_by_the_smallest_float_increment() -> None:
     model, same = Model(1), Model(1)
     assert model.digest() == same.digest()
     same.weights["w1"][0, 0] = np.nextafter(same.weights["w1"][0, 0], 1)
     assert model.digest() != same.digest()
 
 
-def test_load_copies_the_weights() -> None:
+def test_loading_weights_from_another_model_copies_them_instead_of_sharing_memory() -> None:
     model, healed = Model(1), Model(2)
     healed.load(model.weights)
     assert healed.digest() == model.digest()

@@ -1,4 +1,8 @@
-"""The demo's terminal output during and after a run."""
+"""The terminal output of ``procguard demo`` during and after a run.
+
+The timeline lists the events of the run, such as faults and recoveries. ``LineView`` prints it as plain
+lines. ``LiveView`` also redraws a status table of the replicas.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ FAULTS = (Fault(Kind.KILL, "2", 0, 60, 0.5),)
 
 
 def shown_by(view: LineView) -> None:
+    """Simulate a run with one kill, and update ``view`` after each action."""
     history = RunHistory("012", proactive=True)
     job = FakeJob(history)
     with view:
@@ -29,7 +34,7 @@ def shown_by(view: LineView) -> None:
             view.show(history, "something happens")
 
 
-def test_the_line_view_prints_each_line_once() -> None:
+def test_the_line_view_prints_each_timeline_event_exactly_once() -> None:
     output = io.StringIO()
     shown_by(LineView(Console(file=output, width=120)))
     lines = output.getvalue().splitlines()
@@ -37,7 +42,7 @@ def test_the_line_view_prints_each_line_once() -> None:
     assert "replica 2: kill -9 in step 62" in lines[1]
 
 
-def test_the_live_view_ends_with_the_timeline() -> None:
+def test_the_live_view_shows_the_status_during_a_run_and_ends_with_the_last_timeline_event() -> None:
     output = io.StringIO()
     shown_by(LiveView(Console(file=output, width=120, height=40, force_terminal=True)))
     assert "something happens" in output.getvalue()
@@ -46,7 +51,7 @@ def test_the_live_view_ends_with_the_timeline() -> None:
 
 
 @pytest.mark.parametrize("width", [40, 50, 60, 69, 70, 80, 120])
-def test_the_report_is_not_truncated_at_any_width(
+def test_the_final_report_table_fits_any_terminal_width_without_truncation(
     width: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
@@ -61,7 +66,9 @@ def test_the_report_is_not_truncated_at_any_width(
 @pytest.mark.parametrize(
     ("width", "last_column"), [(40, "Step"), (51, "Cause"), (64, "Cause"), (80, "Cause"), (120, "Cause")]
 )
-def test_the_live_view_shows_the_member_columns_that_fit(width: int, last_column: str) -> None:
+def test_the_live_view_drops_table_columns_that_do_not_fit_instead_of_truncating_them(
+    width: int, last_column: str
+) -> None:
     process = Process("host", "boot", 1234567, 1)
     rank = RankView(0, False, 0.1, 62, Phase.COLLECTIVE, process)
     killed = Cause(CauseKind.PROCESS_EXIT, signal=9)

@@ -23,8 +23,9 @@ class Container(NamedTuple):
     spec: Manifest
 
     def environment(self, labels: Mapping[str, str], secrets: Mapping[str, str]) -> dict[str, str]:
-        """Return the environment for a pod with these labels or annotations. Secrets are keyed by
-        ``NAME/KEY``.
+        """Return the environment variables of a pod with these labels or annotations.
+
+        ``secrets`` is keyed by ``NAME/KEY``.
         """
         return {entry["name"]: _value(entry, labels, secrets) for entry in self.spec["env"]}
 

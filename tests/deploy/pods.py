@@ -38,8 +38,8 @@ def why_not() -> str:
 class Pod:
     """A running container.
 
-    ``directory`` is the pod's directory, which holds the volumes that ``volumes`` (directories by mount path)
-    does not list. ``replaced`` gives text substitutions for the command and the environment.
+    ``volumes`` maps mount paths to host directories. Any other volume is created under ``directory``.
+    ``replaced`` gives text substitutions for the command and the environment.
     """
 
     def __init__(

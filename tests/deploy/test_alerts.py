@@ -1,4 +1,4 @@
-"""The shipped Prometheus rules pass their tests and use metrics that ProcGuard exposes."""
+"""The Prometheus alert rules in ``deploy/prometheus``, and the metrics that ProcGuard exposes for them."""
 
 from __future__ import annotations
 
@@ -24,23 +24,24 @@ needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="promto
 
 
 def scrape():
+    """Return the Prometheus metrics text for a sample job that has stalled."""
     job = stalled_job()._replace(outcome=OutcomeView(), saved=SavedState(1.0, 60.0, 100, False))
     snapshot = Snapshot(7, 600.0, SETTINGS, (job,), ())
     return render_metrics(FakeCommands().status(), snapshot, has_lighthouse=True).decode()
 
 
 @needs_promtool
-def test_rules_pass_their_unit_tests():
+def test_every_alert_rule_has_a_promtool_unit_test_and_those_tests_pass():
     assert all(rule["alert"] in (DIRECTORY / "alerts_test.yaml").read_text() for rule in RULES)
     subprocess.run(["promtool", "test", "rules", "alerts_test.yaml"], cwd=DIRECTORY, check=True, timeout=120)
 
 
 @needs_promtool
-def test_metrics_follow_prometheus_conventions():
+def test_exposed_metrics_pass_the_promtool_lint_check():
     subprocess.run(["promtool", "check", "metrics"], input=scrape(), text=True, check=True, timeout=120)
 
 
-def test_rules_use_exposed_series():
+def test_alert_rules_refer_only_to_metrics_and_labels_that_procguard_exposes():
     text = scrape()
     for rule in RULES:
         for name, labels in re.findall(r"(procguard_\w+)(?:\{(.*?)\})?", rule["expr"]):
@@ -59,5 +60,5 @@ def test_rules_use_exposed_series():
         'procguard_replica_compute_seconds{job_id="train",replica_id="c"} 0.15',
     ],
 )
-def test_health_metrics_match_the_lighthouse_snapshot(sample):
+def test_job_and_replica_health_metrics_have_the_expected_values_for_a_stalled_job(sample):
     assert sample in scrape().splitlines()

@@ -1,4 +1,7 @@
-"""The manifests are valid, agree with each other, and use options that ProcGuard accepts."""
+"""The Kubernetes manifests are valid, agree with each other and the docs, and use valid ProcGuard options.
+
+The manifests deploy the trainers and the lighthouse, the server that coordinates them.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from procguard.lighthouse.cli import main as lighthouse
 from tests.deploy.manifests import REPOSITORY, Container, Manifest, containers, jobs, manifests
 
 VERSIONS = ["1.31", kubernetes_validate.latest_version()]
-"""The oldest version that enables all used fields by default, and the newest known version."""
+"""The oldest Kubernetes version that enables all used fields by default, and the newest known version."""
 NODE_GRACE_S = 50
 """Kubernetes considers a node lost this long after its last heartbeat."""
 LABELS = {
@@ -50,21 +53,24 @@ def settings_of_lighthouse() -> Any:
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("manifest", ALL, ids=lambda each: f"{each['kind']}-{each['metadata']['name']}")
-def test_manifests_match_the_published_schemas(manifest: Manifest, version: str) -> None:
-    if manifest["kind"] != "JobSet":  # JobSet is a custom resource, so only its Jobs are validated
+def test_manifests_pass_strict_validation_against_the_kubernetes_schemas(
+    manifest: Manifest, version: str
+) -> None:
+    # JobSet is a custom resource with no built-in schema, so only the Jobs inside it are validated.
+    if manifest["kind"] != "JobSet":
         kubernetes_validate.validate(manifest, version, strict=True)
     for job in jobs(manifest):
         whole = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "part"}, "spec": job}
         kubernetes_validate.validate(whole, version, strict=True)
 
 
-def test_the_lighthouse_options_are_valid_and_match_the_mounts() -> None:
+def test_lighthouse_flags_are_valid_and_its_key_and_state_paths_match_the_volume_mounts() -> None:
     settings = settings_of_lighthouse()
     mounts = {mount["mountPath"] for mount in CONTAINERS["lighthouse.yaml"].spec["volumeMounts"]}
     assert {str(settings.keys), str(settings.state_dir)} == mounts
 
 
-def test_lighthouse_ports_match_in_the_options_container_and_service() -> None:
+def test_lighthouse_ports_agree_between_its_flags_container_ports_probes_and_service() -> None:
     settings, container = settings_of_lighthouse(), CONTAINERS["lighthouse.yaml"].spec
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert ports == {"members": settings.port, "notices": settings.port + 1, "http": settings.http_port}
@@ -76,14 +82,15 @@ def test_lighthouse_ports_match_in_the_options_container_and_service() -> None:
     assert service["selector"] == pods["metadata"]["labels"]
 
 
-def test_quorum_lease_outlasts_rescheduling_the_lighthouse_pod_after_a_node_loss() -> None:
+def test_quorum_lease_exceeds_the_time_to_reschedule_the_lighthouse_pod_after_a_node_loss() -> None:
+    """The quorum lease is how long the replicas may keep training without reaching the lighthouse."""
     tolerations = CONTAINERS["lighthouse.yaml"].pod["tolerations"]
     evicted_s = NODE_GRACE_S + max(toleration["tolerationSeconds"] for toleration in tolerations)
     # Allow 20 s for the lighthouse to restart and for the replicas to reconnect.
     assert settings_of_lighthouse().standing_lease_ms > (evicted_s + 20) * 1000
 
 
-def test_the_lighthouse_hostname_is_a_service_name() -> None:
+def test_the_lighthouse_pods_hostname_is_the_name_of_a_service_in_the_manifests() -> None:
     assert of_kind("Service", CONTAINERS["lighthouse.yaml"].pod["hostname"])
 
 
@@ -105,7 +112,9 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
 
 
 @pytest.mark.parametrize("job", JOBS, ids=["Job", "JobSet"])
-def test_the_pod_failure_policy_uses_the_documented_exit_codes(job: Manifest) -> None:
+def test_pod_failure_policy_ignores_disruptions_and_sigterm_but_fails_on_non_retryable_exits(
+    job: Manifest,
+) -> None:
     disrupted = [{"type": "DisruptionTarget", "status": "True"}]
 
     def among(*codes: int) -> dict[str, Any]:
@@ -116,12 +125,16 @@ def test_the_pod_failure_policy_uses_the_documented_exit_codes(job: Manifest) ->
         {"action": "Ignore", "onExitCodes": among(SIGNAL_BASE + signal.SIGTERM)},
         {"action": "FailJob", "onExitCodes": among(USAGE, DO_NOT_RETRY)},
     ]
-    assert job["template"]["spec"]["restartPolicy"] == "Never"  # the API server requires it with these rules
-    assert job["podReplacementPolicy"] == "Failed"  # also required with these rules
+    # Kubernetes requires restartPolicy "Never" in a Job with a podFailurePolicy.
+    assert job["template"]["spec"]["restartPolicy"] == "Never"
+    # Kubernetes requires podReplacementPolicy "Failed" in a Job with a podFailurePolicy.
+    assert job["podReplacementPolicy"] == "Failed"
 
 
 @pytest.mark.parametrize("container", CONTAINERS.values(), ids=lambda each: each.file)
-def test_key_secrets_match_the_documented_commands(container: Container) -> None:
+def test_each_container_mounts_a_secret_that_the_docs_create_with_the_key_file_it_needs(
+    container: Container,
+) -> None:
     made = dict(
         re.findall(
             r"kubectl create secret generic (\S+) ((?:--from\S+ ?(?:\\\n +)?)+)",
@@ -133,8 +146,8 @@ def test_key_secrets_match_the_documented_commands(container: Container) -> None
     assert path.removeprefix("/keys/") in made[secret["secretName"]]
 
 
-def test_kubeflows_variables_are_understood() -> None:
-    """Use the variables that Kubeflow Trainer v2 sets on each node with the torch-distributed runtime."""
+def test_the_documented_kubeflow_command_reads_its_topology_from_pet_environment_variables() -> None:
+    """Kubeflow Trainer v2 passes the node count, node rank, and master address in ``PET_*`` variables."""
     (job,) = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     _, *arguments = yaml.safe_load(job)["spec"]["trainer"]["command"]
     variables = {
@@ -150,6 +163,6 @@ def test_kubeflows_variables_are_understood() -> None:
 
 
 def test_jobs_in_the_jobset_have_the_maximum_backoff_limit() -> None:
-    """Otherwise, repeated failures of one replica group would fail the whole JobSet."""
+    """With a lower ``backoffLimit``, repeated failures of one Job would fail the whole JobSet."""
     (job,) = jobs(of_kind("JobSet", "digits-groups"))
     assert job["backoffLimit"] == 2**31 - 1

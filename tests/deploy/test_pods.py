@@ -1,4 +1,7 @@
-"""The containers of lighthouse.yaml and job.yaml behave as docs/deployment/kubernetes.md describes."""
+"""Runs the containers of the Kubernetes manifests locally, each in its own PID namespace.
+
+One container runs the lighthouse (the coordination server), and the others run trainers.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from tests.lighthouse.running import DEADLINE_S, free_ports
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
 START_S = 3 * DEADLINE_S
-"""Several trainers import scikit-learn concurrently, which takes seconds."""
+"""The startup timeout. It is long because several trainers import scikit-learn concurrently."""
 TOKEN = "0123456789abcdef"
 INDEX = "batch.kubernetes.io/job-completion-index"
 
@@ -86,7 +89,9 @@ def probe(page: httpx.Client, path: str) -> bool:
         return False
 
 
-def test_a_job_survives_a_killed_worker_and_a_replaced_pod(tmp_path: Path) -> None:
+def test_all_replicas_train_again_after_a_worker_is_killed_and_after_a_pod_is_replaced(
+    tmp_path: Path,
+) -> None:
     with cluster(tmp_path) as here:
         pods = [here.start(index) for index in range(3)]
         for kind in ("readinessProbe", "livenessProbe"):
@@ -95,7 +100,8 @@ def test_a_job_survives_a_killed_worker_and_a_replaced_pod(tmp_path: Path) -> No
         here.until(lambda: here.members() == dict.fromkeys("012", "alive"), *pods)
         here.until(lambda: all("3 replicas" in pod.log for pod in pods), *pods)
 
-        os.kill(pods[0].worker(), signal.SIGKILL)  # the pod keeps running and restarts the worker
+        # Kill only the worker process. Its pod keeps running and restarts it.
+        os.kill(pods[0].worker(), signal.SIGKILL)
         here.until(lambda: "killed by SIGKILL" in pods[1].log, *pods)
         here.until(lambda: here.members() == dict.fromkeys("012", "alive"), *pods)
 

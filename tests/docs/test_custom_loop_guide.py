@@ -28,7 +28,9 @@ def forkserver():
         yield forkserver
 
 
-def test_replicas_agree_and_a_restart_restores_their_weights(forkserver: ForkServer, tmp_path: Path) -> None:
+def test_two_replicas_finish_with_equal_weights_and_a_rerun_restores_them_from_the_checkpoint(
+    forkserver: ForkServer, tmp_path: Path
+) -> None:
     script = code_blocks("docs/guides/custom-loop.md", "python")[0]
     script, count = re.subn(r"(?m)^(STEPS, .*) = .*$", r"\1 = 20, 2, 10", script)
     assert count == 1, "the script no longer has the constants that this test shortens"

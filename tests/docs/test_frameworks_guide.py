@@ -1,4 +1,4 @@
-"""Runs the scripts of docs/guides/frameworks.md unchanged, each as a single replica."""
+"""Runs the Lightning, Transformers, and Accelerate scripts of docs/guides/frameworks.md with one replica."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ def test_framework_script_reduces_the_loss(
     assert len(scripts) == 3
     (tmp_path / "train.py").write_text(common + scripts[number - 1])
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")  # as procguard-run --replicas 1 does
+    # Set the replica count, as ``procguard-run --replicas 1`` would.
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")
     with Lighthouse("--port=0").listening() as running:
         monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", f"127.0.0.1:{running.port}")
         trained = runpy.run_path("train.py")

@@ -1,4 +1,8 @@
-"""Runs the scripts of docs/guides/guard-from-python.md."""
+"""Runs the scripts of docs/guides/guard-from-python.md, which use the guard as a Python library.
+
+The guard is ProcGuard's supervisor of worker processes. A task is a named work item that is assigned to a
+worker.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,13 @@ def run(script, directory):
     subprocess.run([sys.executable, "-c", script], cwd=directory, timeout=DEADLINE_S, check=True)
 
 
-def test_embedded_guard_runs_its_worker_and_exits_with_0(tmp_path):
+def test_the_script_that_embeds_the_guard_runs_the_configured_worker_and_exits_with_0(tmp_path):
     (tmp_path / "guard.yaml").write_text("workers: [{worker_id: worker, command: touch done}]")
     run(GUARD_SCRIPT, tmp_path)
     assert (tmp_path / "done").exists()
 
 
-def test_task_is_passed_to_the_worker_and_saved_as_completed(tmp_path):
+def test_the_task_script_passes_a_task_to_the_worker_and_records_it_as_completed(tmp_path):
     run(COMPONENTS_SCRIPT, tmp_path)
     assert (tmp_path / "processes" / "logs" / "worker.log").read_text() == "shard-0\n"
     assert StateManager(tmp_path / "state.json").tasks()["shard-0"]["state"] == "completed"

@@ -23,7 +23,10 @@ QUICKSTART = "docs/getting-started/quickstart.md"
 
 @pytest.fixture
 def terminal(tmp_path):
-    """Starts a documented command on a free port. Returns its process and the file with its output."""
+    """Return a function that starts a documented command on a free port.
+
+    The function returns the process and the path of its output file.
+    """
     port = str(free_ports())
     environ = {
         **os.environ,
@@ -58,7 +61,7 @@ def steps(output, replica, replicas, after=0):
     return [step for step in map(int, printed) if step > after]
 
 
-def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
+def test_quickstart_job_continues_after_a_replica_is_killed_and_the_replica_then_rejoins(terminal, tmp_path):
     (script,) = code_blocks(QUICKSTART, "python")
     (tmp_path / "train.py").write_text(script)
     launch, status, failures, _demo = code_blocks(QUICKSTART, "bash")
@@ -80,16 +83,16 @@ def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
     assert "SIGKILL" in output_of(failures)
 
     until(lambda: steps(output, 1, 2, after=alone), "the restarted replica trains")
-    # The restarted replica may commit one step without contributing gradients. The survivor must have
-    # committed that step too.
+    # While it catches up, the restarted replica may log one step with a single participant. The surviving
+    # replica must have logged the same step.
     abstained = steps(output, 1, 1, after=together)
     assert len(abstained) <= 1 and set(abstained) <= set(steps(output, 0, 1))
     launcher.terminate()
     launcher.wait(DEADLINE_S)
 
 
-def test_readme_example_learns_the_sum(lighthouse, tmp_path, monkeypatch):
-    """The model in the example is trained to predict the sum of its inputs."""
+def test_readme_example_trains_its_linear_model_to_the_expected_weights(lighthouse, tmp_path, monkeypatch):
+    """The model learns to predict the sum of its inputs, so every weight must be close to 1."""
     monkeypatch.chdir(tmp_path)
     (script,) = code_blocks("README.md", "python")
     script, count = re.subn(r"loader\.epochs\(\d+\)", "loader.epochs(4)", script)
@@ -102,8 +105,13 @@ def test_readme_example_learns_the_sum(lighthouse, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("keyword", "step_count"), [("loader.epoch", 80), ("batches_per_step", 100), ("global_batch_size", 100)]
 )
-def test_training_guide_loop_learns_the_sum(lighthouse, keyword, step_count):
-    """The model in the guide is trained to predict the sum of its inputs."""
+def test_each_training_guide_loop_runs_the_expected_steps_and_reaches_the_expected_weights(
+    lighthouse, keyword, step_count
+):
+    """The model learns to predict the sum of its inputs, so every weight must be close to 1.
+
+    ``keyword`` selects the guide's code block that contains it.
+    """
     from procguard.adapters.torch import prepare
 
     torch.manual_seed(0)

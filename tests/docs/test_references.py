@@ -1,4 +1,4 @@
-"""Checks the handwritten reference pages against the code, and the pages that Sphinx does not build."""
+"""The reference pages and guides agree with the code, and the README files are consistent."""
 
 from __future__ import annotations
 
@@ -14,40 +14,40 @@ from tests.docs.pages import code_blocks, text_of
 from tests.lighthouse.running import REPOSITORY
 
 
-def test_every_trainer_and_worker_variable_is_documented():
+def test_every_trainer_and_worker_environment_variable_is_documented():
     declared = {each.metadata["variable"].name for each in fields(TrainerSettings) + fields(WorkerSettings)}
     documented = re.findall(r"`(\w+)`", text_of("docs/reference/environment-variables.md"))
     assert declared - set(documented) == set()
 
 
-def test_documented_lighthouse_timeouts_are_the_defaults():
-    """The configuration reference includes configs/lighthouse.yaml, whose comments state each default."""
+def test_default_timeouts_stated_in_the_sample_lighthouse_config_match_the_code():
+    """The docs embed configs/lighthouse.yaml, the coordination server's sample configuration."""
     rows = re.findall(r"Default (\d+)\b[^\n]*\n(?:#.*\n)?(\w+_ms):", text_of("configs/lighthouse.yaml"))
     defaults = {name: value for name, value in LighthouseConfig() if name.endswith("_ms")}
     assert {name: int(value) for value, name in rows} == defaults
 
 
-def test_guard_guide_configuration_loads(tmp_path):
+def test_the_yaml_example_in_the_process_supervisor_guide_loads_with_its_two_workers(tmp_path):
     path = tmp_path / "guard.yaml"
     path.write_text(code_blocks("docs/guides/guard.md", "yaml")[0])
     assert [worker.worker_id for worker in ConfigLoader(path).load().workers] == ["trainer-0", "trainer-1"]
 
 
-def test_public_modules_page_lists_only_modules_in_the_released_api_snapshot():
+def test_every_module_documented_as_public_is_in_the_api_snapshot_recorded_for_a_release():
     named = re.findall(r"`(procguard[\w.]*)`", text_of("docs/reference/public-modules.md"))
     recorded = json.loads(text_of("tests/compatibility/releases/8ae80b1f/api.json"))
     assert named and set(named) <= set(recorded)
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md", "examples/ddp_proactive/README.md"])
-def test_readme_links_resolve(page):
+def test_relative_links_in_the_readmes_point_to_existing_files(page):
     targets = re.findall(r"\]\((?!http)([^)#]+)", text_of(page))
     assert targets
     assert [target for target in targets if not ((REPOSITORY / page).parent / target).exists()] == []
 
 
 @pytest.mark.parametrize("language", ["python", "bash"])
-def test_both_readmes_have_the_same_code(language):
+def test_english_and_chinese_readmes_have_the_same_code_blocks_apart_from_comments(language):
     english, chinese = (
         [re.sub(r" +# .*", "", block) for block in code_blocks(page, language)]
         for page in ("README.md", "README.zh-CN.md")

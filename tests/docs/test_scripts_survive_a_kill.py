@@ -1,4 +1,7 @@
-"""Each example and each script of the manual survives a kill under ``procguard-run --replicas 2``."""
+"""The example scripts and the training scripts in the docs recover when one replica is killed.
+
+They run with two replicas under ``procguard-run``, ProcGuard's replacement for ``torchrun``.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ EXAMPLES = {
     "train_with_lightning.py": "--steps=8",
     "train_with_transformers.py": "--epochs=1",
 }
-# The names that the manual's shorter scripts use without defining them.
+# Defines the variables that the shorter scripts in the docs assume.
 SETUP = """
 import torch
 from torch.utils.data import DataLoader, TensorDataset
@@ -57,7 +60,7 @@ model, batches = Model(), itertools.count()
 
 
 def manual_scripts():
-    """Yield each code block that trains from start to end, with the setup that it assumes."""
+    """Yield each complete training script in the docs, preceded by the setup code that it assumes."""
     pages = [
         "README.md",
         *(str(each.relative_to(REPOSITORY)) for each in (REPOSITORY / "docs").rglob("*.md")),
@@ -87,8 +90,10 @@ def launched(directory, *command, ranks=1):
     environ = os.environ | {
         "OMP_NUM_THREADS": "1",
         "XDG_STATE_HOME": str(directory),
-        "PROCGUARD_LIGHTHOUSE_MIN_REPLICAS": "2",  # or a short job would end before the restart
-        "PROCGUARD_LIGHTHOUSE_HEARTBEAT_TIMEOUT_MS": "20000",  # other tests share the cores
+        # Wait for both replicas, because a short job could otherwise finish before the restart.
+        "PROCGUARD_LIGHTHOUSE_MIN_REPLICAS": "2",
+        # Use long heartbeat timeouts, because other tests compete for the CPU.
+        "PROCGUARD_LIGHTHOUSE_HEARTBEAT_TIMEOUT_MS": "20000",
         "PROCGUARD_LIGHTHOUSE_THREAD_HEARTBEAT_TIMEOUT_MS": "20000",
     }
     options = ["--replicas=2", f"--nproc-per-node={ranks}", f"--master-port={free_ports()}"]
@@ -138,7 +143,7 @@ def test_every_script_in_the_examples_directory_has_a_test_case():
         for name in EXAMPLES
     ],
 )
-def test_example_survives_a_kill(tmp_path, name):
+def test_example_script_finishes_with_equal_weights_on_both_replicas_after_one_is_killed(tmp_path, name):
     pytest.importorskip("torch")
     if is_sharded := "hsdp" in name:
         save_tiny_gpt(tmp_path / "tiny")
@@ -146,13 +151,17 @@ def test_example_survives_a_kill(tmp_path, name):
 
 
 @pytest.mark.parametrize("script", list(manual_scripts()))
-def test_manual_script_survives_a_kill(tmp_path, script):
+def test_script_from_the_docs_finishes_with_equal_weights_on_both_replicas_after_one_is_killed(
+    tmp_path, script
+):
     pytest.importorskip("torch")
     (tmp_path / "train.py").write_text(shortened(script))
     assert_survives(tmp_path, "train.py")
 
 
-def test_the_guarded_worker_is_restarted(tmp_path):
+def test_the_guarded_worker_example_is_restarted_after_it_is_killed(tmp_path):
+    """The script is ``examples/guarded_worker.py``, a worker that processes tasks and sends heartbeats."""
+
     def start_count():
         return (tmp_path / "log").read_text().count("working on")
 

@@ -1,4 +1,7 @@
-"""A fixed sample of codec fuzzing, and checks that the fuzzer detects bugs."""
+"""Runs the fuzzer for ProcGuard's message decoders with a fixed seed, and tests the fuzzer itself.
+
+The fuzzer creates its inputs by mutating valid msgpack-encoded messages, called frames.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ SEED = 1
 INPUTS = 24_000
 
 
-def test_a_fixed_sample_of_inputs_finds_no_failure() -> None:
+def test_fuzzing_the_decoders_with_a_fixed_seed_finds_no_bug() -> None:
+    """Each decoder must get its share of the inputs, and must reject most of them but accept some."""
     chunk = run_chunk(SEED, 0, INPUTS)
     replays = [
         f"python -m fuzz.codec --seed {SEED} --only {f.number} ({f.decoder}: {f.text})"
@@ -46,7 +50,7 @@ def test_a_fixed_sample_of_inputs_finds_no_failure() -> None:
         assert share // 50 < chunk.accepted[name] < share // 4, "most inputs must be invalid, and some valid"
 
 
-def test_inputs_are_deterministic_in_any_order() -> None:
+def test_each_input_depends_only_on_the_seed_and_its_index_not_on_the_generation_order() -> None:
     by_name, rng = decoders(), Random()
     made = [payload_of(by_name, SEED, number, rng) for number in range(500)]
     others = decoders()
@@ -54,7 +58,7 @@ def test_inputs_are_deterministic_in_any_order() -> None:
     assert len({payload for _, payload in made}) > 450
 
 
-def test_the_command_line_replays_one_input() -> None:
+def test_the_fuzzer_cli_replays_a_single_input_given_its_seed_and_index() -> None:
     command = [sys.executable, "-m", "fuzz.codec", "--seed", "1", "--only", "2"]
     ran = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=True)
     assert ran.stdout.startswith("input 2 of seed 1, for wire, ")
@@ -85,7 +89,7 @@ def test_the_fuzzer_finds_no_bug_in_the_unmodified_decoder() -> None:
 
 
 class AnyInt(NamedTuple):
-    """A ``Leave`` whose step may be negative."""
+    """A variant of the ``Leave`` message that wrongly accepts a negative step."""
 
     token: Token
     incarnation: Incarnation
@@ -93,7 +97,7 @@ class AnyInt(NamedTuple):
 
 
 class AnyFloat(NamedTuple):
-    """A ``QuorumRequest`` that accepts invalid durations."""
+    """A variant of the ``QuorumRequest`` message that wrongly accepts invalid durations."""
 
     token: Token
     ttl_s: float
@@ -101,14 +105,16 @@ class AnyFloat(NamedTuple):
 
 
 @pytest.mark.parametrize(("number", "unbounded"), [(4, AnyInt), (3, AnyFloat)])
-def test_a_field_without_constraints_is_caught(number: int, unbounded: Any) -> None:
+def test_the_fuzzer_detects_a_decoder_that_lacks_a_range_check_on_a_numeric_field(
+    number: int, unbounded: Any
+) -> None:
     codec: Codec[Any] = Codec(WIRE.version, {number: unbounded})
     frames = frames_of(WIRE, [WIRE.kinds[number]], Random(SEED), 12)
     error = caught(lambda payload: judge_message(codec, payload), hostile=Mutator(frames).hostile)
     assert "should have been rejected" in error
 
 
-def test_an_unexpected_exception_type_is_caught() -> None:
+def test_the_fuzzer_detects_a_decoder_that_raises_an_exception_other_than_protocol_error() -> None:
     def unguarded(payload: bytes) -> bool:
         with suppress(ProtocolError):
             return bool(WIRE.decode(msgpack.packb(msgpack.unpackb(payload))))
@@ -117,7 +123,7 @@ def test_an_unexpected_exception_type_is_caught() -> None:
     assert caught(unguarded)
 
 
-def test_a_slow_input_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fuzzer_reports_an_input_that_exceeds_the_cpu_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fuzz.codec.SLOW_S", 0.0)
     (failure,) = run_chunk(SEED, 0, 10).failures
     assert failure.text.endswith("s of CPU")
@@ -133,7 +139,7 @@ def test_the_fuzzers_equality_check_compares_types_as_well_as_values() -> None:
 # --- Frames ---
 
 
-def test_frame_of_finds_the_byte_range_of_each_encoded_value() -> None:
+def test_the_fuzzer_finds_the_byte_range_of_every_nested_value_in_a_msgpack_payload() -> None:
     payload = msgpack.packb([1, ["a", [b"bc", None]], 300])
     values = [msgpack.unpackb(payload[start:end]) for start, end in frame_of(payload).places]
     assert values == [
@@ -148,7 +154,7 @@ def test_frame_of_finds_the_byte_range_of_each_encoded_value() -> None:
     ]
 
 
-def test_mutations_produce_varied_frames_with_every_special_value() -> None:
+def test_the_mutator_produces_varied_frames_that_cover_every_predefined_edge_case_value() -> None:
     frames = [frame_of(WIRE.encode(Beacon(1, 2))), frame_of(WIRE.encode(HelloWanted(3)))]
     mutator, rng = Mutator(frames), Random(SEED)
     made = {mutator.hostile(rng) for _ in range(20_000)}
@@ -157,11 +163,8 @@ def test_mutations_produce_varied_frames_with_every_special_value() -> None:
     assert all(any(odd in frame for frame in made) for odd in EDGE_VALUES)
 
 
-def test_memory_growth_is_measured_from_the_end_of_each_workers_first_chunk() -> None:
-    """Each fuzzing process runs its inputs in chunks.
-
-    Its memory use after the first chunk is the baseline.
-    """
+def test_reported_memory_growth_is_the_total_rss_increase_of_all_fuzzer_processes() -> None:
+    """Each process runs its inputs in batches. Its RSS after the first batch is the baseline."""
     total = Total()
     chunk = run_chunk(SEED, 0, 10)
     for pid, rss_mib in ((1, 50.0), (2, 60.0), (1, 53.0), (2, 61.0)):

@@ -1,4 +1,7 @@
-"""A short fuzzing run against a live lighthouse. It checks for damage and ignores timings."""
+"""The fuzzer that sends malformed network traffic to a running lighthouse, the coordination server.
+
+The fuzzer uses raw TCP sockets and its own implementation of ZMTP, the ZeroMQ wire protocol.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,11 @@ DEADLINE_S = 120
 SMALL = ("--frames=6000", "--strangers=100", "--storm=200", "--subscribers=50")
 
 
-def test_a_short_fuzzing_run_does_not_harm_the_lighthouse() -> None:
+def test_the_lighthouse_keeps_working_during_a_short_fuzzing_run() -> None:
+    """The lighthouse must have no internal errors and bounded memory growth.
+
+    A job that trains during the run must lose no steps, and no healthy replica may be reported as failed.
+    """
     command = [sys.executable, "-m", "fuzz.live", *SMALL, "--kills=1", "--members=2", "--rate=2000", "--json"]
     ran = subprocess.run(
         command, cwd=REPOSITORY, capture_output=True, text=True, timeout=DEADLINE_S, check=False
@@ -30,7 +37,7 @@ def test_a_short_fuzzing_run_does_not_harm_the_lighthouse() -> None:
     assert "crash, under the flood" in {case["name"] for case in report["cases"]}
 
 
-def test_invalid_handshakes_are_varied() -> None:
+def test_the_fuzzer_generates_varied_invalid_handshakes_with_and_without_a_valid_greeting() -> None:
     rng = Random(1)
     variants = {zmtp.invalid_handshake(rng) for _ in range(500)}
     assert len(variants) > 200
@@ -38,18 +45,18 @@ def test_invalid_handshakes_are_varied() -> None:
     assert any(not words.startswith(zmtp.SIGNATURE) for words in variants)
 
 
-def test_traffic_after_a_handshake_is_varied() -> None:
+def test_the_fuzzer_generates_varied_invalid_traffic_to_send_after_the_handshake() -> None:
     rng = Random(1)
     assert len({zmtp.invalid_traffic(rng) for _ in range(500)}) > 400
 
 
-def test_a_frame_over_255_bytes_uses_the_long_header() -> None:
+def test_zmtp_frames_use_a_one_byte_length_up_to_255_bytes_and_an_eight_byte_length_above() -> None:
     assert zmtp.frame(b"x" * 255) == b"\x00\xff" + b"x" * 255
     assert zmtp.frame(b"x" * 256) == b"\x02" + (256).to_bytes(8, "big") + b"x" * 256
     assert len(zmtp.GREETING) == 64
 
 
-def test_zeromq_accepts_a_raw_socket_subscriber() -> None:
+def test_a_real_zeromq_publisher_accepts_the_fuzzers_raw_socket_handshake_and_subscription() -> None:
     with zmq.Context() as context, context.socket(zmq.XPUB) as publisher:
         publisher.linger = 0
         port = publisher.bind_to_random_port("tcp://127.0.0.1")

@@ -13,7 +13,7 @@ from procguard.process.manager import ProcessManager
 from tests.guard.processes import MARK, EventRecorder, kill, pids_with_mark
 
 GRACE_S = 2.0
-"""How long to wait for a reaper process that is still exiting."""
+"""How long to wait for a test's processes to finish exiting before they count as leaked."""
 
 
 @pytest.fixture(autouse=True)
