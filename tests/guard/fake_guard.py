@@ -110,7 +110,7 @@ class FakeCommands:
         raise UsageError(f"no failure {failure_id[:80]!r}")
 
     def fails(self, worker_id: str, text: str, at: float = STARTED_AT, **more: Any) -> None:
-        """Add a failure."""
+        """Add a failure report for a worker."""
         failure = {"id": f"{worker_id}-{len(self.failed) + 1}", "worker_id": worker_id, "at": at, "pid": 4000}
         report = {"stderr": "Traceback (most recent call last):\nRuntimeError: out of luck\n", **more}
         how = {"status": "dead", "cause": "died", "text": text, "exit_kind": "signal"}

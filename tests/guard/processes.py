@@ -91,7 +91,7 @@ def pids_in(file: Path, number: int = 1) -> list[int]:
 
 
 def pids_with_mark(mark: str) -> list[int]:
-    """Return the PIDs of the other live processes that have this mark in their environment."""
+    """Return the PIDs of the other live processes whose ``MARK`` environment variable equals ``mark``."""
     wanted = f"{MARK}={mark}".encode()
     found = []
     for pid in proc.all_pids():

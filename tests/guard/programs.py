@@ -65,7 +65,8 @@ def forked_child() -> Iterator[int]:
     """Yield the PID of an idle fork of this process, which holds copies of all open descriptors."""
     ready_read, ready_write = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # Forking with threads is intended.
+        # The fork of a multithreaded process is intentional.
+        warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
         os.write(ready_write, b"x")

@@ -1,4 +1,7 @@
-"""``depends_on`` with a real guard: workers that exit slowly, shutdown order, and dependencies that fail."""
+"""How the guard, the supervisor of worker processes, orders worker starts and stops.
+
+A worker's ``depends_on`` setting lists the workers that must start before it. The tests use real processes.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ while :; do sleep 0.02; done
 
 
 def slow_worker(directory, name, **keys):
-    """Return a worker that exits only when the file "release" exists."""
+    """Return the configuration of a worker that, after SIGTERM, exits only once the file "release" exists."""
     (directory / "events").touch()
     return worker(name, ["sh", "-c", SCRIPT, name], working_dir=str(directory), stop_timeout=300, **keys)
 
@@ -31,7 +34,8 @@ def wait_for(guard, directory, event):
 
 
 @pytest.mark.parametrize("command", ["restart", "reload", "stop and start"])
-def test_slow_exit_does_not_delay_another_recovery(tmp_path, command):
+def test_a_crashed_worker_is_restarted_while_a_command_waits_for_another_worker_to_exit(tmp_path, command):
+    """A restart, reload, or stop command is blocked on a worker that is slow to exit after SIGTERM."""
     workers = [slow_worker(tmp_path, "slow"), worker("other")]
     with Guard(tmp_path, workers, recovery=INDEPENDENT) as guard, ThreadPoolExecutor(2) as pool:
         guard.start()
@@ -57,7 +61,7 @@ def test_slow_exit_does_not_delay_another_recovery(tmp_path, command):
         assert guard.workers()["slow"]["restarts"] == 0
 
 
-def test_shutdown_stops_dependents_first(tmp_path):
+def test_shutdown_waits_for_a_worker_to_exit_before_stopping_the_worker_it_depends_on(tmp_path):
     workers = [slow_worker(tmp_path, "base"), slow_worker(tmp_path, "top", depends_on=["base"])]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -72,7 +76,7 @@ def test_shutdown_stops_dependents_first(tmp_path):
 
 
 @pytest.mark.parametrize("recovery", [{}, INDEPENDENT], ids=["stop all", "independent"])
-def test_failed_dependency_is_reported_and_its_dependent_never_starts(tmp_path, recovery):
+def test_guard_exits_with_1_without_starting_a_worker_whose_dependency_failed_permanently(tmp_path, recovery):
     migration = worker("migration", ["false"], worker_type="notify", restart="never")
     server = worker("server", ["touch", str(tmp_path / "started")], depends_on=["migration"])
     with Guard(tmp_path, [migration, server], recovery=recovery) as guard:

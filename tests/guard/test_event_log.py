@@ -1,4 +1,4 @@
-"""The guard's event log: sequence numbers, the size limit, and reading from an offset."""
+"""The in-memory log of worker events kept by the guard, the supervisor of worker processes."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def test_events_have_sequence_numbers_and_timestamps() -> None:
     ]
 
 
-def test_exited_worker_is_not_logged_as_healthy() -> None:
-    """The monitor handles starts and exits on its own thread, so its updates can be late."""
+def test_a_late_healthy_update_for_an_exited_worker_is_not_logged() -> None:
+    """Health updates come from another thread, so one can arrive after the worker's exit was logged."""
     event_log = EventLog()
     for pid in (7, 8):
         event_log.add_event(WorkerStarted("w", pid, at=1.0))
@@ -41,7 +41,7 @@ def test_exited_worker_is_not_logged_as_healthy() -> None:
     ]
 
 
-def test_since_returns_the_events_after_a_sequence_number() -> None:
+def test_reading_the_log_returns_the_events_after_a_sequence_number_or_else_the_latest_ones() -> None:
     event_log = EventLog()
     for number in range(1, 6):
         event_log.add("health", f"{number}")
@@ -51,7 +51,7 @@ def test_since_returns_the_events_after_a_sequence_number() -> None:
     assert event_log.since(None, 0) == []
 
 
-def test_oldest_events_are_dropped_and_numbering_continues() -> None:
+def test_a_full_log_drops_its_oldest_events_and_keeps_incrementing_sequence_numbers() -> None:
     event_log = EventLog()
     for _ in range(EVENTS_KEPT_MAX + 3):
         event_log.add("health", "")

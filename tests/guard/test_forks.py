@@ -1,7 +1,7 @@
-"""A guard embedded in a program that forks without exec, as a DataLoader does.
+"""The guard (the process supervisor) works inside a program that forks without exec, as a DataLoader does.
 
-Forked children inherit the guard's descriptors. They stay alive throughout each test, so code that waits for
-them to close a descriptor blocks.
+A forked child inherits the guard's file descriptors, and in these tests it stays alive. Code that relies on
+every copy of a descriptor being closed would therefore block.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from tests.guard.programs import DEADLINE_S, WAIT, forked_child, process, until
 
 HELD_S = 30.0
-"""Lifetime of a forked child. A start that waits for the child then fails the test instead of hanging."""
+"""Lifetime of a forked child. Code that waits for the child then fails the test instead of hanging."""
 FORK_S = 0.2
 """A fork that is not blocked completes within this time."""
 
@@ -91,14 +91,15 @@ def run_stack_tool(state: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("start", [start_worker, start_keeper, run_stack_tool])
-def test_a_start_does_not_wait_for_a_child_that_was_forked_meanwhile(
+def test_starting_a_subprocess_is_not_blocked_by_a_concurrent_fork_in_another_thread(
     start: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forker, pipe = ForkingThread(), os.pipe
 
     def pipe_and_fork() -> tuple[int, int]:
         ends = pipe()
-        if sys._getframe(1).f_code.co_name == "_execute_child":  # Popen's pipe for exec errors.
+        # Fork just as Popen creates the pipe that reports exec errors.
+        if sys._getframe(1).f_code.co_name == "_execute_child":
             forker.fork()
         return ends
 
@@ -107,8 +108,11 @@ def test_a_start_does_not_wait_for_a_child_that_was_forked_meanwhile(
     assert forker.lives()
 
 
-def test_every_subprocess_start_holds_the_fork_lock() -> None:
-    """Without the lock, a concurrently forked child inherits Popen's error pipe and blocks the start."""
+def test_every_subprocess_call_in_the_process_package_holds_the_lock_that_blocks_forks() -> None:
+    """Scans the source code for subprocess calls, each of which must be inside ``with fork_lock``.
+
+    Without that lock, a concurrently forked child inherits Popen's error pipe, which blocks Popen.
+    """
     modules = Path(stacks.__file__).parent.parent.rglob("*.py")
     lines = [line for module in modules for line in module.read_text().splitlines()]
     starts = [at for at, line in enumerate(lines) if "subprocess.Popen(" in line or "subprocess.run(" in line]
@@ -116,7 +120,9 @@ def test_every_subprocess_start_holds_the_fork_lock() -> None:
     assert all(lines[at - 1].strip() == "with fork_lock:" for at in starts)
 
 
-def test_forked_child_does_not_hold_the_socket_or_state_lock(directory: Path) -> None:
+def test_the_control_socket_and_state_file_lock_can_be_reacquired_despite_a_forked_child(
+    directory: Path,
+) -> None:
     state, path = StateFile(directory / "state.json"), directory / "s.sock"
     state.lock()
     listener = listen_at(path)
@@ -129,7 +135,7 @@ def test_forked_child_does_not_hold_the_socket_or_state_lock(directory: Path) ->
         after.close()
 
 
-def test_sending_to_a_closed_notify_socket_fails_despite_a_forked_child(directory: Path) -> None:
+def test_sending_to_a_closed_sd_notify_socket_is_refused_despite_a_forked_child(directory: Path) -> None:
     notify = NotifySocket(directory / "notify.sock")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as worker:
         worker.connect(str(notify.path))
@@ -140,9 +146,10 @@ def test_sending_to_a_closed_notify_socket_fails_despite_a_forked_child(director
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_sd_notify_barrier_does_not_wait_for_a_forked_child(
+def test_a_concurrent_fork_does_not_keep_a_workers_sd_notify_barrier_pipe_open(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """In systemd's protocol, a worker sends ``BARRIER=1`` with a pipe and waits until the guard closes it."""
     forker, close_all = ForkingThread(), notify_socket._close_all
 
     def fork_and_close(payload: bytes) -> None:
@@ -163,8 +170,8 @@ def test_sd_notify_barrier_does_not_wait_for_a_forked_child(
     notify.close()
 
 
-def test_control_client_sees_eof_despite_a_forked_child(directory: Path) -> None:
-    guard: Any = None  # The client sends no request.
+def test_a_client_sees_eof_when_the_control_server_closes_despite_a_forked_child(directory: Path) -> None:
+    guard: Any = None  # The server needs no real guard, because the client sends no request.
     server = ControlServer(guard, directory / "s")
     server.start()
     with closing(socket.socket(socket.AF_UNIX)) as client:
@@ -176,8 +183,8 @@ def test_control_client_sees_eof_despite_a_forked_child(directory: Path) -> None
             assert client.recv(1) == b""
 
 
-def test_dead_worker_leaves_the_epoll_set_despite_a_forked_child() -> None:
-    """The kernel removes a closed descriptor from an epoll set only when its last copy is closed."""
+def test_a_dead_workers_pidfd_is_removed_from_the_epoll_set_despite_a_forked_child() -> None:
+    """Closing the pidfd is not enough, because epoll keeps polling it while the child holds a copy."""
     monitor = ProcessMonitor([], heartbeat_timeout=1000.0, zombie_detection=False)
     monitor.start()
     try:
@@ -192,7 +199,7 @@ def test_dead_worker_leaves_the_epoll_set_despite_a_forked_child() -> None:
         monitor.stop()
 
 
-def test_forked_child_does_not_hold_the_zmq_port_or_connections() -> None:
+def test_closing_a_zmq_server_frees_its_port_and_disconnects_clients_despite_a_forked_child() -> None:
     first = ZmqLighthouseTransport("127.0.0.1", 0)
     port = first.port
     with closing(socket.create_connection(("127.0.0.1", port), DEADLINE_S)) as worker:

@@ -1,10 +1,9 @@
-"""End-to-end tests with real guard and worker processes.
+"""End-to-end tests of the guard, the supervisor that starts, monitors, and restarts worker processes.
 
-These tests check that the components work together. The detailed rules of each component are tested in the
-other modules under ``tests/guard`` and ``tests/process``.
-
-"Stop all" is the ``stop_all_on_failure`` setting. A guard adopts a worker when it takes over the supervision
-of a process that an earlier guard started.
+By default, one failure restarts all workers. "Stop all" refers to this setting, ``stop_all_on_failure``. A
+task is a named work item, such as a data shard, that is assigned to a worker. The guard saves its state to a
+file. A restarted guard adopts the workers that are still running, which means that it supervises them without
+restarting them.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ FAST_MONITORING = {"interval": 0.1, "heartbeat_timeout": 0.5}
 NO_STOP_ALL = {"stop_all_on_failure": False}
 
 
-def test_crash_restarts_all_workers_with_their_tasks(tmp_path: Path) -> None:
+def test_one_workers_crash_restarts_all_workers_with_the_same_task_assignments(tmp_path: Path) -> None:
     workers = [worker("a", tasks=["s0", "s1"]), worker("b", tasks=["s2"])]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -66,7 +65,7 @@ def test_without_stop_all_only_the_failed_worker_restarts(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("stop_all", [True, False])
-def test_after_task_reassignment_the_failed_worker_stays_down_until_an_operator_starts_it(
+def test_a_failed_worker_whose_tasks_were_reassigned_stays_down_until_started_manually(
     tmp_path: Path, stop_all: bool
 ) -> None:
     workers = [worker("a", tasks=["s0"]), worker("b", tasks=["s1"]), worker("c", tasks=["s2", "s3"])]
@@ -87,12 +86,13 @@ def test_after_task_reassignment_the_failed_worker_stays_down_until_an_operator_
         guard.until_running("a", "b", "c")
 
 
-def test_simultaneous_failures_cause_one_recovery(tmp_path: Path) -> None:
+def test_simultaneous_worker_failures_cause_a_single_restart_of_all_workers(tmp_path: Path) -> None:
     ids = [f"w{n}" for n in range(4)]
     with Guard(tmp_path, [worker(name) for name in ids]) as guard:
         guard.start()
         before = guard.until_running(*ids)
-        guard.signal(signal.SIGSTOP)  # The guard then sees all exits together, even on a slow machine.
+        # Pause the guard so that it sees all worker exits together, even on a slow machine.
+        guard.signal(signal.SIGSTOP)
         for pid in list(before.values())[:3]:
             os.kill(pid, signal.SIGKILL)
         guard.signal(signal.SIGCONT)
@@ -113,7 +113,7 @@ for n in range(10 ** 6):
 """
 
 
-def test_worker_whose_heartbeats_stop_is_replaced(tmp_path: Path) -> None:
+def test_a_worker_that_stops_sending_heartbeats_is_killed_and_restarted(tmp_path: Path) -> None:
     port = free_ports()
     zmq = {"adapter_type": "zmq", "adapter_config": {"port_base": port}}
     entry = worker(
@@ -142,7 +142,7 @@ time.sleep(1000)
 """
 
 
-def test_a_worker_whose_watchdog_pings_stop_is_replaced(tmp_path: Path) -> None:
+def test_a_worker_that_stops_sending_sd_notify_watchdog_pings_is_killed_and_restarted(tmp_path: Path) -> None:
     entry = worker("a", python(NOTIFIES), worker_type="notify")
     with Guard(tmp_path, [entry], monitoring=FAST_MONITORING) as guard:
         guard.start()
@@ -180,7 +180,7 @@ def health_server() -> Iterator[tuple[str, type[_HealthHandler]]]:
             thread.join()
 
 
-def test_a_worker_whose_health_url_fails_is_replaced(tmp_path: Path) -> None:
+def test_a_worker_whose_http_health_check_fails_is_restarted(tmp_path: Path) -> None:
     with health_server() as (url, answers):
         checks = {"health_check_url": url, "health_check_interval": 0.1, "health_check_failures": 2}
         with Guard(tmp_path, [worker("a", **checks, start_period=0)], monitoring=FAST_MONITORING) as guard:
@@ -212,7 +212,10 @@ def test_guard_restarted_after_sigkill_adopts_and_supervises_its_workers(tmp_pat
         assert not any(map(lives, after.values()))
 
 
-def test_tasks_of_a_removed_worker_go_to_the_next_worker_that_starts(tmp_path: Path) -> None:
+def test_tasks_of_a_worker_removed_from_the_config_are_reassigned_only_after_it_has_exited(
+    tmp_path: Path,
+) -> None:
+    """The removed worker keeps its tasks while it runs. They then go to the next worker that starts."""
     a, b = worker("a", tasks=["s0"]), worker("b", tasks=["s1"])
     with Guard(tmp_path, [a, b], graceful=False) as guard:
         guard.start()
@@ -229,7 +232,9 @@ def test_tasks_of_a_removed_worker_go_to_the_next_worker_that_starts(tmp_path: P
         assert json.loads(environ_of(guard.until_running("a")["a"])["PROCGUARD_TASKS"]) == ["s0", "s1"]
 
 
-def test_a_worker_that_crashed_while_no_guard_was_running_is_recovered(tmp_path: Path) -> None:
+def test_a_worker_that_crashed_while_no_guard_was_running_is_restarted_by_the_next_guard(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [worker("a"), worker("b")], recovery=NO_STOP_ALL) as guard:
         guard.start()
         before = guard.until_running("a", "b")
@@ -241,7 +246,7 @@ def test_a_worker_that_crashed_while_no_guard_was_running_is_recovered(tmp_path:
         assert after["a"] != before["a"]
 
 
-def test_only_a_worker_with_on_supervisor_death_kill_dies_with_its_guard(tmp_path: Path) -> None:
+def test_killing_the_guard_kills_only_the_workers_configured_to_die_with_it(tmp_path: Path) -> None:
     workers = [worker("a", on_supervisor_death="kill"), worker("b")]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -259,7 +264,9 @@ time.sleep(1000)
 """
 
 
-def test_sigterm_stops_all_workers_and_a_second_sigterm_forces_the_stop(tmp_path: Path) -> None:
+def test_sigterm_to_the_guard_stops_workers_gracefully_and_a_second_sigterm_kills_the_rest(
+    tmp_path: Path,
+) -> None:
     workers = [
         worker("a"),
         worker("b", python(IGNORES_SIGTERM), stop_timeout=1000, working_dir=str(tmp_path)),
@@ -277,7 +284,9 @@ def test_sigterm_stops_all_workers_and_a_second_sigterm_forces_the_stop(tmp_path
         assert not guard.processes()
 
 
-def test_next_guard_completes_an_interrupted_shutdown(tmp_path: Path) -> None:
+def test_after_a_guard_is_killed_mid_shutdown_the_next_one_stops_old_workers_and_starts_new_ones(
+    tmp_path: Path,
+) -> None:
     workers = [worker("a"), worker("b", python(IGNORES_SIGTERM), stop_timeout=2, working_dir=str(tmp_path))]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -308,7 +317,9 @@ def test_worker_that_ignores_sigterm_is_killed_after_stop_timeout(tmp_path: Path
         guard.until_running("a")
 
 
-def test_manually_stopped_worker_stays_stopped_after_a_guard_crash(tmp_path: Path) -> None:
+def test_a_manually_stopped_worker_stays_stopped_after_a_peer_failure_and_a_guard_crash(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [worker("a"), worker("b")]) as guard:
         guard.start()
         pids = guard.until_running("a", "b")
@@ -323,7 +334,9 @@ def test_manually_stopped_worker_stays_stopped_after_a_guard_crash(tmp_path: Pat
         assert guard.states()["a"] == "stopped"
 
 
-def test_guard_exits_with_a_code_and_a_reason_at_the_restart_limit(tmp_path: Path) -> None:
+def test_guard_exits_with_1_and_logs_the_reason_when_a_worker_exceeds_its_restart_limit(
+    tmp_path: Path,
+) -> None:
     crashes = worker("a", python("raise SystemExit(3)"), max_restarts=2)
     with Guard(tmp_path, [crashes, worker("b")]) as guard:
         guard.start()
@@ -356,7 +369,10 @@ def test_guard_exits_with_0_when_every_worker_has_finished(tmp_path: Path) -> No
         assert "every worker has finished" in guard.printed
 
 
-def test_restarted_guard_remembers_which_workers_have_finished(tmp_path: Path) -> None:
+def test_a_worker_that_finished_before_a_guard_crash_still_counts_as_finished_afterward(
+    tmp_path: Path,
+) -> None:
+    """The restarted guard exits with 0 once the remaining worker finishes."""
     waits = "import os, time\nwhile not os.path.exists('go'): time.sleep(0.01)"
     workers = [worker("short", "true"), worker("long", python(waits), working_dir=str(tmp_path))]
     with Guard(tmp_path, workers, recovery=NO_STOP_ALL) as guard:
@@ -385,14 +401,16 @@ def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, recovers:
         assert "Traceback" not in guard.printed
 
 
-def test_disabled_recovery_overrides_restart_always(tmp_path: Path) -> None:
+def test_with_auto_recovery_disabled_a_worker_is_not_rerun_even_if_its_restart_policy_is_always(
+    tmp_path: Path,
+) -> None:
     entry = worker("a", "true", restart="always")
     with Guard(tmp_path, [entry], recovery={"enable_auto_recovery": False}) as guard:
         guard.start()
         assert guard.wait() == 0
 
 
-def test_guard_exits_with_1_when_a_worker_with_restart_never_has_failed(tmp_path: Path) -> None:
+def test_guard_exits_with_1_when_a_worker_whose_restart_policy_is_never_fails(tmp_path: Path) -> None:
     with Guard(
         tmp_path, [worker("a", "false", restart="never"), worker("b", "true")], recovery=NO_STOP_ALL
     ) as guard:
@@ -401,7 +419,9 @@ def test_guard_exits_with_1_when_a_worker_with_restart_never_has_failed(tmp_path
         assert "failed permanently: a" in guard.printed
 
 
-def test_restart_always_reruns_only_that_worker_after_a_clean_exit(tmp_path: Path) -> None:
+def test_a_worker_whose_restart_policy_is_always_is_rerun_after_a_clean_exit_without_its_peers(
+    tmp_path: Path,
+) -> None:
     counts = "open('runs', 'a').write('x\\n')"
     entry = worker("a", python(counts), restart="always", working_dir=str(tmp_path), max_restarts=1000)
     with Guard(tmp_path, [entry, worker("b")]) as guard:
@@ -411,7 +431,7 @@ def test_restart_always_reruns_only_that_worker_after_a_clean_exit(tmp_path: Pat
         assert guard.pids()["b"] == b
 
 
-def test_dependencies_start_first_at_startup_and_in_a_recovery(tmp_path: Path) -> None:
+def test_workers_start_in_dependency_order_both_initially_and_after_a_failure(tmp_path: Path) -> None:
     workers = [worker("a", depends_on=["b"]), worker("b", depends_on=["c"]), worker("c")]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -430,7 +450,7 @@ time.sleep(1000)
 """
 
 
-def test_dependent_waits_until_its_dependency_is_ready(tmp_path: Path) -> None:
+def test_a_worker_starts_only_after_the_worker_it_depends_on_reports_readiness(tmp_path: Path) -> None:
     workers = [
         worker("a", python(READY_LATE), worker_type="notify", working_dir=str(tmp_path)),
         worker("b", depends_on=["a"]),
@@ -445,7 +465,9 @@ def test_dependent_waits_until_its_dependency_is_ready(tmp_path: Path) -> None:
         guard.until_running("a", "b")
 
 
-def test_second_guard_on_the_same_state_is_rejected_without_side_effects(tmp_path: Path) -> None:
+def test_a_second_guard_on_the_same_state_file_exits_with_1_and_leaves_the_workers_running(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         pids = guard.until_running("a")
@@ -476,7 +498,7 @@ def test_leftover_child_processes_are_killed_before_their_worker_restarts(tmp_pa
         guard.until(only_the_last_lives, "the orphans of earlier runs are gone")
 
 
-def test_stdout_flood_does_not_block_recovery(tmp_path: Path) -> None:
+def test_a_worker_that_floods_stdout_does_not_block_the_restart_of_another_worker(tmp_path: Path) -> None:
     floods = "import sys, time\nwhile True: sys.stdout.write(('x' * 99 + '\\n') * 200); time.sleep(0.001)"
     rotation = {"max_bytes": 1 << 20, "backups": 1}
     with Guard(
@@ -504,7 +526,9 @@ def test_a_corrupt_state_file_is_renamed_and_running_workers_are_still_adopted(t
         assert guard.state_file.with_name("state.json.broken-1").read_text() == "{"
 
 
-def test_a_state_file_of_a_newer_version_is_rejected_and_kept(tmp_path: Path) -> None:
+def test_guard_exits_with_1_and_leaves_the_state_file_intact_if_a_newer_version_wrote_it(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.state_file.write_text('{"version": 999}')
         guard.start()
@@ -514,8 +538,10 @@ def test_a_state_file_of_a_newer_version_is_rejected_and_kept(tmp_path: Path) ->
         assert guard.state_file.read_text() == '{"version": 999}'
 
 
-def test_guards_with_state_files_in_one_directory_share_nothing(tmp_path: Path) -> None:
-    """The state file names differ only in their suffix, and the worker IDs are identical."""
+def test_two_guards_with_state_files_in_one_directory_keep_workers_tasks_and_logs_separate(
+    tmp_path: Path,
+) -> None:
+    """The state files are ``job.1`` and ``job.2``, and both guards have a worker with the same ID."""
     with Guard(tmp_path / "x", []) as one, Guard(tmp_path / "y", []) as other:
         for guard, name in ((one, "job.1"), (other, "job.2")):
             guard.state_file = tmp_path / name
@@ -541,7 +567,9 @@ def test_guards_with_state_files_in_one_directory_share_nothing(tmp_path: Path) 
         assert other.stop() == 0
 
 
-def test_process_that_reuses_a_recorded_pid_is_not_touched(tmp_path: Path) -> None:
+def test_an_unrelated_process_that_reuses_a_dead_workers_pid_is_neither_adopted_nor_killed(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [worker("a")]) as guard, Guard(tmp_path / "other", [worker("x")]) as other:
         guard.start()
         pid = guard.until_running("a")["a"]
@@ -559,7 +587,7 @@ def test_process_that_reuses_a_recorded_pid_is_not_touched(tmp_path: Path) -> No
         assert lives(unrelated_pid)
 
 
-def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:
+def test_a_guard_started_with_closed_standard_streams_reopens_them_on_dev_null(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start(at=["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"])
         pids = guard.until_running("a")
@@ -570,9 +598,9 @@ def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> Non
         assert guard.stop() == 0
 
 
-def test_removal_of_the_lock_file_is_logged_once(tmp_path: Path) -> None:
+def test_guard_logs_once_that_the_lock_file_for_its_state_was_deleted(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
-        # The short watchdog interval makes the guard check its lock more often.
+        # A short systemd watchdog interval makes the guard check its lock file more often.
         guard.environ = {"NOTIFY_SOCKET": "/nowhere", "WATCHDOG_USEC": "300000"}
         guard.start()
         guard.until_running("a")
@@ -590,7 +618,7 @@ def test_guard_raises_its_open_file_limit_but_not_that_of_its_workers(tmp_path: 
         assert own > workers == 200
 
 
-def test_systemd_receives_ready_watchdog_and_stopping(tmp_path: Path) -> None:
+def test_guard_sends_ready_watchdog_and_stopping_notifications_to_systemd(tmp_path: Path) -> None:
     path = tmp_path / "systemd.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(path))
@@ -624,7 +652,7 @@ def test_sighup_under_nohup_does_not_stop_the_guard(tmp_path: Path) -> None:
         assert "received SIGTERM" in guard.printed
 
 
-def test_workers_do_not_inherit_ignored_signals(tmp_path: Path) -> None:
+def test_signals_that_the_guard_ignores_are_not_ignored_in_its_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a", stop_signal="SIGINT", stop_timeout=1000)]) as guard:
         guard.start(at=["sh", "-c", 'trap "" INT QUIT HUP; exec "$@"', "sh"])
         pid = guard.until_running("a")["a"]
@@ -648,7 +676,9 @@ def test_sigint_stops_the_guard_gracefully(tmp_path: Path) -> None:
         assert not guard.processes()
 
 
-def test_adopted_worker_need_not_report_readiness_again(tmp_path: Path) -> None:
+def test_an_adopted_worker_that_already_reported_readiness_is_healthy_without_reporting_again(
+    tmp_path: Path,
+) -> None:
     ready = NOTIFIES.replace("WATCHDOG=1", "STATUS=x")
     entry = worker("a", python(ready), worker_type="notify", start_period=0.5)
     with Guard(tmp_path, [entry, worker("b", depends_on=["a"])], recovery=NO_STOP_ALL) as guard:

@@ -1,4 +1,8 @@
-"""How the guard connects its components, including ones that fail to open or close. Runs in one process."""
+"""Startup, shutdown, and error handling of a guard (the process supervisor) inside the test process.
+
+Adapters are the guard's plugins. A communication adapter receives worker heartbeats. A checkpoint adapter has
+hooks that run before workers are stopped and after they are restarted.
+"""
 
 from __future__ import annotations
 
@@ -54,14 +58,16 @@ def guard_with(tmp_path: Path, adapter: type | None = None, command: str = "slee
     return ProcGuard(config)
 
 
-def test_adapter_initialization_error_exits_the_guard_and_names_the_adapter(tmp_path: Path) -> None:
+def test_guard_exits_with_1_and_names_the_adapter_if_the_adapter_fails_to_initialize(tmp_path: Path) -> None:
     assert guard_with(tmp_path, FailsToInitialize).run() == 1
     log = (tmp_path / "guard.log").read_text()
     assert "FailsToInitialize' could not be initialized: OSError: no route to host; correct" in log
     assert "bug" not in log
 
 
-def test_missing_web_extra_is_a_configuration_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_enabling_the_web_server_without_its_dependencies_exits_with_2_and_an_install_hint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     guard = guard_with(tmp_path)
     with guard.config_path.open("a") as file:
         file.write("web: {enabled: true, port: 0}\n")
@@ -70,7 +76,8 @@ def test_missing_web_extra_is_a_configuration_error(tmp_path: Path, monkeypatch:
     assert "pip install 'procguard[web]'" in (tmp_path / "guard.log").read_text()
 
 
-def test_port_in_use_exits_with_a_retryable_code(tmp_path: Path) -> None:
+def test_guard_exits_with_1_if_its_web_server_port_is_in_use(tmp_path: Path) -> None:
+    """Exit code 2 would indicate a configuration error, which a service manager does not retry."""
     guard = guard_with(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as other, guard.config_path.open("a") as file:
         file.write(f"web: {{enabled: true, port: {other.getsockname()[1]}}}\n")
@@ -79,25 +86,30 @@ def test_port_in_use_exits_with_a_retryable_code(tmp_path: Path) -> None:
     assert "is in use on 127.0.0.1" in (tmp_path / "guard.log").read_text()
 
 
-def test_graceful_shutdown_clears_the_shutdown_in_progress_flag(tmp_path: Path) -> None:
+def test_after_a_graceful_shutdown_the_state_file_shows_no_shutdown_in_progress(tmp_path: Path) -> None:
     guard = guard_with(tmp_path)
     guard.start_workers()
     guard.close()
     assert not StateManager(tmp_path / "state.json").document.ending
 
 
-def test_adapter_close_error_does_not_keep_the_state_locked(tmp_path: Path) -> None:
+def test_an_error_while_closing_the_adapter_is_logged_and_the_state_file_is_still_unlocked(
+    tmp_path: Path,
+) -> None:
     assert guard_with(tmp_path, FailsToClose, command="'true'").run() == 0
     assert "RuntimeError: not now" in (tmp_path / "guard.log").read_text()
     assert guard_with(tmp_path, command="'true'").run() == 0, "the state file is unlocked"
 
 
-def test_late_health_update_of_an_exited_worker_is_not_logged(tmp_path: Path) -> None:
+def test_a_healthy_update_that_arrives_after_a_worker_exited_is_not_added_to_the_event_log(
+    tmp_path: Path,
+) -> None:
     guard = guard_with(tmp_path, command="'false', restart: never")
     try:
         guard.start_workers()
         until(lambda: "exit code 1" in [event["text"] for event in guard.event_log.since(None, 9)])
-        callback = guard.process_monitor._status_callback  # Simulates a late call from the monitor thread.
+        # The test calls this callback directly, to simulate a late update from the monitor thread.
+        callback = guard.process_monitor._status_callback
         assert callback is not None
         guard.event_log.add("mark", "from here on")
         callback("w0", HealthStatus.HEALTHY, ())
@@ -107,7 +119,7 @@ def test_late_health_update_of_an_exited_worker_is_not_logged(tmp_path: Path) ->
         guard.close()
 
 
-def test_before_stop_is_called_while_a_hung_worker_is_still_running(tmp_path: Path) -> None:
+def test_the_checkpoint_adapters_before_stop_hook_runs_before_a_hung_worker_is_killed(tmp_path: Path) -> None:
     states = []
 
     class Checkpoints(CheckpointAdapter):
@@ -131,7 +143,9 @@ def test_before_stop_is_called_while_a_hung_worker_is_still_running(tmp_path: Pa
         guard.close()
 
 
-def test_systemd_is_notified_even_if_run_is_not_called(tmp_path: Path, notify_socket: socket.socket) -> None:
+def test_start_workers_sends_the_ready_notification_to_systemd_without_a_call_to_run(
+    tmp_path: Path, notify_socket: socket.socket
+) -> None:
     guard = guard_with(tmp_path)
     try:
         guard.load_config()
@@ -144,9 +158,10 @@ def test_systemd_is_notified_even_if_run_is_not_called(tmp_path: Path, notify_so
     assert guard.process_manager.get_worker_status("w0").pid is None
 
 
-def test_repeated_sighup_from_a_closed_terminal_does_not_force_the_stop(
+def test_a_second_sighup_from_a_closed_terminal_does_not_escalate_to_a_forced_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A second stop signal normally forces the shutdown, and a SIGTERM after the SIGHUPs still does."""
     guard, stops = guard_with(tmp_path), []
     is_there = iter([True, False, False])
     guard._terminal = Terminal(lambda: next(is_there))

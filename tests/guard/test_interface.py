@@ -1,6 +1,8 @@
-"""Usage examples of the guard's public API, run with real processes.
+"""Smoke tests for the public API and command line of the guard, the supervisor of worker processes.
 
-These tests check that the names, arguments and results exist. Other modules test the detailed behavior.
+The ``ProcGuard`` class is the guard. Adapters are its plugins: a communication adapter exchanges heartbeats
+and commands with workers, and a checkpoint adapter has hooks around restarts. A task is a named work item
+that is assigned to a worker.
 """
 
 from __future__ import annotations
@@ -130,7 +132,7 @@ def test_procguard_setup_methods_can_be_called_one_by_one_before_run(tmp_path: P
     assert "INFO Supervising 2 workers" in log
 
 
-def test_procguard_runs_to_completion_in_another_thread(tmp_path: Path) -> None:
+def test_run_works_outside_the_main_thread_and_returns_0_when_the_worker_finishes(tmp_path: Path) -> None:
     text = yaml.safe_dump({"workers": [{"worker_id": "a", "command": "true"}]})
     guard = ProcGuard(str(written(tmp_path, text)))
     codes: list[int] = []
@@ -142,7 +144,9 @@ def test_procguard_runs_to_completion_in_another_thread(tmp_path: Path) -> None:
     guard.stop()
 
 
-def test_procguard_calls_a_checkpoint_adapter_around_a_recovery(tmp_path: Path) -> None:
+def test_checkpoint_adapter_hooks_run_before_workers_stop_and_after_they_restart_on_a_failure(
+    tmp_path: Path,
+) -> None:
     notified: list[tuple[str, ...]] = []
 
     class Checkpoints(CheckpointAdapter):
@@ -172,7 +176,9 @@ def test_load_config_reports_all_errors(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", [["procguard.main"], ["procguard.main", "--config"]])
-def test_command_without_a_file_mentions_the_config_option(command: list[str]) -> None:
+def test_running_the_cli_without_a_config_file_mentions_the_config_option_without_a_traceback(
+    command: list[str],
+) -> None:
     done = subprocess.run(
         [sys.executable, "-m", *command], cwd=REPOSITORY, capture_output=True, text=True, check=False
     )
@@ -180,7 +186,9 @@ def test_command_without_a_file_mentions_the_config_option(command: list[str]) -
     assert "Traceback" not in done.stderr
 
 
-def test_command_with_an_invalid_config_exits_with_2(tmp_path: Path) -> None:
+def test_running_the_cli_with_an_invalid_config_exits_with_2_and_names_the_invalid_key(
+    tmp_path: Path,
+) -> None:
     with Guard(tmp_path, [{"worker_id": "a", "command": "no-such-program"}]) as guard:
         started = guard.run_another()
         assert started.returncode == 2
@@ -203,7 +211,7 @@ def test_guard_process_runs_with_a_config_that_sets_every_key(tmp_path: Path) ->
         assert not (tmp_path / "trainer-0.pid").exists()
 
 
-def test_guard_runs_without_local_workers(tmp_path: Path) -> None:
+def test_a_guard_with_no_configured_workers_keeps_running_and_answers_status_requests(tmp_path: Path) -> None:
     with Guard(tmp_path, []) as guard:
         guard.config.write_text("state: {state_file: state.json}\n")
         guard.start()
@@ -215,7 +223,7 @@ def test_guard_runs_without_local_workers(tmp_path: Path) -> None:
 # --- ConfigLoader
 
 
-def test_config_loader_reads_every_key(tmp_path: Path) -> None:
+def test_config_loader_parses_a_file_that_sets_every_supported_worker_key(tmp_path: Path) -> None:
     config = ConfigLoader(written(tmp_path, EVERY_KEY)).load()
     first, second = config.workers
     assert first.command == ("sleep", "1000") == second.command
@@ -229,7 +237,7 @@ def test_config_loader_reads_every_key(tmp_path: Path) -> None:
     assert set_keys == set(type(first).model_fields), "EVERY_KEY lists every worker key"
 
 
-# --- the five classes of procguard.core
+# --- the classes of procguard.core
 
 
 def test_process_manager_starts_restarts_and_stops_workers(manager: ProcessManager) -> None:
@@ -249,7 +257,7 @@ def test_process_manager_starts_restarts_and_stops_workers(manager: ProcessManag
         manager.start_worker("w9")
 
 
-def test_process_monitor_reports_failed_workers() -> None:
+def test_process_monitor_calls_the_failure_callback_with_the_id_of_a_killed_worker() -> None:
     failed: list[list[str]] = []
     notified = threading.Event()
 
@@ -277,7 +285,9 @@ def test_process_monitor_reports_failed_workers() -> None:
             process.kill()
 
 
-def test_process_monitor_with_worker_configs_and_a_manager(manager: ProcessManager) -> None:
+def test_process_monitor_detects_the_kill_of_a_worker_that_a_process_manager_started(
+    manager: ProcessManager,
+) -> None:
     configs = [{"worker_id": "w0", "command": "sleep 1000"}]
     manager.register_worker_config("w0", configs[0])
     notified = threading.Event()
@@ -296,9 +306,13 @@ def test_process_monitor_with_worker_configs_and_a_manager(manager: ProcessManag
 @pytest.mark.parametrize(
     "recovery_config", [None, {}, {"stop_all_on_failure": False}, {"task_reassignment": True}]
 )
-def test_failure_handler_recovers_a_worker_when_recovery_settings_are_omitted(
+def test_failure_handler_recovers_from_a_killed_worker_with_default_or_partial_settings(
     manager: ProcessManager, recovery_config: dict[str, bool] | None
 ) -> None:
+    """By default, all workers are restarted.
+
+    Depending on the settings, only the failed worker is restarted, or its tasks move to another worker.
+    """
     state = StateManager()
     for name in ("w0", "w1"):
         manager.register_worker_config(name, {"command": "sleep 1000", "tasks": [f"task of {name}"]})
@@ -348,7 +362,7 @@ def test_state_manager_persists_worker_states_and_tasks(tmp_path: Path) -> None:
     assert not again.tasks_of("w0")
 
 
-def test_health_status_has_the_documented_members() -> None:
+def test_the_health_status_enum_has_all_of_its_documented_members() -> None:
     names = {"HEALTHY", "STARTING", "UNHEALTHY", "UNRESPONSIVE", "DEAD", "ZOMBIE", "STOPPED", "UNKNOWN"}
     assert names <= set(HealthStatus.__members__)
 
@@ -356,7 +370,7 @@ def test_health_status_has_the_documented_members() -> None:
 # --- adapters
 
 
-def test_mock_adapter_accepts_commands_and_heartbeats() -> None:
+def test_mock_adapter_accepts_commands_and_delivers_heartbeats_only_from_registered_workers() -> None:
     heartbeats: list[str] = []
     adapter: CommunicationAdapter = MockCommunicationAdapter()
     with adapter:
@@ -383,7 +397,7 @@ def test_zmq_adapter_receives_heartbeats_from_the_client_library() -> None:
                 process.kill()
 
 
-def test_zmq_adapter_sends_commands() -> None:
+def test_zmq_adapter_delivers_commands_to_a_worker_and_returns_its_reply() -> None:
     done: list[tuple[str, dict[str, Any]]] = []
     adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=free_ports(), timeout=10_000)
     with adapter:
@@ -402,7 +416,7 @@ def test_zmq_adapter_sends_commands() -> None:
     assert done == [("save", {"step": 3}), ("save", {"step": 4})]
 
 
-def test_lighthouse_adapter_is_a_communication_adapter() -> None:
+def test_lighthouse_adapter_is_a_subclass_of_communication_adapter() -> None:
     assert issubclass(LighthouseAdapter, CommunicationAdapter)
 
 
@@ -417,7 +431,9 @@ class OwnAdapter(MockCommunicationAdapter):
         return {"GREETING": f"{self.greeting}, {worker_id}"}
 
 
-def test_custom_adapter_is_loaded_by_import_path(tmp_path: Path) -> None:
+def test_a_custom_adapter_is_loaded_by_import_path_and_can_set_worker_environment_variables(
+    tmp_path: Path,
+) -> None:
     command = python(f"import os; open({str(tmp_path / 'greeting')!r}, 'w').write(os.environ['GREETING'])")
     own = {"adapter_type": "tests.guard.test_interface:OwnAdapter", "adapter_config": {"greeting": "hello"}}
     with Guard(tmp_path, [{"worker_id": "w0", "command": command}], communication=own) as guard:

@@ -1,4 +1,7 @@
-"""A long-running guard tolerates restarts, bad deployments, log rotation and full disks."""
+"""Situations that a long-running guard (the supervisor of worker processes) must handle.
+
+They include config reloads, restarts of the guard, log rotation, and full disks.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ def start():
         guard.close()
 
 
-def test_reload_rejects_a_truncated_config_but_accepts_an_empty_worker_list(tmp_path, start):
+def test_reload_rejects_a_config_without_a_worker_list_but_an_explicit_empty_list_stops_workers(
+    tmp_path, start
+):
+    """A missing worker list suggests a truncated file, so the running workers are left unchanged."""
     config = Guard(tmp_path, [worker("a")], **INDEPENDENT).config
     guard = start(config)
     before = guard.process_manager.statuses()
@@ -59,7 +65,7 @@ def test_reload_and_status_work_after_the_guards_working_directory_is_removed(tm
         assert client.states() == {"a": "running", "b": "running"}
 
 
-def test_failed_and_finished_states_survive_a_guard_restart(tmp_path):
+def test_failed_and_finished_workers_keep_their_status_after_a_guard_restart(tmp_path):
     workers = [worker("a"), worker("bad", "false", restart="never"), worker("done", "true")]
     with Guard(tmp_path, workers, **INDEPENDENT) as guard:
         guard.start()
@@ -74,7 +80,7 @@ def test_failed_and_finished_states_survive_a_guard_restart(tmp_path):
         assert guard.workers()["bad"]["health"] == "dead"
 
 
-def test_full_disk_shows_in_status_until_the_state_is_saved(tmp_path, monkeypatch, start):
+def test_status_warns_of_a_full_disk_until_the_state_file_can_be_saved_again(tmp_path, monkeypatch, start):
     with Guard(tmp_path, [worker("a")], **INDEPENDENT) as client:
         guard = start(client.config)
         with monkeypatch.context() as full:
@@ -99,7 +105,8 @@ def test_guard_log_is_reopened_after_rotation(tmp_path, start):
 
 
 @pytest.mark.parametrize("logging", [{"file": "guard.log"}, {"level": "ERROR"}])
-def test_api_token_printed_at_startup_authorizes_a_forced_stop(tmp_path, capsys, start, logging):
+def test_the_http_api_token_printed_at_startup_authorizes_killing_a_worker(tmp_path, capsys, start, logging):
+    """The token is printed to stderr even if logs go to a file or are limited to errors."""
     web = {"port": 0, "trust_loopback": False}
     guard = start(Guard(tmp_path, [worker("a")], web=web, logging=logging, **INDEPENDENT).config, web=True)
     url, _, token = capsys.readouterr().err.split()[1].partition("/?token=")
