@@ -1,8 +1,9 @@
-"""Randomized tests of the group server, with correct ranks on lossy connections and with arbitrary ranks.
+"""Hypothesis stateful tests of the server that combines the quorum requests and votes of a group's ranks.
 
-Ranks repeat unanswered requests, as ``GroupClient`` does. The server can be replaced at any moment by one
-without state, so messages may be sent twice or by several servers. Each round must still have exactly one
-commit decision, and may commit only if all ranks voted yes.
+A round is one quorum request followed by one commit vote. ``CorrectRanks`` follows the protocol while
+messages are lost and the server is replaced by one without state. Each round must still have exactly one
+commit decision, and may commit only if all ranks voted yes. ``ArbitraryRanks`` sends arbitrary messages, and
+the server's memory use must stay bounded.
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ class OneRank:
 
 
 class CorrectRanks(RuleBasedStateMachine):
-    """Correct ranks. Messages are delivered immediately or lost, because a connection preserves order."""
+    """Ranks that follow the protocol and resend unanswered messages, as ``GroupClient`` does.
+
+    A message is either delivered immediately or lost, because a connection preserves order.
+    """
 
     @initialize(size=st.integers(2, SIZE_MAX))
     def begin(self, size: int) -> None:
@@ -200,7 +204,8 @@ class CorrectRanks(RuleBasedStateMachine):
             assert [entry.handle for entry in message.participant.ranks] == [
                 f"handle {rank.number}" for rank in self.ranks
             ], "the request lists all ranks in order"
-        elif message.round in self.quorums:  # AnswerWanted: resend the quorum of that round
+        # An AnswerWanted message requests the lighthouse's quorum for that round again
+        elif message.round in self.quorums:
             self.perform(self.group.receive(self.quorums[message.round], self.now))
 
     @invariant()

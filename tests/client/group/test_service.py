@@ -1,6 +1,7 @@
-"""``GroupService`` opens the group server when it is needed and routes its messages.
+"""``GroupService`` opens the group server for a multi-rank replica and routes the server's messages.
 
-The group server combines the quorum requests and commit votes of a replica group's ranks.
+The group server combines the quorum requests and commit votes of a replica group's ranks. The tests replace
+its socket with a fake.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from tests.client.fakes import EPOCH, TOKEN, incarnation_id, joined, participant
 
 
 class FakeServer:
-    """A rank server whose incoming frames the test supplies."""
+    """A fake group server socket whose incoming frames the test supplies."""
 
     def __init__(self, host: str) -> None:
         self.address = f"{host}:1"
@@ -61,7 +62,7 @@ class Harness:
 ASKS = RankRequest(1, 60.0, EPOCH, participant("a", round=1, ranks=(Rank("", ""),)), None, None)
 
 
-def test_a_group_of_one_rank_opens_no_server() -> None:
+def test_a_single_rank_replica_opens_no_group_server() -> None:
     harness = Harness()
     assert harness.service.joined(joined()) == joined()
     assert (harness.opened, harness.service.fds(), harness.service.next_deadline()) == ([], (), inf)
@@ -70,7 +71,7 @@ def test_a_group_of_one_rank_opens_no_server() -> None:
     harness.service.close()
 
 
-def test_requests_go_to_the_lighthouse_and_answers_to_the_ranks() -> None:
+def test_a_ranks_request_triggers_a_lighthouse_query_and_a_reply_that_lists_the_missing_ranks() -> None:
     harness = Harness()
     server = harness.serve()
     assert harness.service.fds() == (99,)
@@ -84,7 +85,7 @@ def test_requests_go_to_the_lighthouse_and_answers_to_the_ranks() -> None:
     assert server.is_closed
 
 
-def test_frames_that_are_not_rank_messages_are_dropped() -> None:
+def test_invalid_frames_are_dropped_and_the_votes_between_them_are_still_counted() -> None:
     harness = Harness()
     server = harness.serve()
     votes = [GROUP.encode(Vote(rank, incarnation_id(1), 1, True)) for rank in (0, 1)]
@@ -94,7 +95,7 @@ def test_frames_that_are_not_rank_messages_are_dropped() -> None:
     assert [answer for _, answer in server.answers] == [CommitDecision(incarnation_id(1), 1, True)] * 2
 
 
-def test_rejoining_reuses_the_open_server() -> None:
+def test_rejoining_the_lighthouse_reuses_the_open_group_server() -> None:
     harness = Harness()
     harness.serve()
     harness.serve()

@@ -1,8 +1,8 @@
-"""The trainer's blocking calls to the lighthouse, over a fake transport and a virtual clock.
+"""``LighthouseClient``, a trainer's blocking calls to the lighthouse, and its connection diagnostics.
 
-An incarnation is one registration of a replica with the lighthouse. A Hello message registers a process, and
-the lighthouse answers with a Welcome. A Hello with a claim requests to keep an existing incarnation. A
-listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+The client runs on a fake transport and a virtual clock. It joins by sending a Hello message, and the
+lighthouse answers with a Welcome. An incarnation is one such registration of a replica, and an eviction ends
+it. A stopping replica is one that has received a request to stop training.
 """
 
 from __future__ import annotations
@@ -108,14 +108,14 @@ def harness() -> Iterator[Harness]:
     assert harness.wire.is_closed
 
 
-def test_join_returns_the_welcome_and_reports_the_new_incarnation(harness: Harness) -> None:
+def test_join_returns_the_welcome_and_passes_it_to_the_new_incarnation_callback(harness: Harness) -> None:
     assert harness.client.join(5.0) == welcome()
     assert harness.new_incarnations == [welcome()]
     assert harness.client.welcome == welcome()
     assert harness.client.epoch == EPOCH
 
 
-def test_a_lighthouse_that_does_not_answer_is_reported_as_unreachable(harness: Harness) -> None:
+def test_join_raises_lighthouse_unreachable_if_no_reply_arrives_before_the_timeout(harness: Harness) -> None:
     harness.silent(Hello)
     with pytest.raises(LighthouseUnreachable, match=r"no lighthouse answered at 127\.0\.0\.1:1 \(given as"):
         harness.client.join(5.0)
@@ -123,10 +123,9 @@ def test_a_lighthouse_that_does_not_answer_is_reported_as_unreachable(harness: H
     assert harness.wire.reconnects == 2, "one reconnect to retry, and one to drop the unsent messages"
 
 
-def test_a_key_mismatch_is_logged_while_retrying_and_named_in_the_error(
+def test_an_authentication_failure_is_logged_during_join_retries_and_named_in_the_final_error(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The key is the shared secret that authenticates connections to the lighthouse."""
     harness.silent(Hello)
     harness.wire.explanation = "the lighthouse requires a key"
     with pytest.raises(LighthouseUnreachable, match=r"within 5 s: the lighthouse requires a key$"):
@@ -134,7 +133,9 @@ def test_a_key_mismatch_is_logged_while_retrying_and_named_in_the_error(
     assert "retrying: the lighthouse requires a key" in caplog.text
 
 
-def test_a_permanent_rejection_raises_immediately(harness: Harness) -> None:
+def test_join_raises_without_retrying_if_the_lighthouse_rejects_a_conflicting_min_replicas(
+    harness: Harness,
+) -> None:
     harness.replies[Hello] = lambda message: [
         Rejected(Rejection.MIN_REPLICAS_CONFLICT, "asked 2, has 3", "", 0)
     ]
@@ -150,7 +151,7 @@ def test_joining_is_retried_until_the_timeout_while_the_replica_id_is_in_use(har
     assert harness.clock.now == 105.0
 
 
-def test_an_undecodable_frame_is_dropped(harness: Harness) -> None:
+def test_join_succeeds_after_dropping_an_undecodable_frame(harness: Harness) -> None:
     harness.wire.incoming.append(b"HTTP/1.1 400 Bad Request")
     assert harness.client.join(5.0) == welcome()
 
@@ -174,7 +175,9 @@ def test_a_quorum_timeout_error_states_why_no_quorum_formed(harness: Harness) ->
 
 
 @pytest.mark.parametrize("answer", [[], [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]])
-def test_a_stopping_replica_withdraws_its_quorum_request(harness: Harness, answer: list[Any]) -> None:
+def test_a_stopping_replica_withdraws_its_pending_quorum_request_and_raises(
+    harness: Harness, answer: list[Any]
+) -> None:
     harness.joined()
     acknowledged = [Ack(KIND_OF[QuorumRequest], TOKEN)]
     harness.replies[QuorumRequest] = lambda message: answer if message.ttl_s else acknowledged
@@ -185,7 +188,8 @@ def test_a_stopping_replica_withdraws_its_quorum_request(harness: Harness, answe
     assert forgone.value.all_wait is bool(answer)
 
 
-def test_a_drain_request_ends_the_wait_for_a_quorum(harness: Harness) -> None:
+def test_a_drain_command_interrupts_the_wait_for_a_quorum_with_its_scope_and_reason(harness: Harness) -> None:
+    """A drain command is an operator's request, relayed by the lighthouse, to stop a replica gracefully."""
     harness.joined()
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
     drain = Drain("train", "a", incarnation_id(1), StopScope.GROUP, "ann: new disk")
@@ -202,7 +206,10 @@ def test_a_stopping_replica_joins_a_quorum_formed_before_it_withdrew_its_request
     assert harness.ask(get_stop_scope=lambda: StopScope.GROUP)
 
 
-def test_a_stopping_replica_waits_briefly_for_peers_that_are_in_a_step(harness: Harness) -> None:
+def test_a_stopping_replica_waits_only_a_few_seconds_for_a_peer_that_is_missing_from_the_quorum(
+    harness: Harness,
+) -> None:
+    """The request succeeds if the peer arrives in time, and otherwise raises long before its timeout."""
     harness.joined()
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ("b",))
     harness.replies[QuorumRequest] = lambda message: (
@@ -217,15 +224,19 @@ def test_a_stopping_replica_waits_briefly_for_peers_that_are_in_a_step(harness: 
     assert not forgone.value.all_wait
 
 
-def test_the_timeout_message_includes_the_time_already_waited(harness: Harness) -> None:
+def test_the_duration_in_a_quorum_timeout_error_includes_time_spent_waiting_before_the_call(
+    harness: Harness,
+) -> None:
     harness.joined()
     harness.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
     with pytest.raises(QuorumTimeout, match="no quorum within 4 s"):
         harness.client.quorum(participant("a"), 3.75, waited_s=0.25)
 
 
-def test_a_quorum_request_is_retried_on_a_new_connection_after_silence(harness: Harness) -> None:
-    """The connection is dead without an error, so only the silence reveals it."""
+def test_a_quorum_request_is_resent_on_a_new_connection_if_the_lighthouse_does_not_reply(
+    harness: Harness,
+) -> None:
+    """A connection can break without a socket error, so the client must detect this by a timeout."""
     harness.joined()
     harness.replies[QuorumRequest] = lambda message: [formed(message)] if harness.wire.reconnects else []
     assert harness.ask()
@@ -244,10 +255,13 @@ def test_an_evicted_replica_rejoins_while_requesting_a_quorum(harness: Harness) 
     assert harness.new_incarnations == [welcome(1), welcome(5)]
 
 
-def test_an_incarnation_known_to_be_evicted_is_not_claimed_after_a_lighthouse_restart(
+def test_a_replica_evicted_before_a_quorum_request_rejoins_a_restarted_lighthouse_as_new(
     harness: Harness,
 ) -> None:
-    """The new lighthouse would adopt the incarnation, although its listener no longer sends heartbeats."""
+    """The replica must get a new incarnation instead of requesting to keep the evicted one.
+
+    A restarted lighthouse would accept the evicted incarnation, although its heartbeats have stopped.
+    """
     harness.joined()
     harness.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
     harness.replies[QuorumRequest] = lambda message: [
@@ -259,9 +273,10 @@ def test_an_incarnation_known_to_be_evicted_is_not_claimed_after_a_lighthouse_re
     assert [message.claim for message in harness.sent(Hello)] == [None, None]
 
 
-def test_an_incarnation_evicted_during_a_request_is_not_claimed_from_the_next_lighthouse(
+def test_a_replica_evicted_during_a_quorum_request_rejoins_a_restarted_lighthouse_as_new(
     harness: Harness,
 ) -> None:
+    """The replica must get a new incarnation instead of requesting to keep the evicted one."""
     harness.joined()
     reported_ends: list[IncarnationEnded] = []
     harness.replies[QuorumRequest] = lambda message: (
@@ -275,7 +290,9 @@ def test_an_incarnation_evicted_during_a_request_is_not_claimed_from_the_next_li
     assert {message.claim for message in harness.sent(Hello)} == {None}
 
 
-def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(harness: Harness) -> None:
+def test_the_hello_to_a_restarted_lighthouse_includes_the_current_incarnation_and_last_quorum(
+    harness: Harness,
+) -> None:
     harness.joined()
     harness.ask()
     harness.replies[QuorumRequest] = lambda message: [HelloWanted(EPOCH + 1)]
@@ -290,13 +307,17 @@ def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(harness: Har
 # --- leaving ------------------------------------------------------------------------------------------
 
 
-def test_leaving_waits_for_the_acknowledgment(harness: Harness) -> None:
+def test_leave_sends_the_final_step_and_returns_true_once_the_lighthouse_acknowledges_it(
+    harness: Harness,
+) -> None:
     harness.joined()
     assert harness.client.leave(7, 2.0)
     assert harness.sent(Leave) == [Leave(TOKEN, incarnation_id(1), 7)]
 
 
-def test_leave_times_out_without_an_acknowledgment(harness: Harness) -> None:
+def test_leave_returns_false_after_its_timeout_if_the_lighthouse_does_not_acknowledge_it(
+    harness: Harness,
+) -> None:
     harness.joined()
     harness.silent(Leave)
     assert not harness.client.leave(7, 2.0)
@@ -338,7 +359,7 @@ def test_leave_interrupts_a_quorum_request_in_another_thread(harness: Harness) -
 # --- diagnostics --------------------------------------------------------------------------------------
 
 
-def test_the_unreachable_message_names_the_likely_cause() -> None:
+def test_the_lighthouse_unreachable_error_gives_different_hints_for_open_and_closed_ports() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         text = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
@@ -353,13 +374,13 @@ def test_the_unreachable_message_names_the_likely_cause() -> None:
     )
 
 
-def test_the_unreachable_message_names_an_unresolvable_host() -> None:
+def test_the_lighthouse_unreachable_error_states_that_the_hostname_does_not_resolve() -> None:
     assert "'no-such-host.invalid' does not resolve" in explain_unreachable(
         "no-such-host.invalid:29510 (x)", 1
     )
 
 
-def test_local_address_toward_returns_the_source_address_or_raises() -> None:
+def test_the_local_ip_for_reaching_a_host_is_returned_and_an_unresolvable_host_raises() -> None:
     assert local_address_toward("127.0.0.1", 29510) == "127.0.0.1"
     with pytest.raises(LighthouseUnreachable, match="no-such-host"):
         local_address_toward("no-such-host.invalid", 29510)

@@ -1,4 +1,4 @@
-"""A link is the socket between a trainer and its listener. It delivers whole messages or reports closure.
+"""``Link``, the message socket between a trainer and its listener, tested on real socket pairs.
 
 A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
 """
@@ -105,7 +105,9 @@ def test_an_invalid_frame_closes_the_link(pair: Pair, garbage: bytes) -> None:
     assert link.receive() is None
 
 
-def test_a_message_that_is_too_long_closes_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receiving_a_length_prefix_above_the_size_limit_closes_the_link(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(link_module, "FRAME_BYTES_MAX", 1_000)
     local, remote = link_pair()
     link = Link(local)
@@ -116,7 +118,7 @@ def test_a_message_that_is_too_long_closes_the_link(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_send_timeout_closes_the_link_on_both_sides(pair: Pair) -> None:
-    """Part of a message may have been sent, which would corrupt all later messages."""
+    """A timed-out send may have written part of a message, which would corrupt all later messages."""
     link, far = pair
     message = UncaughtError("x" * 4000)
     assert not all(link.send(message) for _ in range(100_000)), "the socket buffer never filled"
@@ -124,7 +126,7 @@ def test_a_send_timeout_closes_the_link_on_both_sides(pair: Pair) -> None:
     assert set(receive_messages(Link(far), 100_000)) == {message}
 
 
-def test_send_and_receive_report_a_closed_link() -> None:
+def test_on_a_closed_link_send_returns_false_and_receive_returns_none() -> None:
     local, remote = link_pair()
     remote.close()
     link = Link(local)
@@ -133,7 +135,7 @@ def test_send_and_receive_report_a_closed_link() -> None:
     assert link.receive() is None
 
 
-def test_concurrent_sends_do_not_interleave() -> None:
+def test_messages_sent_concurrently_by_several_threads_all_arrive_intact() -> None:
     local, remote = link_pair()
     near, far = Link(local), Link(remote)
     sent = numbered_messages(200)
@@ -155,7 +157,7 @@ def test_link_sockets_are_not_inherited_by_child_programs() -> None:
         end.close()
 
 
-def test_a_listener_neither_blocks_nor_loses_messages_while_its_trainer_does_not_read():
+def test_a_listeners_sends_neither_block_nor_lose_messages_while_the_trainer_is_not_reading():
     local, remote = link_pair()
     listener, trainer = ListenerLink(local), Link(remote)
     sent = [UncaughtError(f"{number:0999}") for number in range(2000)]

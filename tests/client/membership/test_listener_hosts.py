@@ -1,9 +1,7 @@
-"""Running a trainer's listener (its heartbeat monitor) in a process or in a thread.
+"""Starting and stopping a trainer's listener as a subprocess or as a thread.
 
-The processes are real but run a test program. The thread runs the real listener loop.
-
-A link is the socket between the trainer and its listener. The guard is the process that supervises the
-trainer.
+A listener sends a trainer's heartbeats and receives failure notifications. Its link is its socket to the
+trainer. Listener subprocesses run a small test program, and listener threads run the real listener loop.
 """
 
 from __future__ import annotations
@@ -87,7 +85,10 @@ def receive(link: Link) -> LinkMessage:
 
 
 def test_each_listener_process_is_isolated_and_has_a_unique_subscription_topic(start: Start) -> None:
-    """The process runs in the root directory and in a new session, and inherits no extra file descriptors."""
+    """The process runs in ``/`` and in a new session, and inherits no extra file descriptors.
+
+    The subscription topic is the pub/sub address at which the lighthouse reaches this listener.
+    """
     with open(os.devnull) as inherited:
         os.set_inheritable(inherited.fileno(), True)
         logs = [receive(start().link) for _ in range(2)]
@@ -117,7 +118,7 @@ def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
     assert host.describe_exit() == "signal 9"
 
 
-def test_a_secret_is_passed_through_a_pipe_and_not_in_arguments_or_the_environment() -> None:
+def test_a_listener_process_receives_its_secret_through_a_pipe_and_not_in_argv_or_the_environment() -> None:
     watched = WatchedProcess()
     before = set(os.listdir("/proc/self/fd"))
     program = """
@@ -140,7 +141,7 @@ Link(socket.socket(fileno=link), 30.0).send(LogLine(20, f"{found} {found in ' '.
     watched.close()
 
 
-def test_a_closed_listener_exits_and_leaves_no_zombie(start: Start) -> None:
+def test_a_listener_process_exits_when_the_trainer_closes_it(start: Start) -> None:
     host = start()
     receive(host.link)
     process = psutil.Process(host.pid)
@@ -149,7 +150,7 @@ def test_a_closed_listener_exits_and_leaves_no_zombie(start: Start) -> None:
     assert not process.is_running()
 
 
-def test_a_starting_listener_survives_signals_meant_for_the_trainer(start: Start) -> None:
+def test_a_listener_process_survives_job_wide_signals_that_arrive_during_its_startup(start: Start) -> None:
     host = start()
     assert host.pid is not None
     for number in SENT_TO_ALL:
@@ -157,7 +158,7 @@ def test_a_starting_listener_survives_signals_meant_for_the_trainer(start: Start
     assert isinstance(receive(host.link), LogLine)
 
 
-def test_describe_exit_reports_the_exit_code_or_signal(start: Start) -> None:
+def test_describe_exit_returns_the_exit_code_or_signal_of_a_listener_process(start: Start) -> None:
     host = start()
     receive(host.link)
     host.link.send(UncaughtError("exit"))
@@ -171,7 +172,7 @@ def test_describe_exit_reports_the_exit_code_or_signal(start: Start) -> None:
     assert killed.describe_exit() == "signal 9"
 
 
-def test_a_listener_that_closed_its_link_is_killed(start: Start) -> None:
+def test_a_listener_process_that_closes_its_link_but_keeps_running_is_killed(start: Start) -> None:
     host = start()
     receive(host.link)
     host.link.send(UncaughtError("hang up"))
@@ -202,7 +203,8 @@ def test_a_failed_listener_start_leaks_no_descriptors(monkeypatch: pytest.Monkey
     watched.close()
 
 
-def test_a_frozen_executable_cannot_start_a_listener_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_starting_a_listener_process_raises_in_a_frozen_executable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A frozen executable, such as a PyInstaller bundle, has no Python interpreter to launch."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     watched = WatchedProcess()
     with pytest.raises(OSError, match="is a frozen program"):
@@ -210,9 +212,10 @@ def test_a_frozen_executable_cannot_start_a_listener_process(monkeypatch: pytest
     watched.close()
 
 
-def test_the_listener_imports_from_the_trainers_path(
+def test_a_listener_process_can_import_modules_from_the_trainers_sys_path(
     start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    """A ``signal.py`` in the training script's directory must not shadow the standard library."""
     for folder, module in (("script", "signal"), ("bundle", "bundled")):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / f"{module}.py").touch()
@@ -223,7 +226,7 @@ def test_the_listener_imports_from_the_trainers_path(
 def test_the_listeners_sys_path_keeps_its_order_but_lists_the_script_directory_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A stale backport next to an installed ProcGuard must not shadow the standard library."""
+    """Reordering other entries could let a package in site-packages shadow a standard library module."""
     here = str(Path(procguard.__file__).parent.parent)
     monkeypatch.setattr(sys, "path", ["/script", "/library", "", here, "bundle"])
     assert spawn._import_path() == ["/library", here, str(Path("bundle").absolute()), "/script"]
@@ -231,7 +234,10 @@ def test_the_listeners_sys_path_keeps_its_order_but_lists_the_script_directory_l
     assert spawn._import_path() == [here, "/library", here]
 
 
-def test_the_listeners_environment_identifies_it_to_the_guard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_process_tag_in_the_environment_gets_a_listener_suffix_only_if_the_tag_is_set(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """ProcGuard's process supervisor uses this environment variable to identify a trainer's processes."""
     monkeypatch.delenv(START_VARIABLE, raising=False)
     assert START_VARIABLE not in hosts_module._environ()
     monkeypatch.setenv(START_VARIABLE, "a:b")

@@ -1,9 +1,8 @@
-"""The listener loop in virtual time: the order in which it reads its inputs, and what it sends.
+"""The listener's event loop, with a fake lighthouse connection and a virtual clock.
 
-A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
-
-The link is the socket between the trainer and the listener. The watcher detects the trainer's exit. The
-session is the listener's state machine.
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications. Its
+link is its socket to the trainer. Its watcher detects the exit of the trainer process. The listener then
+sends the lighthouse an exit report, or a Leave message if the exit was clean.
 """
 
 from __future__ import annotations
@@ -140,7 +139,9 @@ def without_watcher() -> Iterator[Harness]:
     harness.close()
 
 
-def test_joining_subscribes_and_sends_hello_and_a_heartbeat_in_one_iteration(harness: Harness) -> None:
+def test_after_the_trainer_joins_one_iteration_subscribes_registers_and_sends_a_heartbeat(
+    harness: Harness,
+) -> None:
     harness.send_from_trainer(joined())
     assert harness.wire.listening == (29511, (notice_topic(JOB), b"\0own topic"))
     assert len(harness.sent(Hello)) == 1
@@ -149,7 +150,7 @@ def test_joining_subscribes_and_sends_hello_and_a_heartbeat_in_one_iteration(har
     assert (beat.phase, beat.progress, beat.step) == (Phase.COMPUTE, 1, 3)
 
 
-def test_the_loop_wakes_when_a_timer_of_the_session_is_due(harness: Harness) -> None:
+def test_an_idle_loop_wakes_up_once_per_heartbeat_interval_to_send_a_heartbeat(harness: Harness) -> None:
     harness.registered()
     for _ in range(10):
         harness.run_once()
@@ -157,7 +158,7 @@ def test_the_loop_wakes_when_a_timer_of_the_session_is_due(harness: Harness) -> 
     assert round(harness.clock.now - 100.0, 3) == 1.0
 
 
-def test_broadcast_and_direct_failure_notifications_reach_the_trainer(harness: Harness) -> None:
+def test_failure_notifications_reach_the_trainer_whether_broadcast_or_sent_directly(harness: Harness) -> None:
     harness.registered()
     harness.wire.published.append(notice_topic(JOB) + codec.encode(NoticeBatch(EPOCH, 1, (notice("b"),))))
     harness.run_once()
@@ -167,7 +168,9 @@ def test_broadcast_and_direct_failure_notifications_reach_the_trainer(harness: H
     assert harness.received() == [PeerNotices(EPOCH, (notice("c"),))]
 
 
-def test_an_undecodable_frame_is_dropped(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+def test_undecodable_frames_from_the_lighthouse_are_logged_and_dropped(
+    harness: Harness, caplog: pytest.LogCaptureFixture
+) -> None:
     harness.registered()
     harness.wire.incoming.append(b"garbage")
     harness.wire.published.append(notice_topic(JOB) + b"garbage")
@@ -176,7 +179,9 @@ def test_an_undecodable_frame_is_dropped(harness: Harness, caplog: pytest.LogCap
     assert harness.session.state is SessionState.ACTIVE
 
 
-def test_the_loop_reconnects_to_a_silent_lighthouse(harness: Harness) -> None:
+def test_the_loop_reconnects_after_two_seconds_without_a_message_from_the_lighthouse(
+    harness: Harness,
+) -> None:
     harness.registered()
     while not harness.wire.reconnects and harness.clock.now < 110.0:
         harness.run_once()
@@ -186,7 +191,7 @@ def test_the_loop_reconnects_to_a_silent_lighthouse(harness: Harness) -> None:
 # --- trainer exit -------------------------------------------------------------------------------------
 
 
-def test_the_watcher_is_polled_when_readable_and_at_each_heartbeat(
+def test_the_watcher_is_polled_when_its_file_descriptor_is_readable_and_at_each_heartbeat(
     harness: Harness, watch: FakeWatch
 ) -> None:
     harness.registered()
@@ -199,7 +204,9 @@ def test_the_watcher_is_polled_when_readable_and_at_each_heartbeat(
     assert watch.polls == polls + 1
 
 
-def test_an_exit_is_reported_in_the_iteration_that_detects_it(harness: Harness, watch: FakeWatch) -> None:
+def test_a_trainer_crash_is_reported_in_the_iteration_that_detects_it_and_stops_heartbeats(
+    harness: Harness, watch: FakeWatch
+) -> None:
     harness.registered()
     watch.cause = KILLED
     harness.run_once("watch")
@@ -215,7 +222,7 @@ def test_an_exit_is_reported_in_the_iteration_that_detects_it(harness: Harness, 
     assert harness.session.state is SessionState.DONE
 
 
-def test_an_uncaught_error_message_is_read_before_a_simultaneous_trainer_exit(
+def test_the_exit_report_includes_an_uncaught_exception_that_arrives_together_with_the_exit(
     harness: Harness, watch: FakeWatch
 ) -> None:
     harness.registered()
@@ -228,7 +235,9 @@ def test_an_uncaught_error_message_is_read_before_a_simultaneous_trainer_exit(
     assert obituary.cause.text == "ValueError: bad"
 
 
-def test_a_stop_message_takes_precedence_over_a_simultaneous_exit(harness: Harness, watch: FakeWatch) -> None:
+def test_a_trainer_exit_is_not_reported_if_a_command_to_stop_the_listener_arrives_with_it(
+    harness: Harness, watch: FakeWatch
+) -> None:
     harness.registered()
     harness.trainer.send(StopListener())
     watch.cause = Cause(CauseKind.PROCESS_EXIT, exit_code=0)
@@ -238,7 +247,9 @@ def test_a_stop_message_takes_precedence_over_a_simultaneous_exit(harness: Harne
     assert harness.sent(Obituary) == []
 
 
-def test_a_closed_link_triggers_a_check_for_the_trainers_exit(harness: Harness, watch: FakeWatch) -> None:
+def test_a_clean_trainer_exit_noticed_through_the_closed_link_sends_a_leave_with_the_last_step(
+    harness: Harness, watch: FakeWatch
+) -> None:
     harness.registered()
     harness.trainer.close()
     watch.cause = Cause(CauseKind.PROCESS_EXIT, exit_code=0)
@@ -249,7 +260,7 @@ def test_a_closed_link_triggers_a_check_for_the_trainers_exit(harness: Harness, 
     assert leave.step == 9
 
 
-def test_the_loop_waits_briefly_for_the_exit_status_after_the_link_closes(
+def test_a_trainer_crash_detected_shortly_after_the_link_closes_is_still_reported(
     harness: Harness, watch: FakeWatch
 ) -> None:
     harness.registered()
@@ -273,7 +284,7 @@ def test_the_loop_exits_without_a_report_if_a_live_trainer_closes_the_link(harne
     assert harness.sent(Obituary) == []
 
 
-def test_without_a_watcher_a_closed_link_counts_as_an_exit(without_watcher: Harness) -> None:
+def test_without_a_watcher_a_closed_link_is_reported_as_a_trainer_exit(without_watcher: Harness) -> None:
     without_watcher.registered()
     (beat,) = without_watcher.sent(Heartbeat)
     assert isinstance(beat, Heartbeat)

@@ -1,10 +1,8 @@
-"""``ListenerSupervisor`` starts and replaces listeners, updates them, and forwards their messages.
+"""``ListenerSupervisor`` starts and replaces a trainer's listeners and exchanges messages with them.
 
-A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications. Its
-link is its socket to the trainer. The supervisor runs in the trainer's failure thread, a background thread
-that handles these notifications.
-
-The test holds the other end of each link and controls the clock. Only two tests run the real failure thread.
+A listener sends a trainer's heartbeats and receives failure notifications. It normally runs as a process, and
+as a thread while no listener process is ready. Its link is its socket to the trainer. An incarnation is one
+registration of a replica with the lighthouse. The tests use fake listeners and a virtual clock.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ IN_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_i
 
 
 class FakeListener:
-    """A listener host. The test acts as the listener through ``session``."""
+    """A fake listener process or thread. The test acts as the listener through ``session``."""
 
     def __init__(self, pid: int | None) -> None:
         local, remote = link_pair()
@@ -145,7 +143,7 @@ class Harness:
         return listeners[-1]
 
     def begin(self) -> Harness:
-        """Join without running the failure thread. The listener process is started but not ready."""
+        """Join without starting the supervisor's thread. The listener process is started but not ready."""
         self.supervisor.joined(joined())
         self.steps(2)  # start and register the listeners
         return self
@@ -190,7 +188,9 @@ def finish(harness: Harness) -> None:
 # --- starting and replacing listeners -----------------------------------------------------------------
 
 
-def test_a_listener_thread_sends_heartbeats_until_the_listener_process_is_ready(harness: Harness) -> None:
+def test_the_listener_thread_runs_until_the_listener_process_is_ready_and_is_then_stopped(
+    harness: Harness,
+) -> None:
     harness.begin()
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
     assert not harness.threads[0].is_closed
@@ -201,7 +201,7 @@ def test_a_listener_thread_sends_heartbeats_until_the_listener_process_is_ready(
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
 
 
-def test_without_proactive_recovery_no_listener_process_is_started(threaded: Harness) -> None:
+def test_only_a_listener_thread_runs_if_listener_processes_are_disabled(threaded: Harness) -> None:
     threaded.begin()
     threaded.threads[0].session.send(Ready())
     threaded.steps()
@@ -225,7 +225,7 @@ def test_a_listener_thread_runs_while_an_exited_listener_process_is_replaced(
     assert harness.threads[1].is_closed
 
 
-def test_a_process_exit_is_detected_although_a_forked_child_holds_its_link(
+def test_an_exited_listener_process_is_replaced_even_if_a_forked_child_keeps_its_link_open(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.ready()
@@ -236,7 +236,7 @@ def test_a_process_exit_is_detected_although_a_forked_child_holds_its_link(
     assert caplog.text.index("final log line") < caplog.text.index("listener process exited")
 
 
-def test_a_process_that_sends_no_heartbeats_is_replaced(
+def test_replace_listener_restarts_the_listener_process_and_logs_that_it_sent_no_heartbeats(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.ready()
@@ -272,8 +272,10 @@ def test_a_listener_thread_that_exits_is_replaced(harness: Harness) -> None:
     assert len(harness.processes) == 1
 
 
-def test_the_listener_thread_may_exit_just_as_the_listener_process_replaces_it(harness: Harness) -> None:
-    """Both links are readable at the same time, and the selector reports them in arbitrary order."""
+def test_the_listener_process_stays_in_use_if_the_thread_exits_just_as_the_process_becomes_ready(
+    harness: Harness,
+) -> None:
+    """The supervisor may see the two events in either order, and must leave no listener thread running."""
     harness.begin()
     harness.threads[0].session.send(LogLine(20, "last"))
     harness.threads[0].end()
@@ -284,7 +286,9 @@ def test_the_listener_thread_may_exit_just_as_the_listener_process_replaces_it(h
     assert not harness.processes[0].is_closed
 
 
-def test_a_thread_replaces_a_process_that_exits_right_after_it_is_ready(harness: Harness) -> None:
+def test_a_new_listener_thread_starts_if_the_listener_process_exits_right_after_it_is_ready(
+    harness: Harness,
+) -> None:
     harness.begin()
     harness.processes[0].session.send(Ready())
     harness.processes[0].end()
@@ -293,7 +297,9 @@ def test_a_thread_replaces_a_process_that_exits_right_after_it_is_ready(harness:
     assert not harness.threads[1].is_closed
 
 
-def test_failing_processes_are_restarted_with_backoff(harness: Harness) -> None:
+def test_a_listener_process_that_keeps_exiting_is_restarted_with_capped_exponential_backoff(
+    harness: Harness,
+) -> None:
     harness.begin()
     pauses = []
     for _ in range(8):
@@ -354,7 +360,7 @@ def test_await_listener_returns_once_the_process_is_ready_or_has_failed(
     assert "is not ready" not in caplog.text
 
 
-def test_await_listener_logs_its_timeout_once(
+def test_await_listener_warns_only_once_if_the_listener_process_is_not_ready_in_time(
     harness: Harness, threaded: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.begin()
@@ -365,7 +371,9 @@ def test_await_listener_logs_its_timeout_once(
     assert caplog.text.count("listener process is not ready after 0 s") == 1
 
 
-def test_the_process_starts_during_the_join_and_receives_the_trainers_identity(harness: Harness) -> None:
+def test_the_listener_process_starts_before_the_join_completes_and_receives_the_join_messages(
+    harness: Harness,
+) -> None:
     joining = Joining(hello())
     harness.supervisor.start_listeners(joining)
     assert harness.supervisor.listening_pids == [1_000]
@@ -375,13 +383,15 @@ def test_the_process_starts_during_the_join_and_receives_the_trainers_identity(h
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
 
 
-def test_closing_before_the_join_completes_stops_the_process(harness: Harness) -> None:
+def test_closing_the_supervisor_before_the_join_completes_stops_the_listener_process(
+    harness: Harness,
+) -> None:
     harness.supervisor.start_listeners(Joining(hello()))
     harness.supervisor.close()
     assert harness.processes[0].is_closed
 
 
-def test_a_listener_that_starts_during_close_is_closed() -> None:
+def test_a_listener_process_that_starts_while_the_supervisor_is_closing_is_stopped() -> None:
     harness = Harness()
 
     def start_late() -> FakeListener:
@@ -397,7 +407,7 @@ def test_a_listener_that_starts_during_close_is_closed() -> None:
 # --- messages to listeners ----------------------------------------------------------------------------
 
 
-def test_a_new_listener_receives_the_current_incarnation_and_quorum(harness: Harness) -> None:
+def test_a_replacement_listener_receives_the_current_incarnation_and_quorum(harness: Harness) -> None:
     harness.ready()
     harness.supervisor.joined(joined(2))
     harness.supervisor.in_quorum(IN_QUORUM)
@@ -418,7 +428,7 @@ def test_the_stored_quorum_is_cleared_when_the_replica_rejoins_as_a_new_incarnat
     assert harness.threads[1].received() == [IN_QUORUM]
 
 
-def test_an_unchanged_quorum_is_not_resent(harness: Harness) -> None:
+def test_an_unchanged_quorum_is_sent_to_the_listener_only_once(harness: Harness) -> None:
     harness.ready()
     for _ in range(5):
         harness.supervisor.in_quorum(IN_QUORUM)
@@ -426,7 +436,9 @@ def test_an_unchanged_quorum_is_not_resent(harness: Harness) -> None:
     assert harness.processes[0].received() == [joined(), IN_QUORUM, UncaughtError("end")]
 
 
-def test_a_quorum_lease_starts_at_the_last_request_that_the_lighthouse_answered(harness: Harness) -> None:
+def test_the_quorum_lease_expires_a_fixed_time_after_the_last_answered_request_was_sent(
+    harness: Harness,
+) -> None:
     """The lease is the period in which a replica may reuse its quorum without contacting the lighthouse."""
     harness.ready()
     assert not harness.supervisor.is_lease_valid(), "there is no lease before the first quorum"
@@ -442,8 +454,8 @@ def test_a_quorum_lease_starts_at_the_last_request_that_the_lighthouse_answered(
     assert not harness.supervisor.is_lease_valid()
 
 
-def test_a_listener_that_does_not_read_is_replaced(harness: Harness) -> None:
-    """A full socket buffer is the only sign that the listener is stopped."""
+def test_a_listener_process_is_replaced_when_a_send_to_it_times_out(harness: Harness) -> None:
+    """The listener has stopped reading from its link, so the socket buffer fills up."""
     harness.ready()
     harness.processes[0].link._end.settimeout(0.01)
     assert not all(harness.processes[0].link.send(UncaughtError("x" * 4000)) for _ in range(100_000))
@@ -454,9 +466,10 @@ def test_a_listener_that_does_not_read_is_replaced(harness: Harness) -> None:
 # --- messages from listeners --------------------------------------------------------------------------
 
 
-def test_listener_messages_are_forwarded_to_the_manager(
+def test_failure_notifications_and_log_lines_from_a_listener_reach_the_observer_and_the_logger(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The observer is the callback object for peer failures, evictions, and exclusion from a quorum."""
     harness.begin()
     assert harness.supervisor.incarnation_end is None
     for message in (
@@ -488,10 +501,10 @@ def test_call_later_runs_callbacks_in_deadline_order(harness: Harness) -> None:
     assert called == ["early", "late"]
 
 
-# --- the thread itself --------------------------------------------------------------------------------
+# --- the supervisor's background thread ---------------------------------------------------------------
 
 
-def test_the_failure_thread_forwards_messages_until_it_is_closed() -> None:
+def test_the_supervisors_thread_forwards_failure_notifications_and_close_stops_all_listeners() -> None:
     harness = Harness()
     harness.supervisor.start_listeners(Joining(hello()))
     harness.supervisor.joined(joined())
@@ -501,13 +514,13 @@ def test_the_failure_thread_forwards_messages_until_it_is_closed() -> None:
         assert harness.observer.changed.wait_for(lambda: harness.observer.events, DEADLINE_S)
     harness.supervisor.close()
     assert all(listener.is_closed for listener in harness.threads + harness.processes)
-    harness.supervisor.call_later(0.0, lambda: None)  # harmless after close
+    harness.supervisor.call_later(0.0, lambda: None)  # calls on a closed supervisor must not raise
     harness.supervisor.send(UncaughtError("sent after close"))
     for listener in harness.threads + harness.processes:
         listener.release()
 
 
-def test_the_failure_thread_can_call_close_without_a_deadlock() -> None:
+def test_closing_the_supervisor_from_its_own_background_thread_does_not_deadlock() -> None:
     """This happens when an ``on_failure`` callback shuts down the Manager."""
     harness = Harness(proactive=False)
     closed = threading.Event()

@@ -1,9 +1,8 @@
-"""``Membership`` with a fake lighthouse and a fake listener.
+"""``Membership``, which registers a trainer with the lighthouse and keeps its listener up to date.
 
-A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
-
-An incarnation is one registration of a replica with the lighthouse. A Hello is the message that requests this
-registration.
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications. An
+incarnation is one registration of a replica with the lighthouse, and a Hello is the message that requests it.
+The lighthouse and the listener process are fakes.
 """
 
 from __future__ import annotations
@@ -171,7 +170,7 @@ def test_joining_passes_the_incarnation_to_the_listener(harness: Harness) -> Non
     assert harness.membership.listening_pids == [77]
 
 
-def test_the_first_hello_names_a_topic_that_a_listener_subscribes_to(harness: Harness) -> None:
+def test_the_first_hello_includes_the_pub_sub_topic_that_the_listener_subscribed_to(harness: Harness) -> None:
     listening = harness.wires[1].listening
     assert listening is not None
     assert harness.sent(Hello)[0].topic in listening[1]
@@ -199,7 +198,9 @@ def test_a_rejoin_passes_the_new_incarnation_to_the_listener(harness: Harness) -
     assert harness.listener.receive(Joined).hello.claim.incarnation == incarnation_id(6)
 
 
-def test_an_uncaught_exception_is_reported_as_one_truncated_line_of_valid_unicode(harness: Harness) -> None:
+def test_an_uncaught_exception_is_sent_to_the_listener_as_one_truncated_line_of_valid_unicode(
+    harness: Harness,
+) -> None:
     harness.listener.receive(Joined)
     harness.membership.report_uncaught(ValueError("first line\nsecond"))
     assert harness.listener.receive(UncaughtError).text == "ValueError: first line"
@@ -219,7 +220,10 @@ def test_leave_notifies_the_lighthouse_and_stops_the_listener() -> None:
     harness.listener.session.close()
 
 
-def test_a_forked_child_does_not_write_its_parents_status(harness: Harness) -> None:
+def test_status_updates_from_a_forked_child_do_not_overwrite_the_parents_training_status(
+    harness: Harness,
+) -> None:
+    """The test simulates the fork by marking the ``Membership`` as detached."""
     harness.membership.update_status(phase=Phase.COMPUTE, progress=1, step=2)
     harness.membership._detached = True
     harness.membership.update_status(phase=Phase.PAUSED, progress=9, step=9, stop_scope=StopScope.JOB)
@@ -227,9 +231,13 @@ def test_a_forked_child_does_not_write_its_parents_status(harness: Harness) -> N
 
 
 @pytest.mark.parametrize(("rank", "serves_at"), [(0, "127.0.0.1"), (1, "")])
-def test_only_rank_0_runs_the_group_server_and_all_calls_raise_after_a_rank_exits(
+def test_only_rank_0_hosts_the_group_server_and_a_rank_exit_raises_replica_group_lost(
     rank: int, serves_at: str
 ) -> None:
+    """The group server combines the quorum requests and commit votes of a replica group's ranks.
+
+    After a rank of the group has exited, ``check_group()``, ``vote()`` and ``quorum()`` all raise.
+    """
     harness = Harness(identity=IDENTITY._replace(group_rank=rank, group_world_size=2, group_run="run"))
     joined_message: Joined = harness.listener.receive(Joined)
     assert joined_message.serve_at == serves_at
@@ -249,7 +257,8 @@ def test_only_rank_0_runs_the_group_server_and_all_calls_raise_after_a_rank_exit
     harness.listeners[0].session.close()
 
 
-def test_after_another_rank_leaves_gracefully_quorum_raises_but_check_group_passes() -> None:
+def test_after_another_rank_leaves_gracefully_only_the_next_quorum_request_raises() -> None:
+    """The replica group's health check, ``check_group()``, still passes."""
     harness = Harness(identity=IDENTITY._replace(group_rank=1, group_world_size=2, group_run="run"))
     harness.membership.on_evicted(EPOCH, incarnation_id(1), LEFT)
     harness.membership.check_group()
@@ -259,7 +268,9 @@ def test_after_another_rank_leaves_gracefully_quorum_raises_but_check_group_pass
     harness.listeners[0].session.close()
 
 
-def test_a_single_rank_replica_can_still_vote_after_an_eviction(harness: Harness) -> None:
+def test_a_single_rank_replica_can_still_vote_to_commit_after_the_lighthouse_evicts_it(
+    harness: Harness,
+) -> None:
     harness.membership.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.membership.check_group()
     assert harness.membership.vote(1, True, 5.0)

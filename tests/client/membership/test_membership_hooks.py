@@ -1,7 +1,8 @@
-"""The process-wide hooks of ``Membership``, the object that represents a replica's place in a job.
+"""The ``sys.excepthook`` and fork hooks that ``Membership`` installs, tested with fake memberships.
 
-An uncaught exception is reported, and then passed to the previously installed ``sys.excepthook``. The tests
-in ``test_manager`` cover a real fork.
+A ``Membership`` is a trainer's registration with the lighthouse, and a process can have several. Each one
+reports an uncaught exception as the cause of the trainer's exit. The exception is then passed to the
+previously installed ``sys.excepthook``.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def uncaught() -> ValueError:
     return error
 
 
-def test_every_membership_reports_the_exception_and_the_previous_hook_runs_once(
+def test_every_membership_reports_an_uncaught_exception_and_the_previous_excepthook_runs_once(
     hook_calls: HookCalls,
 ) -> None:
     first, second = FakeMembership(), FakeMembership()
@@ -49,8 +50,10 @@ def test_every_membership_reports_the_exception_and_the_previous_hook_runs_once(
     assert hook_calls == [(ValueError, error, None)]
 
 
-def test_keyboard_interrupt_is_not_reported(hook_calls: HookCalls) -> None:
-    """An exit by SIGINT already counts as a requested stop."""
+def test_keyboard_interrupt_reaches_the_previous_excepthook_but_is_not_reported_as_a_failure(
+    hook_calls: HookCalls,
+) -> None:
+    """An exit caused by SIGINT counts as a graceful stop."""
     membership = FakeMembership()
     register(membership)
     sys.excepthook(KeyboardInterrupt, KeyboardInterrupt(), None)
@@ -85,7 +88,10 @@ def test_the_previous_hook_runs_even_if_reporting_the_exception_fails(
     assert len(hook_calls) == 1
 
 
-def test_a_forked_child_detaches_all_memberships(hook_calls: HookCalls) -> None:
+def test_the_fork_hook_disables_inherited_memberships_so_that_they_report_no_exceptions(
+    hook_calls: HookCalls,
+) -> None:
+    """The test calls the hook directly. ``test_manager`` covers a real fork."""
     membership = FakeMembership()
     register(membership)
     module._detach_all()
