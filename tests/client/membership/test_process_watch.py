@@ -1,8 +1,9 @@
-"""``ProcessWatcher`` on real processes: every kind of trainer exit, and events that are not exits.
+"""Detecting whether and how a trainer process has exited, with ``ProcessWatcher`` and ``WatchedProcess``.
 
 The watcher runs in a listener, the process that monitors a trainer. It detects an exit through a pidfd or
-through a robust mutex, which the kernel releases when the mutex's holder exits. The trainer holds the mutex
-in a shared memory page that also contains the trainer's status.
+through a robust mutex, which the kernel releases when the mutex's holder exits. The trainer's
+``WatchedProcess`` holds that mutex in a shared memory page, which also contains the training status (such as
+the step). A ``Death`` records the exit code, signal, or ``exec`` that ended the trainer.
 """
 
 from __future__ import annotations
@@ -137,7 +138,10 @@ def await_readable(fd: int) -> None:
 
 
 def await_mutex(watcher: ProcessWatcher) -> Death | None:
-    """Wait for the mutex and return the exit. The pidfd is not polled, so it cannot mask a failure."""
+    """Wait until the mutex is released and return how the trainer exited.
+
+    The pidfd is not awaited, so it cannot mask a failure of the mutex.
+    """
     wake_fd, _ = watcher.fds()
     await_readable(wake_fd)
     return watcher.poll().death
@@ -179,7 +183,7 @@ NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resou
 
 
 @pytest.mark.parametrize(("body", "death"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
-def test_the_mutex_reports_how_the_trainer_exited(
+def test_the_watcher_wakes_through_the_mutex_and_reports_the_exit_code_signal_or_exec(
     start_trainer: StartTrainer, body: str, death: Death
 ) -> None:
     trainer = start_trainer(NO_CORE + MAIN_THREAD + body)
@@ -191,7 +195,7 @@ def test_the_mutex_reports_how_the_trainer_exited(
 
 
 @pytest.mark.parametrize(("body", "death"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
-def test_the_pidfd_alone_reports_how_the_trainer_exited(
+def test_the_watcher_reports_the_exit_code_or_signal_with_only_a_pidfd(
     start_trainer: StartTrainer, body: str, death: Death
 ) -> None:
     if death.exec:
@@ -210,7 +214,9 @@ def test_the_pidfd_alone_reports_how_the_trainer_exited(
     or Path("/proc/sys/kernel/core_pattern").read_text().startswith(("|", "/", "@")),
     reason="this machine writes no core file into the working directory",
 )
-def test_a_core_dump_is_reported(start_trainer: StartTrainer, tmp_path: Path) -> None:
+def test_a_trainer_that_aborts_and_dumps_core_is_reported_with_its_signal_and_a_core_dump_flag(
+    start_trainer: StartTrainer, tmp_path: Path
+) -> None:
     body = "resource.setrlimit(resource.RLIMIT_CORE, (-1, -1))\n" + MAIN_THREAD + "go(); os.abort()"
     trainer = start_trainer(body, cwd=tmp_path)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
@@ -242,7 +248,7 @@ def test_the_exit_of_a_forked_child_is_not_a_trainer_exit(start_trainer: StartTr
 
 
 def test_the_exit_of_a_reparented_trainer_is_detected(start_trainer: StartTrainer) -> None:
-    """The new parent may reap the trainer before the watcher reads its exit status."""
+    """The exit code may be unknown, because the new parent may reap the trainer first."""
     trainer = start_trainer("if os.fork(): os._exit(0)\nos.setsid()\n" + MAIN_THREAD + "go(); os._exit(7)")
     trainer.process.wait()
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
@@ -254,7 +260,9 @@ def test_the_exit_of_a_reparented_trainer_is_detected(start_trainer: StartTraine
 # --- exits before the watcher starts -------------------------------------------------------------
 
 
-def test_a_zombie_trainer_is_reported_with_its_signal(start_trainer: StartTrainer) -> None:
+def test_a_watcher_started_on_a_zombie_trainer_reports_the_signal_that_killed_it(
+    start_trainer: StartTrainer,
+) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     trainer.kill()
     os.waitid(os.P_PIDFD, trainer.pidfd, os.WEXITED | os.WNOWAIT)
@@ -263,13 +271,16 @@ def test_a_zombie_trainer_is_reported_with_its_signal(start_trainer: StartTraine
     assert watcher.poll() == ProcessState("Z", death=Death(signal=signal.SIGKILL))
 
 
-def test_an_already_reaped_trainer_is_reported_as_exited(start_trainer: StartTrainer) -> None:
+def test_a_watcher_started_after_the_trainer_was_reaped_reports_it_as_exited(
+    start_trainer: StartTrainer,
+) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     trainer.kill()
     trainer.process.wait()
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.poll().state_code == "X"
-    assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())  # unknown before Linux 6.15
+    # The signal of a reaped process is unavailable before Linux 6.15
+    assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())
 
 
 def test_the_exit_status_is_kept_after_the_trainer_is_reaped(start_trainer: StartTrainer) -> None:
@@ -307,7 +318,9 @@ def test_two_concurrent_listeners_both_detect_the_trainers_exit(
         assert listener.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{Death(signal=9)}\n"
 
 
-def test_every_watched_process_object_of_a_trainer_reports_its_exit(start_trainer: StartTrainer) -> None:
+def test_watchers_of_two_shared_pages_in_one_trainer_both_detect_its_exit(
+    start_trainer: StartTrainer,
+) -> None:
     trainer = start_trainer(MAIN_THREAD + "send_to_test(WatchedProcess())\ngo()")
     _, fds, _, _ = socket.recv_fds(trainer.link, 1, 2)
     watchers = [ProcessWatcher(trainer.memfd, trainer.pidfd), ProcessWatcher(*fds)]
@@ -318,12 +331,13 @@ def test_every_watched_process_object_of_a_trainer_reports_its_exit(start_traine
         os.close(fd)
 
 
-# --- a shared page made outside the main thread ------------------------------------------------------
+# --- a mutex held by a non-main thread ---------------------------------------------------------------
 
 
-def test_the_exit_of_the_thread_that_holds_the_mutex_is_not_a_trainer_exit(
+def test_the_exit_of_a_non_main_thread_that_holds_the_mutex_logs_a_warning_and_is_not_an_exit(
     start_trainer: StartTrainer, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The watcher still detects the later exit of the trainer process through the pidfd."""
     body = (
         "thread = threading.Thread(target=lambda: (send_to_test(WatchedProcess()), go())); thread.start(); "
     )
@@ -372,7 +386,7 @@ DUMPING = stat("D", exit_status=signal.SIGSEGV)
 
 
 class ScriptedEntry(ProcEntry):
-    """A /proc entry that returns the next stat on each read. ``dumping`` applies from the first read."""
+    """A fake /proc entry whose ``stat()`` returns ``stats`` in order and then repeats the last one."""
 
     def __init__(self, *stats: ProcStat, dumping: bool = False, no_core: bool = False) -> None:
         self.pid = 4242
@@ -401,7 +415,7 @@ def own_pidfd() -> Iterator[int]:
     ("entry", "state"),
     [
         (ScriptedEntry(ALIVE), ProcessState("S")),
-        # The signal arrived between two reads of the stat file, so only the second read shows it.
+        # The fatal signal arrives between two reads of /proc/PID/stat.
         (ScriptedEntry(ALIVE, DUMPING, dumping=True), ProcessState("S", True, Death(signal=11, core=True))),
         (ScriptedEntry(ALIVE, dumping=True), ProcessState("S", True, Death(core=True))),
         (ScriptedEntry(HIDDEN, dumping=True), ProcessState("S", True, Death(core=True))),
@@ -409,20 +423,18 @@ def own_pidfd() -> Iterator[int]:
     ],
     ids=["alive", "dumping", "dumping, an older kernel", "dumping, hidden", "no core allowed"],
 )
-def test_a_core_dump_counts_as_an_exit_before_it_is_written(
+def test_a_process_that_is_still_dumping_core_is_already_reported_as_exited(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int, entry: ProcEntry, state: ProcessState
 ) -> None:
+    """A fake /proc ``entry`` simulates the process, and ``state`` is what the watcher must report."""
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: entry)
     assert ProcessWatcher(None, own_pidfd).poll() == state
 
 
-def test_an_exit_status_that_the_kernel_hides_is_unknown(
+def test_an_exit_status_that_procfs_hides_from_the_watcher_is_reported_as_unknown_and_not_as_0(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int
 ) -> None:
-    """The watcher must note that the exit status is hidden while the process is still running.
-
-    After the exit, /proc no longer shows whether the status is hidden.
-    """
+    """After the exit, a hidden status reads as 0, so the watcher must detect the restriction earlier."""
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: ScriptedEntry(HIDDEN, ENDED))
     watcher = ProcessWatcher(None, own_pidfd)
     assert watcher.poll() == ProcessState("S")
@@ -448,7 +460,7 @@ def test_without_procfs_the_exit_is_detected_by_the_pidfd(
 # --- missing system features -------------------------------------------------------------------------
 
 
-def test_an_unmappable_page_falls_back_to_the_pidfd(
+def test_the_watcher_falls_back_to_the_pidfd_if_the_shared_page_cannot_be_mapped(
     start_trainer: StartTrainer, caplog: pytest.LogCaptureFixture
 ) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
@@ -480,7 +492,9 @@ def test_without_robust_mutexes_the_pidfd_and_status_page_still_work(monkeypatch
     watched.close()
 
 
-def test_watching_works_on_a_python_without_memfd_and_pidfd_functions(start_trainer: StartTrainer) -> None:
+def test_an_exit_is_detected_even_if_the_trainers_python_lacks_memfd_create_and_pidfd_open(
+    start_trainer: StartTrainer,
+) -> None:
     trainer = start_trainer("del os.memfd_create, os.pidfd_open\n" + MAIN_THREAD + "signal.pause()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.status is not None
@@ -489,7 +503,7 @@ def test_watching_works_on_a_python_without_memfd_and_pidfd_functions(start_trai
 
 
 @pytest.mark.parametrize("refused", ["memfd_create", "pidfd_open"])
-def test_a_process_that_cannot_be_watched_logs_one_message(
+def test_a_denied_memfd_or_pidfd_syscall_is_logged_once_and_the_status_stays_writable(
     refused: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse(_: object) -> int:
@@ -517,10 +531,12 @@ def test_watched_process_close_is_idempotent_and_keeps_the_status_writable() -> 
     watched.status.write(step=1)
 
 
-# --- the status -----------------------------------------------------------------------------------------
+# --- training status ------------------------------------------------------------------------------------
 
 
-def test_the_listener_reads_the_status_that_the_trainer_writes(start_trainer: StartTrainer) -> None:
+def test_the_watcher_reads_the_trainers_latest_training_status_even_after_the_trainer_exits(
+    start_trainer: StartTrainer,
+) -> None:
     body = (
         "watched = WatchedProcess()\nsend_to_test(watched)\ngo()\n"
         "watched.status.write(phase=2, progress=2**63, step=7); link.send(b'1'); go()\n"
@@ -554,5 +570,7 @@ def test_the_listener_reads_the_status_that_the_trainer_writes(start_trainer: St
         (11 | 0x80, Death(signal=11, core=True)),
     ],
 )
-def test_a_wait_status_is_decoded(status: int | None, death: Death) -> None:
+def test_a_waitpid_status_is_decoded_into_an_exit_code_or_a_signal_and_core_dump_flag(
+    status: int | None, death: Death
+) -> None:
     assert Death.from_wait_status(status) == death

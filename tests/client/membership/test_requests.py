@@ -1,9 +1,10 @@
-"""The trainer's requests to the lighthouse, tested message by message in virtual time.
+"""The state machine for a trainer's requests to the lighthouse, tested message by message in virtual time.
 
-An incarnation is one registration of a replica with the lighthouse. A Hello message registers a process, and
-the lighthouse answers with a Welcome. A Hello with a claim requests to keep an existing incarnation. The
-epoch is a number that increases when the lighthouse restarts. A listener is the process or thread that sends
-a trainer's heartbeats and receives failure notifications.
+- A trainer joins by sending a Hello, and the lighthouse answers with a Welcome.
+- An incarnation is one such registration. An eviction ends it, and the replica then rejoins as a new one.
+- A Hello can claim (request to keep) the replica's existing incarnation and quorum.
+- The lighthouse's epoch is a number that normally increases when the lighthouse restarts.
+- The listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def only(effects: object, kind: type) -> Message:
 # --- join ---------------------------------------------------------------------------------------------
 
 
-def test_join_sends_a_hello_without_a_claim() -> None:
+def test_the_first_join_sends_a_hello_without_a_claim_and_completes_when_the_welcome_arrives() -> None:
     driver = Driver()
     assert driver.join() == (ToLighthouse(hello()),)
     assert driver.receive(welcome()) == (NewIncarnation(welcome()),)
@@ -117,19 +118,19 @@ def test_join_sends_a_hello_without_a_claim() -> None:
     assert driver.requests.next_deadline() == inf
 
 
-def test_hello_is_retried_with_backoff() -> None:
+def test_an_unanswered_hello_is_retried_with_backoff() -> None:
     driver = Driver()
     driver.join()
     assert len(sent(driver.advance(1.0), Hello)) == 4, "after 0.1, 0.3, 0.55 and 0.8 s"
 
 
-def test_the_subscription_topic_is_sent_in_the_first_hello_but_not_in_retries() -> None:
+def test_the_listeners_pub_sub_topic_is_sent_in_the_first_hello_but_not_in_retries() -> None:
     driver = Driver()
     assert driver.requests.join(driver.now, b"topic") == (ToLighthouse(hello(topic=b"topic")),)
     assert only(driver.advance(0.15), Hello) == hello()
 
 
-def test_a_repeated_join_claims_the_incarnation_unless_it_was_evicted() -> None:
+def test_joining_again_claims_the_current_incarnation_unless_it_was_evicted() -> None:
     driver = Driver().member()
     assert only(driver.join(), Hello) == hello()._replace(epoch=EPOCH, claim=Claim(incarnation_id(1), None))
     assert driver.receive(welcome()) == ()
@@ -153,14 +154,14 @@ def test_hello_is_retried_while_the_replica_id_is_in_use() -> None:
 
 
 @pytest.mark.parametrize("reason", [r for r in Rejection if r is not Rejection.ID_IN_USE])
-def test_all_rejections_except_id_in_use_are_permanent(reason: Rejection) -> None:
+def test_every_join_rejection_is_permanent_except_replica_id_in_use(reason: Rejection) -> None:
     driver = Driver()
     driver.join()
     driver.receive(Rejected(reason, "no", "", 0))
     assert driver.requests.is_permanently_rejected
 
 
-def test_nothing_is_sent_after_the_pending_request_is_cleared() -> None:
+def test_a_canceled_join_request_is_not_retried() -> None:
     driver = Driver()
     driver.join()
     driver.requests.clear_pending()
@@ -183,7 +184,7 @@ def test_a_retried_quorum_request_carries_the_remaining_timeout() -> None:
     assert ttls == [0.4, 0.2, 0.0, 0.0]
 
 
-def test_a_quorum_for_the_requested_round_completes_the_request() -> None:
+def test_a_quorum_whose_request_number_matches_completes_the_pending_quorum_request() -> None:
     driver = Driver().member()
     driver.ask(asked=2)
     formed = quorum(1, participant("a", round=2), participant("b", 2))
@@ -195,10 +196,10 @@ def test_a_quorum_for_the_requested_round_completes_the_request() -> None:
 @pytest.mark.parametrize(
     ("members", "epoch"),
     [
-        ((participant("a", round=1), participant("b", 2)), EPOCH),  # another round
-        ((participant("a", 9, round=2),), EPOCH),  # another incarnation
-        ((participant("b", 2, round=2),), EPOCH),  # without this replica
-        ((participant("a", round=2),), EPOCH - 1),  # an earlier lighthouse
+        ((participant("a", round=1), participant("b", 2)), EPOCH),  # the quorum answers an earlier request
+        ((participant("a", 9, round=2),), EPOCH),  # the quorum contains another incarnation of this replica
+        ((participant("b", 2, round=2),), EPOCH),  # the quorum does not contain this replica
+        ((participant("a", round=2),), EPOCH - 1),  # the quorum comes from an earlier epoch
     ],
 )
 def test_a_quorum_that_does_not_match_the_request_is_ignored(
@@ -210,7 +211,7 @@ def test_a_quorum_that_does_not_match_the_request_is_ignored(
     assert not driver.requests.done
 
 
-def test_an_unrequested_quorum_is_ignored() -> None:
+def test_a_quorum_that_arrives_while_no_request_is_pending_is_ignored() -> None:
     driver = Driver().member().in_quorum(quorum(1, participant("a")))
     driver.receive(QuorumFormed(EPOCH, quorum(2, participant("a"))))
     assert driver.requests.quorum == quorum(1, participant("a"))
@@ -238,20 +239,24 @@ def test_an_evicted_replica_rejoins_while_requesting_a_quorum() -> None:
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4))
 
 
-def test_a_heartbeat_timeout_that_the_listener_did_not_report_emits_heartbeats_lost() -> None:
-    """``HeartbeatsLost`` is not emitted if the listener has already reported the eviction."""
+def test_an_eviction_for_missed_heartbeats_emits_heartbeats_lost_unless_the_listener_reported_it() -> None:
+    """The ``HeartbeatsLost`` event makes the trainer replace its unresponsive listener."""
     driver = Driver().member(1)
     driver.ask()
     effects = driver.receive(Rejoin(TOKEN, incarnation_id(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
     assert [type(effect) for effect in effects] == [HeartbeatsLost, ToLighthouse]
     driver.receive(welcome(4))
-    driver.requests.incarnation_ended(incarnation_id(4), EPOCH)  # reported by the listener
+    driver.requests.incarnation_ended(incarnation_id(4), EPOCH)  # the listener reports this eviction first
     assert HeartbeatsLost() not in driver.receive(
         Rejoin(TOKEN, incarnation_id(4), Cause(CauseKind.HEARTBEAT_TIMEOUT))
     )
 
 
-def test_a_rejoin_resumes_notifications_from_the_sequence_number_of_the_first_join() -> None:
+def test_a_rejoin_keeps_the_original_notification_sequence_number_unless_the_epoch_changed() -> None:
+    """The listener fetches the failure notifications after this number, so it misses none.
+
+    The number is reset to 0 in a new epoch.
+    """
     driver = Driver()
     driver.join()
     driver.receive(welcome(1, seq=5))
@@ -264,7 +269,7 @@ def test_a_rejoin_resumes_notifications_from_the_sequence_number_of_the_first_jo
     assert later[0] == NewIncarnation(welcome(7, epoch=EPOCH + 1, seq=0)), "a new epoch restarts the sequence"
 
 
-def test_a_repeated_rejoin_or_a_late_welcome_of_the_old_incarnation_is_ignored() -> None:
+def test_a_duplicate_eviction_message_or_a_late_welcome_for_an_evicted_incarnation_is_ignored() -> None:
     driver = Driver().member(1)
     driver.ask()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
@@ -286,10 +291,10 @@ def test_an_eviction_reported_by_the_listener_causes_a_rejoin_without_a_claim() 
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4, round=2))
 
 
-def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
-    """The old lighthouse evicted the incarnation and exited.
+def test_a_late_eviction_report_does_not_end_an_incarnation_that_a_restarted_lighthouse_accepted() -> None:
+    """The eviction comes from the previous lighthouse, so the trainer keeps its incarnation.
 
-    By then, a retried request had already registered the incarnation with the new lighthouse.
+    It also instructs the listener to resume heartbeats.
     """
     driver = Driver().member(1)
     driver.ask()
@@ -302,9 +307,9 @@ def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
 
 
 def test_heartbeats_resume_if_a_restarted_lighthouse_accepts_an_evicted_incarnation() -> None:
-    """The listener registered the incarnation with the new lighthouse before it learned of the eviction.
+    """The trainer tries to rejoin, but the restarted lighthouse answers with the evicted incarnation.
 
-    The trainer's rejoin therefore finds that incarnation alive.
+    This happens if the listener registered that incarnation there before it learned of the eviction.
     """
     driver = Driver().member(1)
     driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
@@ -315,7 +320,7 @@ def test_heartbeats_resume_if_a_restarted_lighthouse_accepts_an_evicted_incarnat
     assert only(effects, QuorumRequest).participant.incarnation == incarnation_id(1)
 
 
-def test_a_welcome_for_an_older_incarnation_is_answered_with_the_current_claim() -> None:
+def test_the_latest_incarnation_is_claimed_if_a_restarted_lighthouse_welcomes_an_older_one() -> None:
     driver = Driver().member(4)
     driver.requests.incarnation_ended(incarnation_id(4), EPOCH)
     driver.ask()
@@ -324,7 +329,7 @@ def test_a_welcome_for_an_older_incarnation_is_answered_with_the_current_claim()
     assert driver.receive(welcome(4, EPOCH + 1))[0] == NewIncarnation(welcome(4, EPOCH + 1))
 
 
-def test_a_new_incarnation_does_not_claim_the_old_quorum() -> None:
+def test_a_hello_after_a_rejoin_does_not_claim_the_quorum_of_the_evicted_incarnation() -> None:
     driver = Driver().member(1).in_quorum(quorum(1, participant("a")))
     driver.ask(asked=2)
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
@@ -333,8 +338,7 @@ def test_a_new_incarnation_does_not_claim_the_old_quorum() -> None:
     assert registration == hello(epoch=EPOCH, claim=Claim(incarnation_id(4), None))
 
 
-def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
-    """Another process took the replica ID while this process was suspended."""
+def test_a_rejoin_after_an_eviction_is_retried_while_another_process_uses_the_replica_id() -> None:
     driver = Driver().member(1)
     driver.ask()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
@@ -349,7 +353,7 @@ def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
 # --- a lighthouse that was restarted ------------------------------------------------------------------
 
 
-def test_a_restarted_lighthouse_gets_a_hello_and_the_request_again() -> None:
+def test_after_a_lighthouse_restart_the_trainer_claims_its_incarnation_and_resends_its_request() -> None:
     formed = quorum(1, participant("a"), participant("b", 2))
     driver = Driver().member().in_quorum(formed)
     driver.ask(asked=2)
@@ -361,8 +365,8 @@ def test_a_restarted_lighthouse_gets_a_hello_and_the_request_again() -> None:
     assert not any(isinstance(effect, NewIncarnation) for effect in effects), "the incarnation is unchanged"
 
 
-def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_it_raises_its_epoch() -> None:
-    """The Hello carries the highest epoch seen so far, which makes the lighthouse raise its epoch."""
+def test_a_welcome_with_an_outdated_epoch_is_ignored_and_one_with_a_newer_epoch_is_accepted() -> None:
+    """The trainer's Hello carries the highest epoch it has seen, so that the lighthouse can exceed it."""
     driver = Driver().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
     driver.ask(asked=2)
     registration = only(driver.receive(HelloWanted(EPOCH + 3)), Hello)
@@ -372,10 +376,10 @@ def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_it_raises_its_epoch() 
     assert len(sent(driver.receive(welcome(1, EPOCH + 8)), QuorumRequest)) == 1
 
 
-def test_a_quorum_with_a_lower_epoch_triggers_a_hello() -> None:
-    """The trainer must send a Hello unprompted, because only the trainer has seen the later epoch.
+def test_a_quorum_with_an_outdated_epoch_is_ignored_and_triggers_a_hello_with_the_latest_epoch() -> None:
+    """The Hello makes the lighthouse raise its epoch.
 
-    A lighthouse that already knows the replica through its listener never requests a Hello.
+    The lighthouse would not request a Hello itself if the listener has already registered the replica.
     """
     driver = Driver().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
     driver.ask(asked=2)
@@ -389,7 +393,7 @@ def test_a_quorum_with_a_lower_epoch_triggers_a_hello() -> None:
     assert driver.requests.done
 
 
-# --- silence ------------------------------------------------------------------------------------------
+# --- an unresponsive lighthouse -----------------------------------------------------------------------
 
 
 def test_a_request_is_resent_on_a_new_connection_if_the_lighthouse_is_silent() -> None:
@@ -400,8 +404,8 @@ def test_a_request_is_resent_on_a_new_connection_if_the_lighthouse_is_silent() -
     assert effects[-1] == ToLighthouse(QuorumRequest(TOKEN, 58.0, participant("a")))
 
 
-def test_withdrawing_a_request_drops_its_undelivered_copies() -> None:
-    """Otherwise a returning lighthouse would read the request first and form a quorum with this replica."""
+def test_withdrawing_an_unanswered_quorum_request_reconnects_to_discard_its_queued_retries() -> None:
+    """Otherwise a lighthouse that recovers would read a queued retry and form a quorum with this replica."""
     driver = Driver().member()
     driver.ask()
     driver.advance(SILENCE_TIMEOUT_S)
@@ -426,7 +430,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     assert Reconnect() in driver.advance(SILENCE_TIMEOUT_S), "a reply resets the backoff"
 
 
-def test_the_trainer_does_not_reconnect_while_it_receives_quorum_waiting_messages() -> None:
+def test_the_trainer_does_not_reconnect_while_the_lighthouse_replies_that_no_quorum_has_formed() -> None:
     driver = Driver().member()
     driver.ask()
     for _ in range(20):
@@ -434,7 +438,7 @@ def test_the_trainer_does_not_reconnect_while_it_receives_quorum_waiting_message
         assert not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5))
 
 
-def test_no_timer_runs_between_requests() -> None:
+def test_no_retry_or_reconnect_timer_is_set_while_no_request_is_pending() -> None:
     driver = Driver().member().in_quorum(quorum(1, participant("a")))
     driver.receive(WAITING)
     assert driver.requests.next_deadline() == inf
@@ -443,7 +447,7 @@ def test_no_timer_runs_between_requests() -> None:
 # --- leave --------------------------------------------------------------------------------------------
 
 
-def test_leaving_is_repeated_until_it_is_acknowledged() -> None:
+def test_the_leave_message_is_resent_until_the_lighthouse_acknowledges_it() -> None:
     driver = Driver().member(2)
     assert driver.leave(step=5) == (ToLighthouse(Leave(TOKEN, incarnation_id(2), 5)),)
     assert len(sent(driver.advance(1.0), Leave)) == 4
@@ -453,7 +457,7 @@ def test_leaving_is_repeated_until_it_is_acknowledged() -> None:
     assert driver.requests.done
 
 
-def test_leave_sends_nothing_without_a_live_incarnation() -> None:
+def test_leave_sends_nothing_before_joining_or_after_an_eviction() -> None:
     assert Driver().leave() == ()
     driver = Driver().member()
     driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
@@ -461,14 +465,14 @@ def test_leave_sends_nothing_without_a_live_incarnation() -> None:
     assert driver.requests.done
 
 
-def test_an_eviction_completes_a_pending_leave() -> None:
+def test_a_leave_request_stops_waiting_for_its_acknowledgment_when_the_replica_is_evicted() -> None:
     driver = Driver().member()
     driver.leave()
     assert driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)) == ()
     assert driver.requests.done
 
 
-def test_a_leaving_replica_first_registers_with_a_restarted_lighthouse() -> None:
+def test_a_leaving_replica_registers_with_a_restarted_lighthouse_and_then_resends_its_leave() -> None:
     driver = Driver().member()
     driver.leave(step=5)
     assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(incarnation_id(1), None)
@@ -494,7 +498,7 @@ def test_describe_wait_explains_why_there_is_no_quorum() -> None:
     assert describe_wait(None) == "the lighthouse did not answer"
 
 
-def test_a_rejection_message_suggests_a_fix() -> None:
+def test_the_error_for_a_rejected_join_suggests_a_fix_if_one_is_known() -> None:
     outgoing = describe_rejection(IN_USE, "a")
     assert "pid 17 on host" in outgoing
     assert "replica_id other than 'a'" in outgoing
@@ -502,10 +506,11 @@ def test_a_rejection_message_suggests_a_fix() -> None:
     assert describe_rejection(Rejected(Rejection.FULL, "full", "", 0), "a") == "full"
 
 
-# --- one of several ranks -----------------------------------------------------------------------------
+# --- multi-rank replica groups ------------------------------------------------------------------------
 
 
 def rank_of_a_group() -> Driver:
+    """Return the driver of rank 1 in a two-rank replica group that has joined."""
     driver = Driver()
     driver.requests = Requests(hello(group_world_size=2, group_rank=1))
     driver.join()
@@ -513,7 +518,7 @@ def rank_of_a_group() -> Driver:
     return driver
 
 
-def test_the_group_address_lookup_is_repeated_until_it_succeeds() -> None:
+def test_a_rank_polls_the_lighthouse_until_it_gets_the_address_of_its_replica_groups_server() -> None:
     driver = rank_of_a_group()
     asked = ToLighthouse(Lookup(TOKEN))
     assert driver.requests.lookup(driver.now) == (asked,)
@@ -526,7 +531,8 @@ def test_the_group_address_lookup_is_repeated_until_it_succeeds() -> None:
     assert driver.requests.group_address == "node0:1"
 
 
-def test_a_lookup_at_a_restarted_lighthouse_sends_hello_first() -> None:
+def test_a_rank_registers_with_a_restarted_lighthouse_and_then_repeats_its_address_lookup() -> None:
+    """The rank is querying the lighthouse for the address of its replica group's server."""
     driver = rank_of_a_group()
     driver.requests.lookup(driver.now)
     (outgoing,) = driver.receive(HelloWanted(EPOCH + 1))
@@ -536,13 +542,13 @@ def test_a_lookup_at_a_restarted_lighthouse_sends_hello_first() -> None:
     assert driver.receive(welcome(epoch=EPOCH + 1)) == (ToLighthouse(Lookup(TOKEN)),)
 
 
-def test_a_rank_rejoins_after_an_eviction() -> None:
+def test_a_rank_of_a_multi_rank_replica_rejoins_as_a_new_incarnation_after_an_eviction() -> None:
     driver = rank_of_a_group()
     driver.requests.lookup(driver.now)
     assert only(driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)), Hello).claim is None
 
 
-def test_a_rank_does_not_rejoin_after_another_rank_has_exited() -> None:
+def test_a_rank_does_not_rejoin_if_its_replica_was_evicted_because_another_rank_exited() -> None:
     driver = rank_of_a_group()
     driver.requests.lookup(driver.now)
     assert (

@@ -1,4 +1,4 @@
-"""The robust mutex wakes every waiter when its holder exits, with real threads and processes."""
+"""``RobustMutex``, a POSIX robust mutex in shared memory that wakes all waiters when its holder exits."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_every_mutex_of_a_process_is_released_when_the_process_exits(memfd: int)
         assert_woken(waiter)
 
 
-def test_all_current_and_later_waiters_wake(memfd: int) -> None:
+def test_the_holders_exit_wakes_all_waiting_threads_and_processes_and_later_waits_return(memfd: int) -> None:
     holder = spawn(HOLDER, memfd, "1")
     mutex = RobustMutex(map_shared(memfd, mmap.PAGESIZE))
     other_process = spawn(WAITER, memfd)
@@ -115,7 +115,7 @@ def test_all_current_and_later_waiters_wake(memfd: int) -> None:
     assert_woken(waiting_thread(mutex))
 
 
-def test_a_killed_waiter_does_not_affect_other_waiters(memfd: int) -> None:
+def test_a_waiter_still_wakes_on_the_holders_exit_after_earlier_waiters_were_killed(memfd: int) -> None:
     holder = spawn(HOLDER, memfd, "1")
     for _ in range(2):
         waiter = spawn(WAITER, memfd)
@@ -151,7 +151,7 @@ def test_waiting_for_an_unheld_mutex_raises_einval(memfd: int) -> None:
     assert caught.value.errno == errno.EINVAL
 
 
-def test_a_file_that_is_too_short_is_not_mapped(memfd: int) -> None:
+def test_mapping_more_bytes_than_the_file_contains_raises_os_error(memfd: int) -> None:
     with pytest.raises(OSError, match="shorter than"):
         map_shared(memfd, mmap.PAGESIZE + 1)
 

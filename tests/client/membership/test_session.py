@@ -1,16 +1,13 @@
-"""The listener's session state machine, event by event, in virtual time.
+"""``Session``, the state machine of a trainer's listener, tested event by event in virtual time.
 
-A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+A listener is the process or thread that sends a trainer's heartbeats to the lighthouse, forwards failure
+notifications to the trainer, and reports the trainer's exit.
 
-Terms used in the test names:
-
-- Incarnation: one registration of a replica with the lighthouse.
-- Hello, Welcome: a registration request and its reply. A claim in a Hello names an existing incarnation.
-- Epoch: a number that increases when the lighthouse restarts.
-- Batch: a list of failure notifications with a sequence number.
-- Beacon: a periodic broadcast of the latest batch's sequence number.
-- Resync: a request for missed batches.
-- Standing quorum: a quorum that replicas reuse for later steps until its lease expires.
+- A Hello registers with the lighthouse, which answers with a Welcome.
+- An incarnation is one registration of a replica. An eviction ends it.
+- The lighthouse's epoch is a number that normally increases when the lighthouse restarts.
+- Failure notifications are broadcast in batches with consecutive sequence numbers.
+- A beacon is a periodic broadcast of the latest sequence number. A resync is a request for missed batches.
 """
 
 from __future__ import annotations
@@ -157,7 +154,7 @@ def batch(seq: int, *notices: object, epoch: int = EPOCH) -> NoticeBatch:
 # --- joining ------------------------------------------------------------------------------------------
 
 
-def test_the_session_is_idle_before_the_trainer_joins() -> None:
+def test_the_session_sends_nothing_and_ignores_broadcasts_before_the_trainer_joins() -> None:
     driver = Driver()
     assert driver.session.next_deadline() == inf
     assert driver.look(TrainerStatus()) == []
@@ -165,7 +162,8 @@ def test_the_session_is_idle_before_the_trainer_joins() -> None:
     assert driver.broadcast(batch(4, notice("b"))) == []
 
 
-def test_joining_subscribes_and_sends_a_hello_with_a_claim_and_a_heartbeat() -> None:
+def test_when_the_trainer_joins_the_session_subscribes_and_sends_a_hello_and_a_heartbeat() -> None:
+    """The session subscribes to the lighthouse's broadcasts. Its Hello names the trainer's incarnation."""
     driver = Driver()
     listen, registration = driver.from_trainer(joined(1, seq=4))
     assert listen == Subscribe(29511, (notice_topic(JOB), TOPIC))
@@ -177,7 +175,7 @@ def test_joining_subscribes_and_sends_a_hello_with_a_claim_and_a_heartbeat() -> 
     assert beat == Heartbeat(TOKEN, incarnation_id(1), False, False, Phase.COMPUTE, 7, 3)
 
 
-def test_the_first_welcome_makes_the_session_ready() -> None:
+def test_only_the_first_welcome_sends_the_trainer_a_ready_message() -> None:
     driver = Driver()
     driver.from_trainer(joined())
     assert to_trainer(driver.receive(welcome()), Ready) == [Ready()]
@@ -204,11 +202,11 @@ def test_heartbeats_follow_the_interval_without_a_burst_after_a_stall() -> None:
     driver = Driver().registered()
     driver.receive(Beacon(EPOCH, 0))
     assert len(sent(driver.advance(1.0), Heartbeat)) == 10
-    driver.now += 1.0  # the process was stalled
+    driver.now += 1.0  # simulate a one-second stall of the listener
     assert len(sent(driver.advance(0.1), Heartbeat)) <= 3
 
 
-def test_a_beacon_synchronizes_the_heartbeats_of_all_sessions() -> None:
+def test_a_beacon_aligns_the_heartbeat_times_of_sessions_that_started_at_different_times() -> None:
     """Heartbeats that arrive together wake the lighthouse only once."""
     for late_s in (0.0, 0.03, 0.07, 0.099):
         driver = Driver()
@@ -216,12 +214,12 @@ def test_a_beacon_synchronizes_the_heartbeats_of_all_sessions() -> None:
         driver.registered().advance(1.0 - late_s)
         driver.broadcast(Beacon(EPOCH, 0))
         first, *others = [n for n in range(50) if sent(driver.advance(0.01), Heartbeat)]
-        if first == 0:  # its last heartbeat was a while ago
+        if first == 0:  # a beacon triggers an immediate heartbeat unless one was just sent
             first, *others = others
         assert [first, *others] == [9, 19, 29, 39, 49]
 
 
-def test_frequent_beacons_do_not_delay_heartbeats_for_long() -> None:
+def test_with_a_long_heartbeat_interval_frequent_beacons_neither_delay_nor_add_heartbeats() -> None:
     interval_s = 2.0
     driver = Driver()
     driver.from_trainer(joined(1)._replace(settings=Settings(interval_s, 6.0, 6.0, 0.3, 60.0)))
@@ -235,8 +233,8 @@ def test_frequent_beacons_do_not_delay_heartbeats_for_long() -> None:
     assert min(gaps) >= 1.0 and max(gaps) <= 1.5 * interval_s
 
 
-def test_only_heartbeats_use_the_one_way_channel() -> None:
-    """Heartbeats alternate between the one-way channel and the regular connection to the lighthouse."""
+def test_heartbeats_alternate_between_the_send_only_channel_and_the_regular_connection() -> None:
+    """All other messages to the lighthouse use only the regular connection."""
     driver = Driver().registered()
     outgoing = [effect for effect in driver.advance(1.0) if isinstance(effect, ToLighthouse)]
     ways = [effect.one_way for effect in outgoing if isinstance(effect.message, Heartbeat)]
@@ -245,14 +243,14 @@ def test_only_heartbeats_use_the_one_way_channel() -> None:
     assert not any(effect.one_way for effect in outgoing if not isinstance(effect.message, Heartbeat))
 
 
-def test_heartbeats_from_a_thread_are_marked_as_threaded() -> None:
+def test_heartbeats_are_flagged_as_threaded_if_the_listener_runs_as_a_thread() -> None:
     driver = Driver(threaded=True).registered()
     (beat,) = sent(driver.advance(0.1), Heartbeat)
     assert isinstance(beat, Heartbeat)
     assert beat.threaded
 
 
-def test_heartbeats_report_a_stopped_trainer() -> None:
+def test_heartbeats_report_that_the_trainer_process_is_suspended() -> None:
     driver = Driver().registered()
     driver.trainer = TrainerStatus(Phase.COLLECTIVE, 8, 4, is_suspended=True)
     (beat,) = sent(driver.advance(0.1), Heartbeat)
@@ -270,13 +268,13 @@ def test_checkpoint_status_is_reported_even_before_a_step_time_has_been_measured
 # --- failure notifications ----------------------------------------------------------------------------
 
 
-def test_notifications_are_forwarded_with_their_lighthouses_epoch() -> None:
+def test_failure_notifications_are_forwarded_to_the_trainer_with_the_lighthouses_epoch() -> None:
     driver = Driver().registered()
     effects = driver.broadcast(batch(1, notice("b"), notice("c")))
     assert effects == [ToTrainer(PeerNotices(EPOCH, (notice("b"), notice("c"))))]
 
 
-def test_without_proactive_recovery_only_the_replicas_own_eviction_is_forwarded() -> None:
+def test_with_peer_notifications_disabled_only_the_replicas_own_eviction_reaches_the_trainer() -> None:
     driver = Driver(forward_notices=False).registered()
     assert to_trainer(driver.broadcast(batch(1, notice("b"))), PeerNotices) == []
     assert to_trainer(driver.broadcast(batch(2, notice("a", cause=STOPPED))), IncarnationEnded) == [
@@ -284,7 +282,7 @@ def test_without_proactive_recovery_only_the_replicas_own_eviction_is_forwarded(
     ]
 
 
-def test_a_sequence_gap_in_a_batch_triggers_a_resync() -> None:
+def test_a_batch_that_skips_sequence_numbers_is_forwarded_and_triggers_a_resync() -> None:
     driver = Driver().registered(seq=3)
     effects = driver.broadcast(batch(6, notice("c")))
     assert to_trainer(effects, PeerNotices) == [PeerNotices(EPOCH, (notice("c"),))], (
@@ -306,13 +304,13 @@ def test_beacons_trigger_resyncs_until_the_missed_batch_arrives() -> None:
     assert sent(driver.broadcast(Beacon(EPOCH, 1)), Resync) == []
 
 
-def test_a_sequence_gap_in_the_welcome_triggers_a_resync() -> None:
+def test_a_welcome_whose_sequence_number_reveals_missed_batches_triggers_a_resync() -> None:
     driver = Driver()
     driver.from_trainer(joined(seq=2))
     assert sent(driver.receive(welcome(seq=5)), Resync) == [Resync(TOKEN, EPOCH, 2)]
 
 
-def test_a_new_epoch_restarts_the_notification_sequence() -> None:
+def test_sequence_numbers_restart_in_a_new_epoch_without_triggering_a_resync() -> None:
     driver = Driver().registered(seq=9)
     assert sent(driver.broadcast(Beacon(EPOCH + 1, 0)), Resync) == []
     effects = driver.broadcast(batch(1, notice("b"), epoch=EPOCH + 1))
@@ -320,7 +318,7 @@ def test_a_new_epoch_restarts_the_notification_sequence() -> None:
     assert sent(effects, Resync) == []
 
 
-def test_the_first_message_of_a_new_epoch_may_be_a_batch() -> None:
+def test_a_batch_from_a_new_epoch_is_forwarded_and_that_epochs_earlier_batches_are_requested() -> None:
     driver = Driver().registered(seq=9)
     effects = driver.broadcast(batch(2, notice("b"), epoch=EPOCH + 1))
     assert to_trainer(effects, PeerNotices) == [PeerNotices(EPOCH + 1, (notice("b"),))]
@@ -328,12 +326,12 @@ def test_the_first_message_of_a_new_epoch_may_be_a_batch() -> None:
 
 
 @pytest.mark.parametrize("broadcast_message", [batch(4, notice("b"), epoch=EPOCH - 1), Beacon(EPOCH - 1, 9)])
-def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_its_epoch_is_raised(
+def test_a_broadcast_with_an_outdated_epoch_is_ignored_and_triggers_a_hello_with_the_latest_epoch(
     broadcast_message: Message,
 ) -> None:
-    """The listener must send a Hello unprompted, to make the lighthouse raise its epoch.
+    """The Hello makes the lighthouse raise its epoch, after which its notifications are forwarded.
 
-    A lighthouse that already knows the replica through its trainer never requests a Hello.
+    The lighthouse would not request a Hello itself if the trainer has already registered the replica.
     """
     driver = Driver().registered(seq=3)
     (registration,) = driver.broadcast(broadcast_message)
@@ -352,7 +350,7 @@ def test_a_resync_response_from_an_older_epoch_is_dropped() -> None:
     assert driver.receive(batch(4, notice("b"), epoch=EPOCH - 1)) == []
 
 
-def test_a_rejoin_does_not_skip_missed_notifications() -> None:
+def test_batches_missed_before_the_trainer_rejoins_as_a_new_incarnation_are_still_requested() -> None:
     driver = Driver().registered(seq=3)
     driver.from_trainer(joined(2, seq=5))
     assert sent(driver.receive(welcome(2, seq=5)), Resync) == [Resync(TOKEN, EPOCH, 3)]
@@ -367,7 +365,8 @@ def test_notifications_about_the_replicas_earlier_incarnations_are_not_forwarded
 
 
 @pytest.mark.parametrize("how", ["rejoin", "notice"])
-def test_an_eviction_is_reported_once_and_stops_heartbeats(how: str) -> None:
+def test_an_eviction_is_reported_to_the_trainer_once_and_stops_heartbeats(how: str) -> None:
+    """The session learns of the eviction from either a direct message or a broadcast."""
     driver = Driver().registered()
     over = Rejoin(TOKEN, incarnation_id(1), STOPPED)
     effects = (
@@ -388,13 +387,13 @@ def test_peer_notifications_are_still_forwarded_after_an_eviction() -> None:
     ]
 
 
-def test_a_rejoin_for_an_earlier_incarnation_is_ignored() -> None:
+def test_an_eviction_message_for_an_earlier_incarnation_is_ignored() -> None:
     driver = Driver().registered(2)
     assert driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)) == []
     assert driver.session.state is SessionState.ACTIVE
 
 
-def test_a_new_incarnation_resumes_heartbeats_without_the_old_quorum_claim() -> None:
+def test_heartbeats_resume_for_a_new_incarnation_whose_hello_omits_the_previous_quorum() -> None:
     driver = Driver().registered()
     driver.from_trainer(InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)),))))
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
@@ -409,13 +408,13 @@ def test_a_new_incarnation_resumes_heartbeats_without_the_old_quorum_claim() -> 
     )
 
 
-def test_a_trainer_is_not_notified_of_its_own_leave() -> None:
+def test_a_single_rank_trainer_is_not_notified_of_its_own_graceful_exit_from_the_job() -> None:
     driver = Driver().registered()
     assert to_trainer(driver.receive(Rejoin(TOKEN, incarnation_id(1), LEFT)), IncarnationEnded) == []
     assert driver.session.state is SessionState.INACTIVE
 
 
-def test_a_rank_is_notified_when_another_rank_leaves() -> None:
+def test_a_trainer_is_notified_that_its_incarnation_ended_when_another_rank_of_its_replica_leaves() -> None:
     driver = Driver().registered()
     driver.session._hello = driver.session._hello._replace(group_world_size=2)
     assert to_trainer(driver.receive(Rejoin(TOKEN, incarnation_id(1), LEFT)), IncarnationEnded) == [
@@ -423,14 +422,14 @@ def test_a_rank_is_notified_when_another_rank_leaves() -> None:
     ]
 
 
-def test_a_rank_is_notified_when_another_rank_is_terminated() -> None:
+def test_a_trainer_is_notified_that_its_incarnation_ended_when_another_rank_exits_on_sigterm() -> None:
     driver = Driver().registered()
     assert to_trainer(driver.broadcast(batch(1, notice("a", 1, TERMINATED))), IncarnationEnded) == [
         IncarnationEnded(EPOCH, incarnation_id(1), TERMINATED)
     ]
 
 
-def test_exclusion_from_a_quorum_is_forwarded() -> None:
+def test_the_trainer_is_notified_when_a_quorum_forms_without_its_replica() -> None:
     driver = Driver().registered()
     assert driver.receive(Excluded(TOKEN, QuorumId(EPOCH, 4))) == [
         ToTrainer(ExcludedFromQuorum(QuorumId(EPOCH, 4)))
@@ -441,7 +440,8 @@ def test_exclusion_from_a_quorum_is_forwarded() -> None:
     "message",
     [Excluded(TOKEN, QuorumId(EPOCH, 4)), Rejoin(TOKEN, incarnation_id(1), Cause(CauseKind.STALLED))],
 )
-def test_an_excluded_or_evicted_replica_is_marked_left_behind_until_its_next_quorum(message):
+def test_a_replica_dropped_for_stalling_is_flagged_as_left_behind_until_its_next_quorum(message):
+    """The lighthouse either evicts the stalled replica or forms a quorum without it."""
     driver = Driver().registered()
     driver.receive(message)
     assert driver.session.is_left_behind
@@ -452,7 +452,7 @@ def test_an_excluded_or_evicted_replica_is_marked_left_behind_until_its_next_quo
 # --- a lighthouse that was restarted, or is silent ----------------------------------------------------
 
 
-def test_a_restarted_lighthouse_gets_a_hello_with_the_quorum_claim() -> None:
+def test_the_hello_to_a_restarted_lighthouse_includes_the_incarnation_and_current_quorum() -> None:
     driver = Driver().registered()
     claimed = QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)), ("b", incarnation_id(2))))
     driver.from_trainer(InQuorum(EPOCH + 5, claimed))
@@ -463,13 +463,13 @@ def test_a_restarted_lighthouse_gets_a_hello_with_the_quorum_claim() -> None:
     assert sent(driver.receive(HelloWanted(EPOCH + 1)), Hello) == [], "a Hello is already pending"
 
 
-def test_an_evicted_session_ignores_hello_requests() -> None:
+def test_after_an_eviction_the_session_ignores_the_lighthouses_request_to_register_again() -> None:
     driver = Driver().registered()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     assert driver.receive(HelloWanted(EPOCH + 1)) == [], "only the trainer may join again"
 
 
-def test_a_rejection_is_logged_once() -> None:
+def test_a_repeated_rejection_of_the_sessions_hello_is_logged_only_once() -> None:
     driver = Driver()
     driver.from_trainer(joined())
     refused = Rejected(Rejection.BURIED, "this process was reported dead", "", 0)
@@ -480,7 +480,7 @@ def test_a_rejection_is_logged_once() -> None:
 
 
 @pytest.mark.parametrize("forward_notices", [True, False])
-def test_beacons_prevent_a_reconnect(forward_notices: bool) -> None:
+def test_the_session_does_not_reconnect_while_beacons_keep_arriving(forward_notices: bool) -> None:
     """The lighthouse does not answer heartbeats, so only its beacons show that it is alive."""
     driver = Driver(forward_notices=forward_notices)
     (listen, _) = driver.from_trainer(joined())
@@ -511,7 +511,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     assert to_trainer(effects, LighthouseUnavailable) == [LighthouseUnavailable(is_away=False)]
 
 
-def test_lost_beacons_trigger_resyncs_before_a_reconnect() -> None:
+def test_missing_beacons_first_trigger_resyncs_and_eventually_a_reconnect() -> None:
     driver = Driver().registered(seq=4)
     began = driver.now
     while driver.now < began + BROADCAST_TIMEOUT_S - BEACON_TIMEOUT_S:
@@ -526,7 +526,7 @@ def test_lost_beacons_trigger_resyncs_before_a_reconnect() -> None:
     assert sent(driver.advance(BEACON_TIMEOUT_S / 2), Resync) == []
 
 
-def test_an_evicted_session_reconnects_without_a_hello() -> None:
+def test_after_an_eviction_the_session_reconnects_to_a_silent_lighthouse_without_sending_a_hello() -> None:
     driver = Driver().registered()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     effects = driver.advance(SILENCE_TIMEOUT_S)
@@ -554,7 +554,7 @@ def test_the_exit_report_is_repeated_until_it_is_acknowledged() -> None:
     assert driver.session.next_deadline() == inf
 
 
-def test_the_exit_report_prefers_the_kernels_description_to_an_uncaught_error() -> None:
+def test_the_exit_report_keeps_the_exit_causes_own_text_instead_of_an_uncaught_exceptions_message() -> None:
     driver = Driver().registered()
     driver.from_trainer(UncaughtError("KeyboardInterrupt: "))
     (obituary,) = sent(driver.died(KILLED._replace(text="core")), Obituary)
@@ -562,7 +562,7 @@ def test_the_exit_report_prefers_the_kernels_description_to_an_uncaught_error() 
     assert obituary.cause.text == "core"
 
 
-def test_exit_code_0_is_reported_as_a_leave() -> None:
+def test_exit_code_0_is_reported_as_a_graceful_leave() -> None:
     driver = Driver().registered()
     effects = driver.died(Cause(CauseKind.PROCESS_EXIT, exit_code=0), step=8)
     assert effects == [ToLighthouse(Leave(TOKEN, incarnation_id(1), 8))]
@@ -571,14 +571,14 @@ def test_exit_code_0_is_reported_as_a_leave() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_an_exit_by_a_termination_signal_counts_as_a_leave(number: int) -> None:
+def test_an_exit_by_sigterm_sigint_or_sighup_is_reported_as_a_graceful_leave(number: int) -> None:
     (obituary,) = sent(Driver().registered().died(KILLED._replace(signal=number)), Obituary)
     assert isinstance(obituary, Obituary)
     assert obituary.cause == Cause(CauseKind.LEFT, signal=number)
 
 
 def test_a_termination_signal_after_an_uncaught_error_counts_as_a_failure() -> None:
-    """The trainer's threads may have kept the failed process alive until it was signaled."""
+    """Non-daemon threads can keep a crashed trainer alive until it receives SIGTERM."""
     driver = Driver().registered()
     driver.from_trainer(UncaughtError("ValueError: bad"))
     (obituary,) = sent(driver.died(KILLED._replace(signal=signal.SIGTERM)), Obituary)
@@ -586,7 +586,7 @@ def test_a_termination_signal_after_an_uncaught_error_counts_as_a_failure() -> N
     assert str(obituary.cause) == "killed by SIGTERM (ValueError: bad)"
 
 
-def test_a_leave_is_resent_with_a_hello_to_a_restarted_lighthouse() -> None:
+def test_a_clean_exit_is_reported_again_after_a_hello_if_the_lighthouse_has_restarted() -> None:
     driver = Driver().registered()
     driver.died(Cause(CauseKind.PROCESS_EXIT, exit_code=0), step=8)
     effects = driver.receive(HelloWanted(EPOCH + 1))
@@ -612,7 +612,7 @@ def test_an_error_exit_an_unknown_exit_status_or_an_exec_is_reported_as_a_failur
     assert obituary.cause == cause
 
 
-def test_an_unacknowledged_exit_report_times_out() -> None:
+def test_the_session_stops_retrying_an_unacknowledged_exit_report_after_a_timeout() -> None:
     driver = Driver().registered()
     driver.died()
     driver.advance(EXIT_REPORT_TIMEOUT_S - 0.01)
@@ -633,8 +633,10 @@ def test_an_exit_before_joining_is_not_reported() -> None:
 @pytest.mark.parametrize(
     ("cause", "reported_as"), [(KILLED, KILLED), (Cause(CauseKind.PROCESS_EXIT, 0), LEFT)]
 )
-def test_an_exit_between_hello_and_welcome_is_reported(cause: Cause, reported_as: Cause) -> None:
-    """The trainer may already be a member, under an incarnation that the listener does not know."""
+def test_a_trainer_exit_while_its_join_is_in_progress_is_reported_to_the_lighthouse(
+    cause: Cause, reported_as: Cause
+) -> None:
+    """The lighthouse may have registered the trainer already, although the Welcome has not arrived."""
     driver, dead = Driver(), hello()
     driver.from_trainer(Joining(dead))
     assert driver.session.next_deadline() == inf
@@ -647,8 +649,7 @@ def test_an_exit_between_hello_and_welcome_is_reported(cause: Cause, reported_as
     assert driver.session.state is SessionState.DONE
 
 
-def test_a_join_message_after_the_trainers_exit_is_ignored() -> None:
-    """A message sent just before the exit may be read after it."""
+def test_a_join_message_from_the_trainer_that_is_read_after_its_exit_is_ignored() -> None:
     driver = Driver().registered()
     driver.died()
     assert driver.from_trainer(joined(2)) == []
@@ -656,7 +657,7 @@ def test_a_join_message_after_the_trainers_exit_is_ignored() -> None:
     assert driver.session.state is SessionState.REPORTING_EXIT
 
 
-def test_a_second_exit_event_is_ignored() -> None:
+def test_a_trainer_exit_that_is_detected_twice_is_reported_once() -> None:
     driver = Driver().registered()
     driver.died()
     assert driver.died() == []
@@ -670,20 +671,21 @@ def test_the_exit_of_an_evicted_trainer_is_still_reported() -> None:
     assert to_trainer(driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)), IncarnationEnded) == []
 
 
-def test_a_stop_message_finishes_the_session_without_an_exit_report() -> None:
+def test_a_stop_command_from_the_trainer_finishes_the_session_without_an_exit_report() -> None:
     driver = Driver().registered()
     assert driver.from_trainer(StopListener()) == []
     assert driver.session.state is SessionState.DONE
     assert driver.died() == []
 
 
-# --- standing quorums -----------------------------------------------------------------------------------
+# --- quorum leases --------------------------------------------------------------------------------------
 
 LEASE_S = 60.0
 STANDING_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)),), 3, LEASE_S))
 
 
 def in_standing_quorum(**how: bool) -> Driver:
+    """Return a driver whose replica has a quorum that it may reuse until the lease expires."""
     driver = Driver(**how)
     driver.from_trainer(joined())
     driver.receive(welcome())
@@ -699,7 +701,8 @@ def advance_with_beacons(driver: Driver, seconds: int) -> list[Effect]:
     return effects
 
 
-def test_a_standing_quorums_lease_is_renewed_before_it_expires() -> None:
+def test_a_quorum_lease_is_renewed_by_a_resync_well_before_it_expires() -> None:
+    """The lease is the period in which a replica may reuse its quorum. It counts from the resync request."""
     driver = in_standing_quorum()
     began_at = driver.now
     (resync, *_) = sent(advance_with_beacons(driver, 10), Resync)
@@ -712,12 +715,16 @@ def test_a_standing_quorums_lease_is_renewed_before_it_expires() -> None:
     )
 
 
-def test_a_batch_without_a_request_time_does_not_renew_the_lease() -> None:
-    """The reply to a resync echoes the time at which the resync was sent. A renewal needs that time."""
+def test_a_batch_that_is_not_a_reply_to_a_timestamped_resync_does_not_renew_the_quorum_lease() -> None:
+    """The lease is the period in which a replica may reuse its quorum."""
     assert in_standing_quorum().receive(NoticeBatch(EPOCH, 0, ())) == []
 
 
-def test_missed_notifications_reach_the_trainer_before_the_lease_renewal() -> None:
+def test_a_resync_reply_delivers_its_notifications_to_the_trainer_before_renewing_the_lease() -> None:
+    """The lease is the period in which a replica may reuse its quorum.
+
+    A notification may invalidate that quorum, so it must arrive first.
+    """
     over = Regroup(QuorumId(EPOCH, 1), 3, 7, is_over=False)
     effects = in_standing_quorum().receive(NoticeBatch(EPOCH, 1, (notice("b"),), over, 101.0))
     assert [type(e.message) for e in effects if isinstance(e, ToTrainer)] == [
@@ -728,7 +735,10 @@ def test_missed_notifications_reach_the_trainer_before_the_lease_renewal() -> No
 
 
 @pytest.mark.parametrize("how", [{"forward_notices": False}, {}])
-def test_no_lease_is_renewed_without_a_standing_quorum(how: dict[str, bool]) -> None:
+def test_no_lease_renewal_is_requested_if_the_quorum_has_no_lease_or_peer_notifications_are_off(
+    how: dict[str, bool],
+) -> None:
+    """The lease is the period in which a replica may reuse its quorum."""
     driver = in_standing_quorum(**how)
     if not how:
         driver.from_trainer(InQuorum(EPOCH, STANDING_QUORUM.quorum._replace(formation=0, lease_s=0.0)))

@@ -1,9 +1,10 @@
-"""Randomized tests of the listener's session, with arbitrary events in any order.
-
-The events include lighthouses of any epoch, unrequested responses, duplicate, late or lost notifications, and
-a trainer that joins after its exit. The invariants below must hold after every step.
+"""Hypothesis stateful test of ``Session``, the state machine of a trainer's listener.
 
 A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+
+Events occur in any order, and include lighthouse restarts, unsolicited replies, and duplicate, late or lost
+notifications. The session must always send well-formed messages, stop heartbeats after an eviction or the
+trainer's exit, request missed notifications, and finish reporting an exit within its timeout.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ OWN = "a"
 TOPIC = b"\0own topic"
 INCARNATIONS_MAX = 3
 EFFECTS_MAX = 8
-"""The maximum number of effects that one event may cause."""
+"""The maximum number of actions, such as sending a message, that one event may cause."""
 
 epochs = st.integers(EPOCH - 1, EPOCH + 2)
 numbers = st.integers(1, INCARNATIONS_MAX)
@@ -127,10 +128,11 @@ class RandomSession(RuleBasedStateMachine):
 
     @rule(number=numbers, epoch=epochs, seq=seqs)
     def join(self, number: int, epoch: int, seq: int) -> None:
-        """Join with a new incarnation or repeat the current one."""
+        """Notify the session that the trainer has registered with the lighthouse."""
         if self.session.state not in (SessionState.DONE, SessionState.REPORTING_EXIT):
             self.incarnation = incarnation_id(number)
-            self.ended.discard(self.incarnation)  # the session trusts the trainer
+            # The session accepts any registration that the trainer reports
+            self.ended.discard(self.incarnation)
         self.step(self.session.receive_from_trainer, joined(number, epoch, seq, OWN))
 
     @rule(number=numbers, epoch=epochs)
