@@ -1,6 +1,7 @@
-"""A node's blocking rendezvous calls, against a real lighthouse.
+"""A node's blocking rendezvous calls (as in torchrun's elastic rendezvous), against a real lighthouse.
 
-A round is one completed rendezvous: a fixed set of nodes that share a key-value store.
+A round is one completed rendezvous: a fixed set of nodes that share a key-value store. When that set changes,
+the round is canceled and the nodes join a new one.
 """
 
 from __future__ import annotations
@@ -88,7 +89,10 @@ def await_cancellation(local_node: LighthouseRendezvous) -> str:
     return local_node.cancel_reason()
 
 
-def test_a_round_provides_a_store_and_is_canceled_when_a_node_is_killed(address: str) -> None:
+def test_killing_a_node_cancels_the_round_and_its_pending_store_reads_and_the_survivor_rejoins(
+    address: str,
+) -> None:
+    """Before the kill, the two nodes form a round whose store supports add, get, and timeouts."""
     local_node, peer = node(address, "death", local_world_size=3), Peer(address, "death")
     try:
         formed = local_node.join()
@@ -111,7 +115,7 @@ def test_a_round_provides_a_store_and_is_canceled_when_a_node_is_killed(address:
         local_node.close("the test is over")
 
 
-def test_worker_failures_count_toward_the_runs_restart_limit(address: str) -> None:
+def test_worker_failures_restart_the_run_until_the_restart_limit_closes_the_rendezvous(address: str) -> None:
     local_node = node(address, "failures", RunLimits(1, 1, 0.0, 1))
     local_node.join()
     assert local_node.workers_failed("exit code 1")
@@ -123,7 +127,7 @@ def test_worker_failures_count_toward_the_runs_restart_limit(address: str) -> No
     local_node.leave()
 
 
-def test_a_blocked_join_raises_when_it_times_out_or_the_node_leaves(address: str) -> None:
+def test_a_join_that_waits_for_more_nodes_raises_on_timeout_or_when_leave_is_called(address: str) -> None:
     local_node = node(address, "timeout", RunLimits(2, 2, 0.0, None), join_timeout_s=0.2)
     with pytest.raises(RendezvousTimeout, match="too few nodes: 1 of 2"):
         local_node.join()
@@ -134,7 +138,9 @@ def test_a_blocked_join_raises_when_it_times_out_or_the_node_leaves(address: str
         assert isinstance(waits.exception(DEADLINE_S), RendezvousClosed)
 
 
-def test_a_lighthouse_rejection_is_raised(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_raises_lighthouse_rejected_if_min_nodes_exceeds_max_nodes(
+    address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lighthouse_rendezvous, "REJECTION_RETRY_S", 0.0)
     local_node = node(address, "refusal", RunLimits(2, 1, 0.0, None))
     with pytest.raises(LighthouseRejected, match="--nnodes 2:1"):
@@ -142,8 +148,8 @@ def test_a_lighthouse_rejection_is_raised(address: str, monkeypatch: pytest.Monk
     local_node.leave()
 
 
-def test_a_node_that_was_stopped_for_too_long_rejoins(address: str) -> None:
-    """The lighthouse evicts the node, so its next ``join`` makes it a new member."""
+def test_a_node_evicted_while_suspended_by_sigstop_joins_a_new_round_after_sigcont(address: str) -> None:
+    """The other node continues in a round of its own while the suspended node is evicted."""
     local_node, peer = node(address, "stopped"), Peer(address, "stopped")
     try:
         local_node.join()
@@ -159,7 +165,8 @@ def test_a_node_that_was_stopped_for_too_long_rejoins(address: str) -> None:
         local_node.leave()
 
 
-def test_a_round_waits_for_node_0_if_workers_connect_to_it(address: str) -> None:
+def test_no_round_forms_without_node_0_if_node_0_is_the_master_address(address: str) -> None:
+    """``join`` times out although the minimum number of nodes is present, and succeeds once node 0 joins."""
     limits = RunLimits(1, 2, 0.0, None)
     local_node = node(address, "node-0", limits, node_rank=1, is_shared=False, join_timeout_s=0.2)
     with pytest.raises(RendezvousTimeout, match="node 0 is missing"):
@@ -175,7 +182,7 @@ def test_a_round_waits_for_node_0_if_workers_connect_to_it(address: str) -> None
             local_node.leave()
 
 
-def test_an_invalid_run_id_or_address_fails_on_connect(address: str) -> None:
+def test_connect_raises_for_a_placeholder_run_id_a_malformed_address_or_a_closed_port(address: str) -> None:
     with pytest.raises(UsageError, match="--rdzv-id"):
         node(address, "none")
     with pytest.raises(UsageError, match="a test: 'host:port' is not an address"):

@@ -1,4 +1,4 @@
-"""Validation of the node addresses that a rendezvous returns."""
+"""The check that all nodes of a rendezvous can reach the master address, which is the first node's."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from procguard.client.rendezvous.rounds import Node, check_master_reachable
         (("10.0.0.1", "10.0.0.2"), False),
     ],
 )
-def test_a_loopback_master_address_is_flagged_if_other_nodes_are_remote(
+def test_a_loopback_master_address_is_reported_as_unreachable_only_if_another_node_is_remote(
     addresses: tuple[str, ...], is_wrong: bool
 ) -> None:
     nodes = tuple([Node(f"n{rank}", address, 1) for rank, address in enumerate(addresses)])

@@ -1,7 +1,7 @@
-"""A node's rendezvous session: its retries and its handling of responses.
+"""``NodeSession``, a node's state machine for rendezvous through the lighthouse, in virtual time.
 
-A round is one completed rendezvous, with a fixed set of nodes. A report is the message in which a node sends
-its state to the lighthouse.
+A round is one completed rendezvous: a fixed set of nodes that share a key-value store. A report is the
+message in which a node sends its state, such as a request to join a round, to the lighthouse.
 """
 
 from __future__ import annotations
@@ -88,7 +88,9 @@ def driver() -> Driver:
     return Driver()
 
 
-def test_a_report_is_repeated_until_it_is_answered(driver: Driver) -> None:
+def test_a_report_is_retried_quickly_until_it_is_answered_and_then_resent_at_a_longer_interval(
+    driver: Driver,
+) -> None:
     driver.session.request_round(OFFER, driver.now)
     first, *again = driver.advance(1.0)
     assert again and set(again) == {first}
@@ -98,14 +100,16 @@ def test_a_report_is_repeated_until_it_is_answered(driver: Driver) -> None:
     assert driver.advance(0.1) == [first]
 
 
-def test_the_session_reconnects_to_a_silent_lighthouse(driver: Driver) -> None:
+def test_the_session_reconnects_and_resends_its_report_if_the_lighthouse_does_not_reply(
+    driver: Driver,
+) -> None:
     driver.session.request_round(OFFER, driver.now)
     sent = driver.advance(SILENCE_TIMEOUT_S)
     assert Reconnect() in sent
     assert isinstance(sent[-1], NodeReport)
 
 
-def test_a_round_formed_for_an_earlier_request_is_ignored(driver: Driver) -> None:
+def test_a_round_assignment_is_accepted_only_if_it_answers_the_latest_join_request(driver: Driver) -> None:
     driver.session.request_round(OFFER, driver.now)
     report = driver.report()
     driver.form(1, report.serial - 1)
@@ -114,7 +118,9 @@ def test_a_round_formed_for_an_earlier_request_is_ignored(driver: Driver) -> Non
     assert driver.session.assignment == formed
 
 
-def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(driver: Driver) -> None:
+def test_a_cancel_reason_is_set_if_the_lighthouse_cancels_the_round_or_forms_one_without_the_node(
+    driver: Driver,
+) -> None:
     driver.join_round(3)
     assert driver.session.cancel_reason == ""
     driver.receive(STATUS._replace(round=RoundId(7, 3), called_off="b is gone"))
@@ -125,7 +131,9 @@ def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(driver: Drive
     assert driver.session.cancel_reason == ""
 
 
-def test_the_report_to_a_restarted_lighthouse_names_the_nodes_current_round(driver: Driver) -> None:
+def test_reports_to_a_restarted_lighthouse_include_the_current_round_until_it_is_confirmed(
+    driver: Driver,
+) -> None:
     formed = driver.join_round(3)
     driver.advance(RETRY_DELAY_MAX_S)
     driver.receive(HelloWanted(8))
@@ -136,7 +144,9 @@ def test_the_report_to_a_restarted_lighthouse_names_the_nodes_current_round(driv
     assert driver.advance(RETRY_DELAY_MAX_S)[-1].claim is None
 
 
-def test_an_evicted_node_cancels_its_round_and_rejoins(driver: Driver) -> None:
+def test_an_eviction_cancels_the_nodes_round_and_reports_after_a_rejoin_use_its_new_identity(
+    driver: Driver,
+) -> None:
     driver.join_round()
     driver.receive(Rejoin(TOKEN, INCARNATION, Cause(CauseKind.HEARTBEAT_TIMEOUT)))
     assert driver.session.cancel_reason == "the lighthouse evicted this node: heartbeat timed out"
@@ -145,7 +155,7 @@ def test_an_evicted_node_cancels_its_round_and_rejoins(driver: Driver) -> None:
     assert driver.report()[:2] == (b"1" * 16, (7, 9))
 
 
-def test_a_rejection_is_cleared_by_a_later_response(driver: Driver) -> None:
+def test_a_stored_rejection_is_cleared_when_the_lighthouse_later_accepts_the_report(driver: Driver) -> None:
     driver.session.request_round(OFFER, driver.now)
     report = driver.report()
     driver.receive(Rejected(Rejection.RUN_CONFLICT, "node rank 1 is that of b", "", 0))
@@ -166,10 +176,14 @@ def test_a_store_request_is_retried_until_the_matching_answer_arrives(driver: Dr
 
 
 @pytest.mark.parametrize(("finish", "stops_waiting"), [(Finish.FOR_NOW, True), (Finish.FOR_GOOD, False)])
-def test_a_finished_node_can_rerun_unless_it_finished_permanently(
+def test_a_finished_node_stops_waiting_when_its_round_is_canceled_only_if_it_can_be_restarted(
     driver: Driver, finish: Finish, *, stops_waiting: bool
 ) -> None:
-    """If the round is canceled, a node with ``Finish.FOR_NOW`` stops waiting for the other nodes."""
+    """A node whose workers have succeeded waits for the other nodes to finish.
+
+    With ``Finish.FOR_NOW``, its workers restart if the round is canceled. With ``Finish.FOR_GOOD``, they
+    never restart.
+    """
     driver.join_round(1)
     driver.session.finished(finish, driver.now)
     assert not driver.session.should_stop_waiting

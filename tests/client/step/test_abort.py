@@ -1,8 +1,8 @@
-"""``FencedAbort`` decides which events abort the process group and checkpoint transfers.
+"""``FencedAbort`` aborts the current quorum's collectives and state transfers when a member fails.
 
-It also reports peer failures to the user's callbacks. A departure means that a peer left the job gracefully.
-An incarnation is one registration of a replica with the lighthouse. To install a quorum is to make it the
-current quorum.
+It also reports peer failures to the user's ``on_failure`` callbacks. The tests use a fake process group and
+checkpoint transport. A departure is a peer's graceful exit from the job. An incarnation is one registration
+of a replica with the lighthouse, and an eviction ends it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def harness() -> Harness:
     return harness
 
 
-def test_a_peer_failure_aborts_collectives_and_transfers_and_is_reported(
+def test_a_peer_failure_aborts_collectives_and_state_transfers_and_calls_the_failure_callbacks(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.hear(notice("b", 2))
@@ -74,7 +74,9 @@ def test_a_peer_failure_aborts_collectives_and_transfers_and_is_reported(
     assert "Peer failure received: replica b, killed by SIGKILL (incarnation 1000.2)" in caplog.text
 
 
-def test_a_failure_outside_the_quorum_is_reported_without_an_abort(harness: Harness) -> None:
+def test_the_failure_of_a_replica_outside_the_quorum_calls_the_callbacks_without_an_abort(
+    harness: Harness,
+) -> None:
     harness.hear(notice("c", 3))
     assert harness.pg.aborted == []
     assert not harness.transport.is_aborted
@@ -88,7 +90,7 @@ def test_duplicate_failure_notifications_are_reported_once(harness: Harness) -> 
     assert harness.reported == [notice("b", 2), notice("c", 3), notice("b", 7)]
 
 
-def test_a_quorum_is_not_installed_if_a_members_failure_was_reported_before_it_arrived() -> None:
+def test_a_new_quorum_is_rejected_if_one_of_its_members_is_already_known_to_have_failed() -> None:
     harness = Harness()
     harness.hear(notice("b", 2))
     assert not harness.abort.install(PAIR)
@@ -96,21 +98,25 @@ def test_a_quorum_is_not_installed_if_a_members_failure_was_reported_before_it_a
     assert harness.abort.install(NEXT)
 
 
-def test_nothing_is_aborted_between_two_quorums(harness: Harness) -> None:
+def test_a_peer_failure_while_the_next_quorum_is_being_requested_is_reported_without_an_abort(
+    harness: Harness,
+) -> None:
     harness.abort.begin_round()
     harness.hear(notice("b", 2))
     assert harness.pg.aborted == []
     assert harness.reported == [notice("b", 2)]
 
 
-def test_an_error_aborts_the_current_quorum_only_if_the_quorum_id_matches(harness: Harness) -> None:
+def test_abort_quorum_aborts_the_process_group_only_if_given_the_current_quorum_id(harness: Harness) -> None:
     harness.abort.abort_quorum(QuorumId(EPOCH, 9), "late")
     assert harness.pg.aborted == []
     harness.abort.abort_quorum(PAIR.quorum_id, "error")
     assert harness.pg.aborted == [PAIR.quorum_id.packed]
 
 
-def test_a_departure_aborts_after_a_grace_period(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_peers_departure_aborts_the_process_group_only_after_a_grace_period(
+    harness: Harness, caplog: pytest.LogCaptureFixture
+) -> None:
     harness.hear(notice("b", 2, LEFT, step=0))
     assert harness.pg.aborted == []
     assert [delay for delay, _ in harness.later] == [DEPARTURE_GRACE_S]
@@ -127,14 +133,16 @@ def test_an_abort_scheduled_after_a_departure_does_not_affect_the_next_quorum(ha
     assert harness.pg.aborted == []
 
 
-def test_the_departure_of_a_peer_at_a_later_step_aborts_nothing(harness: Harness) -> None:
+def test_the_departure_of_a_peer_that_finished_the_current_step_is_reported_without_an_abort(
+    harness: Harness,
+) -> None:
     harness.hear(notice("b", 2, LEFT, step=1))
     assert harness.later == []
     assert harness.reported == [notice("b", 2, LEFT, step=1)], "the departure is still reported"
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit])
-def test_a_callback_error_is_logged_and_later_callbacks_still_run(
+def test_an_exception_in_a_failure_callback_is_logged_and_later_callbacks_still_run(
     harness: Harness, caplog: pytest.LogCaptureFixture, error: type[BaseException]
 ) -> None:
     def broken(notice: Notice) -> None:
@@ -148,7 +156,7 @@ def test_a_callback_error_is_logged_and_later_callbacks_still_run(
     assert caplog.text.count(f"{error.__name__}: user error") == 2
 
 
-def test_callbacks_run_even_if_the_process_groups_abort_raises(
+def test_failure_callbacks_run_even_if_aborting_the_process_group_raises(
     harness: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(quorum_id: int) -> None:
@@ -160,7 +168,9 @@ def test_callbacks_run_even_if_the_process_groups_abort_raises(
     assert "NCCL abort failed" in caplog.text
 
 
-def test_the_number_of_stored_failures_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_failure_history_keeps_only_the_newest_entries_but_callbacks_receive_every_failure(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(abort_module, "FAILURES_KEPT_MAX", 2)
     harness = Harness()
     harness.hear(notice("b"), notice("c"), notice("d"))
@@ -171,28 +181,32 @@ def test_the_number_of_stored_failures_is_bounded(monkeypatch: pytest.MonkeyPatc
 # --- eviction of this replica -------------------------------------------------------------------------
 
 
-def test_an_eviction_aborts_the_quorum_without_calling_failure_callbacks(harness: Harness) -> None:
+def test_this_replicas_eviction_aborts_the_process_group_without_calling_failure_callbacks(
+    harness: Harness,
+) -> None:
     harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     assert harness.pg.aborted == [PAIR.quorum_id.packed]
     assert harness.reported == harness.abort.failures() == [], "an eviction is not a peer failure"
 
 
-def test_a_quorum_with_this_replicas_evicted_incarnation_is_not_installed() -> None:
+def test_a_new_quorum_is_rejected_if_it_contains_this_replicas_evicted_incarnation() -> None:
     harness = Harness()
     harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     assert not harness.abort.install(PAIR)
     assert harness.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
 
 
-def test_a_late_eviction_of_an_earlier_incarnation_is_ignored() -> None:
-    """The listener may report the eviction long after the trainer has rejoined over its own connection."""
+def test_a_late_eviction_notification_for_an_earlier_incarnation_does_not_abort_the_new_quorum() -> None:
+    """The notification can arrive after the replica has already rejoined."""
     harness = Harness()
     assert harness.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
     harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     assert harness.pg.aborted == []
 
 
-def test_exclusion_from_a_newer_quorum_aborts_the_current_one(harness: Harness) -> None:
+def test_the_current_quorum_is_aborted_when_a_newer_quorum_forms_without_this_replica(
+    harness: Harness,
+) -> None:
     harness.abort.excluded(QuorumId(EPOCH, 1))
     assert harness.pg.aborted == []
     harness.abort.excluded(QuorumId(EPOCH, 2))

@@ -1,8 +1,8 @@
-"""``Fence`` decides which quorum a failure notification aborts.
+"""``Fence`` decides whether a peer's failure notification aborts the current quorum or rejects a new one.
 
-Notifications and quorums can arrive in any order. To install a quorum is to make it the current quorum. An
-incarnation is one registration of a replica with the lighthouse. The epoch is a number that increases when
-the lighthouse restarts. A departure means that a peer left the job gracefully.
+Notifications and quorums can arrive in any order. An incarnation is one registration of a replica with the
+lighthouse, so a restarted replica has a later incarnation. The epoch is a number that increases when the
+lighthouse restarts. A departure is a peer's graceful exit from the job.
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ def test_the_failure_of_a_non_member_aborts_nothing(fence: Fence) -> None:
     assert fence.receive(notice("d", 4), EPOCH, 0) == Outcome(True)
 
 
-def test_the_failure_of_an_earlier_incarnation_aborts_nothing(fence: Fence) -> None:
+def test_the_failure_of_a_members_earlier_incarnation_does_not_abort_the_quorum(fence: Fence) -> None:
     assert fence.receive(notice("b", 1), EPOCH, 0) == Outcome(True)
 
 
-def test_the_failure_of_a_later_incarnation_aborts_the_quorum(fence: Fence) -> None:
-    """The notification for the earlier incarnation was lost, so its failure must be inferred."""
+def test_the_failure_of_a_members_later_incarnation_aborts_the_quorum(fence: Fence) -> None:
+    """The member has restarted, so its incarnation in the quorum must have failed without a notification."""
     assert fence.receive(notice("b", 9), EPOCH, 0) == Outcome(True, trio().quorum_id)
 
 
-def test_nothing_is_aborted_between_start_quorum_and_the_new_quorum(fence: Fence) -> None:
+def test_a_member_failure_while_the_next_quorum_is_being_requested_aborts_nothing(fence: Fence) -> None:
     fence.begin_round()
     assert fence.receive(notice("b", 2), EPOCH, 0) == Outcome(True)
 
 
-def test_a_quorum_with_a_failed_member_is_not_installed() -> None:
+def test_a_new_quorum_is_rejected_if_it_contains_an_incarnation_known_to_have_failed() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert not fence.install(trio())
@@ -58,13 +58,13 @@ def test_a_quorum_with_a_failed_member_is_not_installed() -> None:
     assert fence.install(trio(2, b=5)), "a later incarnation of the same replica"
 
 
-def test_a_quorum_with_a_departed_member_is_not_installed() -> None:
+def test_a_new_quorum_is_rejected_if_it_contains_a_member_that_has_already_departed() -> None:
     fence = Fence()
     fence.receive(notice("b", 2, LEFT, step=9), EPOCH, 0)
     assert not fence.install(trio())
 
 
-def test_a_late_notification_about_an_earlier_quorum_does_not_abort_the_current_one() -> None:
+def test_the_failure_of_a_member_of_only_the_previous_quorum_does_not_abort_the_current_one() -> None:
     fence = Fence()
     fence.install(trio(1))
     fence.begin_round()
@@ -76,7 +76,7 @@ def test_a_late_notification_about_an_earlier_quorum_does_not_abort_the_current_
     ("left_at", "own_step", "ends"),
     [(4, 4, True), (3, 4, True), (5, 4, False)],
 )
-def test_a_departure_aborts_the_quorum_unless_the_departed_peer_finished_the_current_step(
+def test_a_departure_aborts_the_quorum_after_a_grace_period_unless_the_peer_finished_this_step(
     fence: Fence, left_at: int, own_step: int, ends: bool
 ) -> None:
     outcome = fence.receive(notice("b", 2, LEFT, step=left_at), EPOCH, own_step)
@@ -87,7 +87,7 @@ def test_a_departure_aborts_the_quorum_unless_the_departed_peer_finished_the_cur
 def test_a_peer_terminated_by_a_signal_aborts_the_quorum_without_a_grace_period(
     fence: Fence, left_at: int
 ) -> None:
-    """The peer may have been in the middle of a collective, so this counts like a failure."""
+    """The peer may have been in the middle of a collective, so its exit counts as a failure at any step."""
     assert fence.receive(notice("b", 2, TERMINATED, step=left_at), EPOCH, 4) == Outcome(
         True, trio().quorum_id
     )
@@ -111,18 +111,18 @@ def test_a_notification_repeated_in_a_later_epoch_is_recognized_as_a_duplicate()
     assert fence.receive(notice("b", 2), LATER, 0) == Outcome(False)
 
 
-# --- incarnations that a restarted lighthouse has adopted ---------------------------------------------
+# --- lighthouse restarts ------------------------------------------------------------------------------
 
 
-def test_a_notification_does_not_apply_to_quorums_of_a_later_epoch() -> None:
+def test_a_failure_reported_before_a_lighthouse_restart_does_not_reject_or_abort_later_quorums() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert fence.install(trio(1, LATER))
     assert fence.receive(notice("b", 2), EPOCH, 0) == Outcome(False), "a late duplicate"
 
 
-def test_a_readopted_incarnation_that_fails_again_aborts_the_quorum() -> None:
-    """A restarted lighthouse accepted an incarnation that the previous lighthouse had reported as failed."""
+def test_a_peer_reported_as_failed_again_after_a_lighthouse_restart_aborts_the_new_quorum() -> None:
+    """The restarted lighthouse had accepted the same incarnation, so the notification is a duplicate."""
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     fence.install(trio(1, LATER))
@@ -132,11 +132,8 @@ def test_a_readopted_incarnation_that_fails_again_aborts_the_quorum() -> None:
     assert not fence.install(trio(2, LATER))
 
 
-def test_fencing_works_with_lower_incarnations_after_a_clock_rollback() -> None:
-    """After a clock rollback, a restarted lighthouse can assign lower incarnations than its predecessor.
-
-    It raises its epoch when an existing member reconnects, but a new replica may join before that.
-    """
+def test_a_peer_that_rejoins_with_a_lower_incarnation_is_accepted_and_its_failure_still_aborts() -> None:
+    """A lighthouse that restarts after a system clock rollback can assign lower incarnations than before."""
     fence = Fence()
     fence.receive(notice("b", 9), EPOCH, 0)
     joiner = participant("b", 1)._replace(incarnation=incarnation_id(1, EPOCH - 100))

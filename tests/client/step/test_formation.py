@@ -1,7 +1,7 @@
-"""``Formation`` runs one round: it requests a quorum, configures the process group, and transfers state.
+"""``Formation`` starts a step: it requests a quorum, configures the process group, and transfers state.
 
-The round runs on the test's thread. To heal is to load the state of an up-to-date replica, which is called
-the source. A handle is the address at which a member of the process group can be reached.
+The lighthouse, process group, and checkpoint transport are fakes. To heal is to load the state of an
+up-to-date replica, which is called the source. A ``Round`` records the quorum and the outcome of one step.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def harness() -> Harness:
     return Harness()
 
 
-def test_the_request_carries_the_replicas_progress_and_addresses(harness: Harness) -> None:
+def test_the_quorum_request_carries_the_replicas_step_failure_count_and_addresses(harness: Harness) -> None:
     harness.state.fail()
     harness.state.fail()
     harness.run(quorum_with(1), shrink_only=True)
@@ -108,7 +108,9 @@ def test_the_request_carries_the_replicas_progress_and_addresses(harness: Harnes
     assert harness.membership.timeouts_s == [60.0]
 
 
-def test_the_process_group_is_configured_with_all_handles_in_rank_order(harness: Harness) -> None:
+def test_the_process_group_is_configured_with_the_addresses_of_all_members_in_rank_order(
+    harness: Harness,
+) -> None:
     round_ = harness.run(quorum_with(1, peer("b"), peer("0")))
     assert round_.quorum is not None
     packed = round_.quorum.quorum_id.packed
@@ -127,10 +129,12 @@ def test_the_process_group_is_not_reconfigured_for_an_unchanged_quorum(harness: 
     assert len(harness.pg.configured) == 2
 
 
-# --- quorums that are broken before they are in use ---------------------------------------------------
+# --- quorums that are invalidated before use ----------------------------------------------------------
 
 
-def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(harness: Harness) -> None:
+def test_a_quorum_with_a_failed_member_is_replaced_before_the_process_group_is_configured(
+    harness: Harness,
+) -> None:
     harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = harness.run(quorum_with(1, peer("b")), quorum_with(2))
     assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [quorum(2, peer()).quorum_id.packed]
@@ -141,13 +145,17 @@ def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(ha
     assert not any(one.gave_up_step for one in asked)
 
 
-def test_a_quorum_with_this_replicas_evicted_incarnation_is_requested_again(harness: Harness) -> None:
+def test_a_new_quorum_is_requested_if_the_first_one_formed_before_this_replica_was_evicted(
+    harness: Harness,
+) -> None:
     harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.run(quorum_with(1, peer()), quorum_with(2, peer(), own=7))
     assert len(harness.pg.configured) == 1
 
 
-def test_an_abort_during_configure_triggers_a_new_request(harness: Harness) -> None:
+def test_a_peer_failure_while_the_process_group_is_being_configured_triggers_a_new_quorum_request(
+    harness: Harness,
+) -> None:
     def inject(quorum_id: int) -> None:
         harness.pg.at_configure = lambda quorum_id: None
         harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
@@ -159,10 +167,12 @@ def test_an_abort_during_configure_triggers_a_new_request(harness: Harness) -> N
     assert len(harness.membership.asked) == 2
 
 
-def test_a_second_failure_in_an_aborted_quorum_does_not_affect_the_next_quorum(harness: Harness) -> None:
-    """The second failure arrives while the next quorum is being requested.
+def test_a_second_peer_failure_in_an_aborted_quorum_does_not_prevent_healing_in_the_next_quorum(
+    harness: Harness,
+) -> None:
+    """The second failure is reported while the next quorum is being requested.
 
-    Aborting the checkpoint transport at that point would fail the heal in the next quorum.
+    It must not abort the checkpoint transport that the heal is about to use.
     """
 
     def inject(quorum_id: int) -> None:
@@ -179,7 +189,9 @@ def test_a_second_failure_in_an_aborted_quorum_does_not_affect_the_next_quorum(h
     assert round_.state == STATE
 
 
-def test_an_unreachable_peer_fails_the_step_and_aborts_the_process_group(harness: Harness) -> None:
+def test_a_connection_error_while_configuring_the_process_group_fails_the_step_and_aborts_it(
+    harness: Harness,
+) -> None:
     packed = quorum(1, peer()).quorum_id.packed
     harness.pg.configure_errors.append(CollectiveError("connection refused", packed))
     round_ = harness.run(quorum_with(1, peer(step=8)))
@@ -191,7 +203,9 @@ def test_an_unreachable_peer_fails_the_step_and_aborts_the_process_group(harness
     assert round_.error is None
 
 
-def test_an_error_during_formation_aborts_the_quorum_once_it_has_formed(harness: Harness) -> None:
+def test_an_error_reported_before_the_quorum_forms_aborts_the_process_group_once_it_has_formed(
+    harness: Harness,
+) -> None:
     """Otherwise the peers would wait in a collective that this replica never joins."""
     round_ = Round(QuorumTerms(), MINUTE)
     assert round_.fail(ValueError("in the forward pass"))
@@ -204,7 +218,7 @@ def test_an_error_during_formation_aborts_the_quorum_once_it_has_formed(harness:
 # --- no quorum ----------------------------------------------------------------------------------------
 
 
-def test_a_quorum_timeout_is_retried_up_to_quorum_retries(
+def test_a_timed_out_quorum_request_is_retried_up_to_the_retry_limit_and_then_raises(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     harness = Harness(quorum_retries=1)
@@ -227,14 +241,14 @@ def test_a_lagging_replica_fetches_the_latest_state(harness: Harness) -> None:
     assert harness.phases == [Phase.HEAL, Phase.COMPUTE]
 
 
-def test_an_up_to_date_replica_serves_lagging_peers(harness: Harness) -> None:
+def test_an_up_to_date_replica_sends_its_state_only_to_lagging_peers(harness: Harness) -> None:
     round_ = harness.run(quorum_with(1, peer(step=3), peer("c", 3)))
     assert harness.transport.sent == [(STATE, [1], 5)]
     assert round_.state is None
     assert not round_.behind
 
 
-def test_without_allow_heal_nothing_is_fetched_or_served(harness: Harness) -> None:
+def test_with_allow_heal_false_no_state_is_fetched_from_or_sent_to_peers(harness: Harness) -> None:
     round_ = harness.run(quorum_with(1, peer(step=8)), allow_heal=False)
     assert round_.state is None
     assert round_.behind
@@ -242,7 +256,7 @@ def test_without_allow_heal_nothing_is_fetched_or_served(harness: Harness) -> No
     assert harness.transport.sent == []
 
 
-def test_a_failed_fetch_leaves_the_replica_behind_without_failing_the_step(
+def test_a_failed_state_fetch_is_logged_and_leaves_the_replica_behind_without_aborting_the_step(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     round_ = harness.run(quorum_with(1, peer(step=8)))
@@ -252,13 +266,15 @@ def test_a_failed_fetch_leaves_the_replica_behind_without_failing_the_step(
     assert "from b" in caplog.text and "the source does not answer" in caplog.text
 
 
-def test_a_failure_of_the_source_aborts_the_fetch(harness: Harness) -> None:
+def test_no_state_is_fetched_if_the_heal_source_fails_during_the_transfer(harness: Harness) -> None:
     harness.transport.states["checkpoint of b"] = STATE
     harness.transport.at_fetch = lambda: harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     assert harness.run(quorum_with(1, peer(step=8))).state is None
 
 
-def test_a_peer_failure_just_before_the_state_is_sent_does_not_fail_the_round(harness: Harness) -> None:
+def test_a_lagging_peer_that_fails_just_before_it_is_sent_the_state_causes_no_step_error(
+    harness: Harness,
+) -> None:
     harness.transport.at_send = lambda: harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = harness.run(quorum_with(1, peer(step=3)))
     assert round_.error is None
@@ -266,7 +282,9 @@ def test_a_peer_failure_just_before_the_state_is_sent_does_not_fail_the_round(ha
 
 
 @pytest.mark.parametrize("error", [UnsupportedState("at model.hook: a function"), KeyError("user error")])
-def test_an_error_in_state_dict_is_raised_and_aborts_the_quorum(harness: Harness, error: Exception) -> None:
+def test_an_exception_in_the_users_state_dict_function_is_raised_and_aborts_the_quorum(
+    harness: Harness, error: Exception
+) -> None:
     def broken() -> Any:
         raise error
 
@@ -279,9 +297,10 @@ def test_an_error_in_state_dict_is_raised_and_aborts_the_quorum(harness: Harness
     assert harness.transport.is_aborted, "peers must not wait for its state"
 
 
-def test_an_unreadable_state_is_not_served_and_the_step_continues(
+def test_no_state_is_sent_but_the_step_continues_if_the_trainer_keeps_state_reads_disallowed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
+    """A lagging peer needs the state, but the wait for permission to read it times out."""
     harness = Harness(timeout=timedelta(milliseconds=2))
     harness.state.disallow_read()
     round_ = harness.run(quorum_with(1, peer(step=3)))
@@ -291,14 +310,16 @@ def test_an_unreadable_state_is_not_served_and_the_step_continues(
     assert "did not allow the state to be read for 0.001 s" in caplog.text
 
 
-def test_transfers_time_out_after_half_the_collective_timeout(harness: Harness) -> None:
-    """The peers then have time to finish their collective and continue without the joining replica."""
+def test_state_transfers_get_an_inactivity_timeout_of_half_the_collective_timeout(harness: Harness) -> None:
+    """A stalled transfer then ends before the peers' collective times out."""
     harness.run(quorum_with(1, peer(step=8)))
     harness.run(quorum_with(2, peer(step=3)))
     assert harness.transport.inactivity_timeouts == [MINUTE / 2, MINUTE / 2]
 
 
-def test_before_the_first_step_one_replica_sends_its_state_to_the_others(harness: Harness) -> None:
+def test_at_step_0_the_first_replica_sends_its_state_to_the_others_unless_init_sync_is_off(
+    harness: Harness,
+) -> None:
     harness.state.progress = Progress()
     harness.run(quorum_with(1, peer(step=0, committed_in=0)))
     assert [(ranks, step) for _, ranks, step in harness.transport.sent] == [([1], 0)]
@@ -308,7 +329,9 @@ def test_before_the_first_step_one_replica_sends_its_state_to_the_others(harness
     assert alone.transport.sent == []
 
 
-def test_without_allow_heal_replicas_start_with_their_own_state(harness: Harness) -> None:
+def test_with_allow_heal_false_all_replicas_contribute_at_step_0_without_an_initial_sync(
+    harness: Harness,
+) -> None:
     harness.state.progress = Progress()
     round_ = harness.run(quorum_with(1, peer("0", step=0, committed_in=0)), allow_heal=False)
     assert round_.plan is not None
@@ -316,10 +339,10 @@ def test_without_allow_heal_replicas_start_with_their_own_state(harness: Harness
     assert not round_.behind
 
 
-# --- a round ------------------------------------------------------------------------------------------
+# --- Round --------------------------------------------------------------------------------------------
 
 
-def test_a_round_keeps_its_first_error() -> None:
+def test_a_round_records_only_the_first_of_several_errors() -> None:
     round_ = Round(QuorumTerms(), MINUTE)
     first = CheckpointError("first")
     assert round_.fail(first)
@@ -327,14 +350,14 @@ def test_a_round_keeps_its_first_error() -> None:
     assert round_.conclude() is first
 
 
-def test_a_concluded_round_ignores_later_errors() -> None:
+def test_a_round_ignores_errors_that_are_reported_after_its_step_has_ended() -> None:
     round_ = Round(QuorumTerms(), MINUTE)
     assert round_.conclude() is None
     assert not round_.fail(CheckpointError("late"))
     assert round_.error is None
 
 
-# --- one of several ranks -----------------------------------------------------------------------------
+# --- multi-rank replica groups ------------------------------------------------------------------------
 
 
 def ranked(entry: Participant, size: int = 2) -> Participant:
@@ -360,7 +383,7 @@ def rank_1() -> Harness:
     return Harness(membership=FakeMembership(group_rank=1, group_world_size=2))
 
 
-def test_a_rank_connects_to_the_same_rank_of_other_groups(rank_1: Harness) -> None:
+def test_a_ranks_process_group_consists_of_the_same_rank_of_every_replica_group(rank_1: Harness) -> None:
     rank_1.run(quorum_of_groups(1, peer("b")))
     (asked,) = rank_1.membership.asked
     assert (asked.world_size, len(asked.ranks)) == (2, 1)
@@ -369,7 +392,7 @@ def test_a_rank_connects_to_the_same_rank_of_other_groups(rank_1: Harness) -> No
     assert me == 0
 
 
-def test_a_rank_heals_from_the_same_rank_of_another_group(rank_1: Harness) -> None:
+def test_a_rank_heals_from_the_same_rank_of_another_replica_group(rank_1: Harness) -> None:
     rank_1.transport.states["checkpoint of b/1"] = STATE
     round_ = rank_1.run(quorum_of_groups(1, peer(step=8)))
     assert round_.state == STATE
@@ -382,14 +405,18 @@ def test_an_up_to_date_rank_also_heals_if_its_replica_group_is_behind(rank_1: Ha
     assert round_.state == STATE
 
 
-def test_ranks_at_different_steps_without_a_heal_source_raise(rank_1: Harness) -> None:
+def test_ranks_of_one_replica_at_different_steps_raise_if_no_peer_is_far_enough_to_heal_them(
+    rank_1: Harness,
+) -> None:
     with pytest.raises(
         ProcGuardError, match="rank 1 of replica a is at step 5, another rank of it at step 4"
     ):
         rank_1.run(quorum_of_groups(1, peer(step=4), step=4))
 
 
-def test_groups_of_different_sizes_cannot_train_together(rank_1: Harness) -> None:
+def test_a_quorum_of_replica_groups_with_different_numbers_of_ranks_raises_usage_error(
+    rank_1: Harness,
+) -> None:
     def formed(request: Participant) -> Quorum:
         return quorum(1, ranked(request._replace(incarnation=incarnation_id(1))), ranked(peer("b"), size=4))
 
@@ -397,8 +424,10 @@ def test_groups_of_different_sizes_cannot_train_together(rank_1: Harness) -> Non
         rank_1.run(formed)
 
 
-def test_a_rank_fails_the_step_instead_of_requesting_another_quorum(rank_1: Harness) -> None:
-    """When the quorum contains a failed peer, only a single-rank replica requests a new quorum."""
+def test_a_multi_rank_replica_fails_the_step_if_its_new_quorum_contains_a_failed_peer(
+    rank_1: Harness,
+) -> None:
+    """Unlike a single-rank replica, it does not request another quorum within the step."""
     rank_1.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = rank_1.run(quorum_of_groups(1, peer("b")))
     assert rank_1.rounds() == [1]

@@ -1,7 +1,7 @@
-"""The choice of heal sources: a table of cases, and properties that hold for every quorum.
+"""``recovery_plan()``, which each replica calls on a quorum to compute which replicas heal and from where.
 
-To heal is to load the state of an up-to-date replica, which is called the source. A healer is a replica that
-loads a state. A group is a replica with several ranks.
+To heal is to load the state of an up-to-date replica, which is called the source. A contributor is a replica
+whose gradients count in the step. The initial sync copies one replica's state to all others at step 0.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ State = tuple[int, int]
 
 
 def of(*states: State, failures: tuple[int, ...] = ()) -> Quorum:
-    """Return a quorum of replicas a, b, c, ... with these (step, committed_in) pairs."""
+    """Return a quorum of replicas a, b, c, ... with these (step, quorum ID of the last commit) pairs."""
     failures = failures or (0,) * len(states)
     members = [
         participant(chr(ord("a") + at), at + 1, step=step, committed_in=committed_in, commit_failures=failed)
@@ -46,9 +46,10 @@ def plans(formed: Quorum, init_sync: bool = True, group_rank: int = 0) -> list[R
         pytest.param(of((0, 0), (1, 3)), False, (1,), [1, None], id="a newcomer heals all the same"),
     ],
 )
-def test_recovery_plan_matches_the_expected_sources_and_healers(
+def test_up_to_date_replicas_contribute_and_each_lagging_replica_gets_one_of_them_as_its_source(
     formed: Quorum, init_sync: bool, contributors: tuple[int, ...], sources: list[int | None]
 ) -> None:
+    """A replica is up to date if it has the highest step and, on a tie, committed in the latest quorum."""
     found = plans(formed, init_sync)
     assert [plan.contributors for plan in found] == [contributors] * len(found)
     assert [plan.source for plan in found] == sources
@@ -56,24 +57,24 @@ def test_recovery_plan_matches_the_expected_sources_and_healers(
     assert {plan.replica_world_size for plan in found} == {len(found)}
 
 
-def test_a_plan_is_an_initial_sync_only_with_init_sync_and_all_replicas_at_step_0() -> None:
+def test_the_initial_sync_is_planned_only_if_it_is_enabled_and_all_replicas_are_at_step_0() -> None:
     assert all(plan.is_initial_sync for plan in plans(of((0, 0), (0, 0))))
     assert not any(plan.is_initial_sync for plan in plans(of((0, 0), (0, 0)), init_sync=False))
     assert not any(plan.is_initial_sync for plan in plans(of((0, 0), (1, 1))))
 
 
-def test_the_heal_source_rotates_after_each_failed_step() -> None:
+def test_a_lagging_replica_tries_a_different_source_after_each_of_its_failed_steps() -> None:
     states = ((5, 9), (5, 9), (5, 9), (0, 0))
     asked = [plans(of(*states, failures=(0, 0, 0, failed)))[3].source for failed in range(4)]
     assert asked == [0, 1, 2, 0]
 
 
-def test_the_ranks_of_a_group_heal_from_different_sources() -> None:
+def test_the_ranks_of_a_lagging_multi_rank_replica_are_spread_over_different_sources() -> None:
     states = ((5, 9), (5, 9), (0, 0))
     assert [plans(of(*states), group_rank=rank)[2].source for rank in range(3)] == [0, 1, 0]
 
 
-def test_recovery_plan_raises_for_a_non_member() -> None:
+def test_recovery_plan_raises_key_error_for_a_replica_that_is_not_in_the_quorum() -> None:
     with pytest.raises(KeyError):
         recovery_plan(of((0, 0)), "z", 0, True)
 
@@ -96,7 +97,7 @@ def members() -> st.SearchStrategy[list[Participant]]:
 
 
 @given(members(), st.booleans(), st.integers(0, 3))
-def test_all_replicas_compute_consistent_recovery_plans(
+def test_all_replicas_of_a_random_quorum_agree_on_the_step_the_contributors_and_the_heal_sources(
     found: list[Participant], init_sync: bool, group_rank: int
 ) -> None:
     formed = quorum(1, *found)
@@ -128,8 +129,11 @@ def in_groups(formed: Quorum, quorum_id: QuorumId) -> Quorum:
     return formed._replace(quorum_id=quorum_id, participants=groups)
 
 
-def test_only_multi_rank_replicas_wait_for_their_turn_to_heal() -> None:
-    """A step that failed because its quorum broke does not make more replicas wait."""
+def test_the_limit_on_concurrent_heals_per_source_applies_only_to_multi_rank_replicas() -> None:
+    """Replicas above the limit heal in a later step.
+
+    A failed step lowers the limit, but a quorum that is invalidated before its step begins does not.
+    """
     states = [(0, 0)] * 80
     assert plans(of(*states))[0].waiting == ()
     crowd = in_groups(of(*states), QuorumId(1, 1))
@@ -138,10 +142,10 @@ def test_only_multi_rank_replicas_wait_for_their_turn_to_heal() -> None:
     assert plans(few)[0].waiting == ()
 
 
-def test_hundreds_of_groups_heal_although_a_source_serves_only_four_groups_per_step() -> None:
-    """A source may serve any four groups.
+def test_200_multi_rank_replicas_all_heal_within_20_steps_if_a_source_serves_only_four_per_step() -> None:
+    """A replica heals only if all its ranks are served in the same step.
 
-    Here, rank 0 serves the first four, and rank 1 serves the last four.
+    As a worst case, a source's rank 0 serves the first four replicas and its rank 1 serves the last four.
     """
     states, steps = [(0, 0)] * 200, 0
     while steps == 0 or len({*states}) > 1:
@@ -157,8 +161,10 @@ def test_hundreds_of_groups_heal_although_a_source_serves_only_four_groups_per_s
 
 
 @given(members(), st.integers(0, 3))
-def test_healers_are_spread_evenly_over_the_sources(found: list[Participant], group_rank: int) -> None:
-    """If no step has failed, each source serves the same number of healers, give or take one."""
+def test_lagging_replicas_are_spread_evenly_over_the_sources(
+    found: list[Participant], group_rank: int
+) -> None:
+    """If no step has failed, the numbers of replicas that the sources serve differ by at most one."""
     formed = quorum(1, *[member._replace(commit_failures=0) for member in found])
     all_plans = plans(formed, group_rank=group_rank)
     served = [len(all_plans[source].healers) for source in all_plans[0].contributors]

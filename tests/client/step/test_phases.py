@@ -1,4 +1,8 @@
-"""The phase that a replica reports, such as compute or heal, while several activities overlap."""
+"""``Phases`` tracks the activity (phase) that a replica reports to the lighthouse for hang detection.
+
+The phases are computing, waiting for a quorum or a collective, loading a peer's state, and paused. Code
+enters a phase with the ``Phases.during()`` context manager.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ def test_the_default_phase_is_compute(phases: Phases, status: Status) -> None:
 
 
 @pytest.mark.parametrize("phase", [QUORUM, COLLECTIVE, HEAL, PAUSED])
-def test_a_phase_is_reported_for_the_duration_of_its_block(
+def test_a_phase_is_reported_inside_its_with_block_and_reverts_to_compute_afterward(
     phases: Phases, status: Status, phase: Phase
 ) -> None:
     with phases.during(phase):
@@ -46,7 +50,7 @@ def test_a_phase_is_reported_for_the_duration_of_its_block(
     assert status.shown == [(phase, 1), (phase, 2), (COMPUTE, 3)], "each change counts as progress"
 
 
-def test_an_exception_ends_the_phase(phases: Phases, status: Status) -> None:
+def test_the_phase_reverts_to_compute_if_its_with_block_raises(phases: Phases, status: Status) -> None:
     with pytest.raises(ValueError), phases.during(PAUSED):
         raise ValueError
     assert status.phase is COMPUTE
@@ -64,7 +68,9 @@ def test_the_collective_phase_lasts_until_all_overlapping_collectives_finish(
     assert status.phase is COMPUTE
 
 
-def test_other_phases_do_not_end_a_pause(phases: Phases, status: Status) -> None:
+def test_the_reported_phase_stays_paused_while_other_phases_are_nested_inside_the_pause(
+    phases: Phases, status: Status
+) -> None:
     with phases.during(PAUSED):
         for phase in (QUORUM, HEAL, COLLECTIVE):
             with phases.during(phase):
@@ -73,7 +79,7 @@ def test_other_phases_do_not_end_a_pause(phases: Phases, status: Status) -> None
     assert status.phase is COMPUTE
 
 
-def test_pauses_can_be_nested(phases: Phases, status: Status) -> None:
+def test_the_reported_phase_stays_paused_after_a_nested_pause_ends(phases: Phases, status: Status) -> None:
     with phases.during(PAUSED):
         with phases.during(PAUSED):
             pass

@@ -1,4 +1,7 @@
-"""The default methods of ``ProcessGroup``, for subclasses and for duck-typed groups."""
+"""``as_process_group()`` supplies defaults for the optional parts of ProcGuard's ``ProcessGroup`` interface.
+
+A custom process group may either subclass ``ProcessGroup`` or be duck-typed.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class WithoutInPlace(FakeGroup):
 
 
 @pytest.mark.parametrize("kind", [Subclass, FakeGroup, WithoutInPlace])
-def test_a_group_with_only_the_required_methods_commits_a_step(kind):
+def test_a_process_group_with_only_the_required_methods_can_allreduce_and_commit_a_step(kind):
     group, gradient = kind(), np.ones(1)
     with closing(World([group])) as world:
         world.gather()
@@ -39,7 +42,7 @@ def test_a_group_with_only_the_required_methods_commits_a_step(kind):
 
 
 @pytest.mark.parametrize("base", [Subclass, FakeGroup])
-def test_only_a_group_that_defines_authenticate_supports_authentication(base):
+def test_supports_authentication_is_true_only_for_a_process_group_that_defines_authenticate(base):
     class Authenticating(base):
         def authenticate(self, secret):
             self.secret = secret
@@ -48,7 +51,7 @@ def test_only_a_group_that_defines_authenticate_supports_authentication(base):
     assert as_process_group(Authenticating()).supports_authentication
 
 
-def test_optional_members_of_a_duck_typed_group_override_the_defaults():
+def test_optional_attributes_set_on_a_duck_typed_process_group_override_the_defaults():
     group = FakeGroup()
     adapted = as_process_group(group)
     assert (adapted.given_host, adapted.confirms_steps, adapted.confirm(3)) == (None, False, None)
