@@ -1,11 +1,9 @@
-"""How ``Replica`` runs and commits a step, with a fake membership, process group and transport.
+"""``Replica``, the Manager's implementation of a training step, with a fake lighthouse and process group.
 
-To heal is to load the state of an up-to-date replica, which is called the source. A departure means that a
-peer left the job gracefully. A spare is a replica beyond the fixed world size, and it contributes zeros to
-the all-reduce.
-
-The thread that requests quorums is real. The test delivers failure notifications by calling ``observer``, as
-a background thread does in a real trainer.
+A step runs from ``start_quorum()`` to ``should_commit()``, and a failed step is not committed. To heal is to
+load the state of an up-to-date peer. An async quorum forms in the background during the forward pass, and a
+sync quorum forms inside ``start_quorum()``. A contributor is a replica whose gradients count in the
+all-reduce.
 """
 
 from __future__ import annotations
@@ -106,7 +104,7 @@ class Harness:
         self.weights = weights
 
     def start(self, *answers: Any, **how: Any) -> Replica:
-        """Start a step that receives these answers, and wait for its quorum."""
+        """Start a step and wait for its quorum. The fake lighthouse replies with ``answers``, in order."""
         self.membership.answer(*answers)
         self.replica.start_quorum(**how)
         self.replica.wait_quorum()
@@ -163,7 +161,9 @@ def harness() -> Harness:
 # --- commit -------------------------------------------------------------------------------------------
 
 
-def test_a_step_with_completed_collectives_commits(harness: Harness) -> None:
+def test_a_successful_allreduce_averages_the_gradient_and_the_commit_advances_the_step(
+    harness: Harness,
+) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     gradient = np.array([3.0, 1.0])
     work = replica.allreduce(gradient)
@@ -204,7 +204,9 @@ def test_no_step_commits_below_min_replica_size() -> None:
     assert harness.start(quorum_with(2, *synced_peers("b"))).should_commit()
 
 
-def test_the_count_of_failed_steps_is_reset_when_a_step_commits(harness: Harness) -> None:
+def test_quorum_requests_carry_the_count_of_consecutive_failed_steps_which_a_commit_resets(
+    harness: Harness,
+) -> None:
     for _ in range(2):
         replica = harness.start(quorum_with(1, *synced_peers("b")))
         replica.report_error(ValueError("bad batch"))
@@ -215,7 +217,7 @@ def test_the_count_of_failed_steps_is_reset_when_a_step_commits(harness: Harness
     assert [asked.step for asked in harness.membership.asked] == [5, 5, 5, 6]
 
 
-def test_exceeding_max_retries_raises_with_the_last_error() -> None:
+def test_more_consecutive_failed_steps_than_max_retries_raises_with_the_last_error() -> None:
     harness = Harness(5, max_retries=1)
     harness.start(quorum_with(1)).report_error(ValueError("bad batch"))
     assert not harness.replica.should_commit()
@@ -225,7 +227,7 @@ def test_exceeding_max_retries_raises_with_the_last_error() -> None:
     assert harness.start(quorum_with(3)).should_commit(), "the caller may continue after the error"
 
 
-def test_is_in_step_and_steps_begun_track_the_step(harness: Harness) -> None:
+def test_is_in_step_is_true_only_during_a_step_and_steps_begun_counts_started_steps(harness: Harness) -> None:
     assert (harness.replica.is_in_step(), harness.replica.steps_begun()) == (False, 0)
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     assert (replica.is_in_step(), replica.steps_begun()) == (True, 1)
@@ -233,8 +235,10 @@ def test_is_in_step_and_steps_begun_track_the_step(harness: Harness) -> None:
     assert (replica.is_in_step(), replica.steps_begun()) == (False, 1)
 
 
-def test_an_abandoned_step_counts_as_failed(harness: Harness) -> None:
-    """A step is abandoned if the next ``start_quorum`` is called without ``should_commit``."""
+def test_a_step_abandoned_without_should_commit_counts_as_failed_and_aborts_its_quorum(
+    harness: Harness,
+) -> None:
+    """The training loop abandons the step by calling ``start_quorum()`` again."""
     replica = harness.start(quorum_with(1, *synced_peers("b", step=3)))
     assert harness.transport.is_serving
     harness.start(quorum_with(2))
@@ -244,7 +248,9 @@ def test_an_abandoned_step_counts_as_failed(harness: Harness) -> None:
     assert replica.should_commit()
 
 
-def test_the_state_is_no_longer_served_when_should_commit_returns(harness: Harness) -> None:
+def test_a_replica_stops_serving_its_state_to_healing_peers_when_should_commit_returns(
+    harness: Harness,
+) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b", step=3)))
     assert harness.transport.is_serving
     replica.should_commit()
@@ -267,7 +273,7 @@ def test_a_failed_collective_fails_the_step_without_raising_or_changing_buffers(
     assert not replica.should_commit()
 
 
-def test_a_collective_error_from_allreduce_fails_the_step(
+def test_a_collective_error_raised_when_launching_an_allreduce_fails_the_step_without_propagating(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
@@ -280,7 +286,7 @@ def test_a_collective_error_from_allreduce_fails_the_step(
     assert not replica.should_commit()
 
 
-def test_a_backend_error_from_allreduce_fails_the_step(
+def test_a_runtime_error_raised_when_launching_an_allreduce_fails_the_step_without_propagating(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def raise_error(buffers: Any, op: str) -> None:
@@ -293,7 +299,7 @@ def test_a_backend_error_from_allreduce_fails_the_step(
     assert not replica.should_commit()
 
 
-def test_an_unsupported_buffer_raises_and_fails_the_step(
+def test_an_allreduce_of_an_unsupported_dtype_raises_usage_error_and_fails_the_step(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(buffers: Any, op: str) -> None:
@@ -307,7 +313,10 @@ def test_an_unsupported_buffer_raises_and_fails_the_step(
     assert not replica.should_commit()
 
 
-def test_read_only_buffers_fail_the_step_of_a_healing_replica(harness: Harness) -> None:
+def test_a_healing_replicas_allreduce_of_a_read_only_buffer_fails_the_step_without_raising(
+    harness: Harness,
+) -> None:
+    """A healing replica must zero its buffers in place, which is impossible for a read-only array."""
     replica = harness.start(quorum_with(1, peer("b", 2, 7, 7)))
     read_only = np.ones(1)
     read_only.flags.writeable = False
@@ -316,7 +325,9 @@ def test_read_only_buffers_fail_the_step_of_a_healing_replica(harness: Harness) 
 
 
 @pytest.mark.parametrize("timeout", [5, timedelta(0), timedelta(-1)])
-def test_an_invalid_timeout_is_rejected_without_side_effects(harness: Harness, timeout: Any) -> None:
+def test_a_timeout_that_is_not_a_positive_timedelta_raises_and_the_step_can_still_commit(
+    harness: Harness, timeout: Any
+) -> None:
     with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
         harness.replica.start_quorum(timeout=timeout)
     replica = harness.start(quorum_with(1))
@@ -334,8 +345,9 @@ def test_an_error_from_an_earlier_quorum_does_not_fail_the_current_step(harness:
     assert replica.should_commit()
 
 
-def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(harness: Harness) -> None:
-    """The old quorum's collectives fail during ``configure``, before the next quorum is in use."""
+def test_an_error_from_the_previous_quorum_is_ignored_while_the_process_group_is_reconfigured(
+    harness: Harness,
+) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     late = replica.allreduce(np.ones(1))
 
@@ -350,8 +362,10 @@ def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(harness: Ha
     assert replica.should_commit()
 
 
-def test_a_late_error_from_an_earlier_steps_collective_is_ignored(harness: Harness) -> None:
-    """Backend errors carry no quorum ID, so they belong to the step that started the work."""
+def test_a_late_backend_error_from_an_earlier_steps_collective_does_not_fail_the_current_step(
+    harness: Harness,
+) -> None:
+    """A backend error has no quorum ID, so it is attributed to the step that launched the collective."""
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
     harness.start(quorum_with(1, *synced_peers("b")))
@@ -359,7 +373,9 @@ def test_a_late_error_from_an_earlier_steps_collective_is_ignored(harness: Harne
     assert replica.errored() is None
 
 
-def test_an_error_reported_from_another_thread_unblocks_the_training_loop(harness: Harness) -> None:
+def test_report_error_from_another_thread_unblocks_a_wait_for_a_collective_and_fails_the_step(
+    harness: Harness,
+) -> None:
     harness.pg.blocks_in_wait = True
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
@@ -391,7 +407,9 @@ def test_an_error_reported_outside_a_step_is_ignored(harness: Harness) -> None:
     assert harness.start(quorum_with(1)).should_commit()
 
 
-def test_a_wrapped_future_returns_its_default_instead_of_raising(harness: Harness) -> None:
+def test_wrap_future_turns_an_exception_or_cancellation_into_a_default_value_and_fails_the_step(
+    harness: Harness,
+) -> None:
     replica = harness.start(quorum_with(1))
     good, bad, cancelled = Future[int](), Future[int](), Future[int]()
     wrapped = [replica.wrap_future(future, -1) for future in (good, bad, cancelled)]
@@ -404,7 +422,9 @@ def test_a_wrapped_future_returns_its_default_instead_of_raising(harness: Harnes
     assert not replica.should_commit()
 
 
-def test_should_commit_waits_for_the_users_future(harness: Harness) -> None:
+def test_should_commit_waits_for_a_future_passed_to_wrap_future_and_returns_false_if_it_fails(
+    harness: Harness,
+) -> None:
     replica, future = harness.start(quorum_with(1)), Future[int]()
     replica.wrap_future(future, -1)
     threading.Thread(target=future.set_exception, args=(ValueError("lost"),)).start()
@@ -412,7 +432,9 @@ def test_should_commit_waits_for_the_users_future(harness: Harness) -> None:
     assert str(replica.errored()) == "lost"
 
 
-def test_a_wrapped_future_that_times_out_fails_the_step(harness: Harness) -> None:
+def test_a_future_passed_to_wrap_future_that_times_out_returns_its_default_and_fails_the_step(
+    harness: Harness,
+) -> None:
     replica, future = harness.start(quorum_with(1)), Future[int]()
     wrapped = replica.wrap_future(future, -1, timedelta(milliseconds=1))
     assert wrapped.result() == -1
@@ -420,7 +442,9 @@ def test_a_wrapped_future_that_times_out_fails_the_step(harness: Harness) -> Non
     assert not replica.should_commit()
 
 
-def test_a_future_wrapped_in_an_earlier_step_does_not_fail_the_current_step(harness: Harness) -> None:
+def test_a_late_error_from_a_future_wrapped_in_an_earlier_step_does_not_fail_the_current_step(
+    harness: Harness,
+) -> None:
     future = Future[int]()
     wrapped = harness.start(quorum_with(1)).wrap_future(future, -1, timedelta(milliseconds=1))
     assert not harness.replica.should_commit()
@@ -430,7 +454,7 @@ def test_a_future_wrapped_in_an_earlier_step_does_not_fail_the_current_step(harn
     assert replica.should_commit()
 
 
-def test_step_methods_raise_outside_a_step(harness: Harness) -> None:
+def test_allreduce_and_should_commit_raise_usage_error_outside_a_step(harness: Harness) -> None:
     replica = harness.replica
     for call in (replica.wait_quorum, replica.should_commit, lambda: replica.allreduce([])):
         with pytest.raises(UsageError, match="call start_quorum first"):
@@ -466,7 +490,9 @@ def test_a_peer_failure_aborts_a_pending_collective_and_fails_the_step(harness: 
     assert harness.start(quorum_with(2)).should_commit()
 
 
-def test_an_abort_also_fails_later_collectives(harness: Harness) -> None:
+def test_a_collective_launched_after_a_peer_failure_has_aborted_the_quorum_fails_the_step(
+    harness: Harness,
+) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     harness.hear(notice("b", 2))
     assert replica.errored() is None
@@ -475,7 +501,7 @@ def test_an_abort_also_fails_later_collectives(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(("left_at", "aborted"), [(4, True), (5, True), (6, False)])
-def test_a_departure_aborts_after_a_grace_period_unless_the_peer_was_ahead(
+def test_a_graceful_peer_exit_aborts_the_step_after_a_grace_period_unless_the_peer_finished_it(
     harness: Harness, left_at: int, aborted: bool
 ) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
@@ -490,7 +516,9 @@ def test_a_departure_aborts_after_a_grace_period_unless_the_peer_was_ahead(
     assert replica.should_commit() is not aborted
 
 
-def test_a_departure_does_not_fail_a_step_that_finishes_within_the_grace_period(harness: Harness) -> None:
+def test_a_graceful_peer_exit_does_not_fail_a_step_that_finishes_within_the_grace_period(
+    harness: Harness,
+) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
     harness.hear(notice("b", 2, LEFT, step=5))
@@ -502,7 +530,9 @@ def test_a_departure_does_not_fail_a_step_that_finishes_within_the_grace_period(
     assert harness.pg.aborted == []
 
 
-def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(harness: Harness) -> None:
+def test_a_quorum_with_a_failed_member_is_replaced_before_use_and_the_step_still_commits(
+    harness: Harness,
+) -> None:
     harness.hear(notice("b", 2))
     replica = harness.start(quorum_with(1, *synced_peers("b", "c")), quorum_with(2, *synced_peers("c")))
     assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [packed(2)]
@@ -510,16 +540,18 @@ def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(ha
     assert replica.should_commit(), "no step is lost"
 
 
-def test_a_failure_notification_that_arrives_before_its_quorum_is_not_lost(harness: Harness) -> None:
+def test_a_quorum_is_replaced_if_a_members_failure_notification_arrives_before_the_quorum_does(
+    harness: Harness,
+) -> None:
     def answer(request: Participant) -> Quorum:
-        harness.hear(notice("b", 2))  # sent after the answer but received before it
+        harness.hear(notice("b", 2))  # the failure notification overtakes the lighthouse's reply
         return quorum(1, request, *synced_peers("b"))
 
     assert harness.start(answer, quorum_with(2)).should_commit()
     assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [packed(2)]
 
 
-def test_each_failure_is_reported_once_and_recorded(
+def test_duplicate_notifications_call_each_failure_callback_once_even_if_a_callback_raises(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     def broken(notice: Notice) -> None:
@@ -533,7 +565,9 @@ def test_each_failure_is_reported_once_and_recorded(
     assert caplog.text.count("ValueError: user error") == 2
 
 
-def test_an_eviction_aborts_the_step_and_the_next_step_rejoins(harness: Harness) -> None:
+def test_an_eviction_by_the_lighthouse_fails_the_step_and_the_replica_heals_in_the_next_one(
+    harness: Harness,
+) -> None:
     harness.pg.blocks_in_wait = True
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
@@ -545,11 +579,12 @@ def test_an_eviction_aborts_the_step_and_the_next_step_rejoins(harness: Harness)
     assert replica.should_commit(), "it heals and continues"
     assert harness.weights == "theirs"
     assert harness.reported == []
-    harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)  # a late report of the old incarnation
+    # A late duplicate of the eviction must not abort the new quorum
+    harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     assert harness.pg.aborted == [packed(1)]
 
 
-def test_exclusion_from_a_newer_quorum_fails_the_step(harness: Harness) -> None:
+def test_the_step_fails_if_a_newer_quorum_forms_without_this_replica(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
     harness.observer.excluded(QuorumId(EPOCH, 2))
@@ -560,9 +595,10 @@ def test_exclusion_from_a_newer_quorum_fails_the_step(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("error", [QuorumTimeout("no quorum"), LighthouseRejected("id in use")])
-def test_a_quorum_error_is_raised_by_every_step_method_until_the_next_step(
+def test_a_quorum_request_error_is_raised_by_wait_quorum_allreduce_and_should_commit(
     harness: Harness, error: Exception
 ) -> None:
+    """The error does not persist into the next step."""
     replica = harness.replica
     harness.membership.answer(error)
     replica.start_quorum()
@@ -572,14 +608,16 @@ def test_a_quorum_error_is_raised_by_every_step_method_until_the_next_step(
     assert harness.start(quorum_with(1)).should_commit()
 
 
-def test_the_quorum_timeout_may_be_given_for_one_step(harness: Harness) -> None:
+def test_the_timeout_and_shrink_only_arguments_of_start_quorum_apply_only_to_that_step(
+    harness: Harness,
+) -> None:
     harness.start(quorum_with(1), timeout=timedelta(seconds=7))
     harness.start(quorum_with(1), shrink_only=True)
     assert harness.membership.timeouts_s == [7.0, 1.0]
     assert [asked.shrink_only for asked in harness.membership.asked] == [False, True]
 
 
-def test_with_sync_quorums_start_quorum_waits_and_raises() -> None:
+def test_with_sync_quorums_start_quorum_itself_raises_a_quorum_timeout() -> None:
     harness = Harness(5, use_async_quorum=False)
     harness.membership.answer(QuorumTimeout("no quorum"))
     with pytest.raises(QuorumTimeout):
@@ -589,8 +627,10 @@ def test_with_sync_quorums_start_quorum_waits_and_raises() -> None:
     assert harness.replica.should_commit()
 
 
-def test_members_lists_the_quorum_and_hears_of_peers_needs_a_reachable_lighthouse(harness: Harness) -> None:
-    """``hears_of_peers()`` returns whether this replica receives failure notifications about its peers."""
+def test_a_replica_reports_its_quorum_members_and_whether_it_receives_failure_notifications(
+    harness: Harness,
+) -> None:
+    """Notifications are received only if they are enabled and the lighthouse is reachable."""
     replica, membership = harness.replica, harness.membership
     assert replica.members() == ()
     harness.start(quorum_with(1, *synced_peers("b", "c", step=5)))
@@ -602,11 +642,8 @@ def test_members_lists_the_quorum_and_hears_of_peers_needs_a_reachable_lighthous
     assert not replica.hears_of_peers()
 
 
-def test_members_lists_healing_replicas_last(harness: Harness) -> None:
-    """The first member writes checkpoints, and a replica that fails to heal could not write one.
-
-    Its peers would then wait for that checkpoint.
-    """
+def test_the_list_of_quorum_members_puts_healing_replicas_last(harness: Harness) -> None:
+    """The first member writes checkpoints, so it must not be a replica whose heal could still fail."""
     harness.start(quorum_with(1, peer("A", 9, step=3), *synced_peers("b")))
     assert [each.replica_id for each in harness.replica.members()] == ["a", "b", "A"]
 
@@ -614,7 +651,7 @@ def test_members_lists_healing_replicas_last(harness: Harness) -> None:
 # --- healing ------------------------------------------------------------------------------------------
 
 
-def test_with_async_quorums_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(
+def test_with_async_quorums_a_healing_replica_contributes_zeros_and_loads_the_state_at_commit(
     harness: Harness,
 ) -> None:
     harness.serve("b", 8)
@@ -636,7 +673,9 @@ def test_with_async_quorums_a_healing_replica_contributes_zeros_and_loads_when_t
     assert replica.batches_committed() == 18
 
 
-def test_the_state_is_not_served_until_the_next_step_if_the_quorum_changes_mid_step(harness: Harness) -> None:
+def test_a_lagging_peer_that_joins_in_a_mid_step_quorum_change_is_sent_the_state_in_the_next_step(
+    harness: Harness,
+) -> None:
     harness.membership.can_reuse_quorum = True
     replica = harness.start(lambda request: quorum_with(1, *synced_peers("b"))(request)._replace(formation=1))
     replica.allreduce(np.ones(1))
@@ -654,7 +693,9 @@ def test_the_state_is_not_served_until_the_next_step_if_the_quorum_changes_mid_s
     assert harness.transport.sent
 
 
-def test_a_lagging_replica_whose_step_fails_heals_before_it_computes_the_next_step(harness: Harness) -> None:
+def test_after_a_failed_step_a_lagging_replica_loads_a_peers_state_before_start_quorum_returns(
+    harness: Harness,
+) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     replica.report_error(ValueError("the loss is NaN"))
     assert not replica.should_commit()
@@ -665,7 +706,9 @@ def test_a_lagging_replica_whose_step_fails_heals_before_it_computes_the_next_st
     assert harness.weights == "theirs"
 
 
-def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(harness: Harness) -> None:
+def test_the_users_state_dict_function_is_not_called_in_steps_in_which_no_replica_heals(
+    harness: Harness,
+) -> None:
     reads = []
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.register_state_dict_fn("counted", print, lambda: reads.append(replica.steps_begun()))
@@ -682,7 +725,7 @@ def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(harness: Harne
     assert reads == []
 
 
-def test_with_sync_quorums_a_healing_replica_loads_first_and_contributes() -> None:
+def test_with_sync_quorums_a_healing_replica_loads_the_state_first_and_contributes_its_gradients() -> None:
     harness = Harness(5, use_async_quorum=False)
     harness.serve("b", 8)
     replica = harness.start(quorum_with(1, *synced_peers("b", "c", step=8)))
@@ -699,6 +742,7 @@ def test_with_sync_quorums_a_healing_replica_loads_first_and_contributes() -> No
 
 
 def test_with_sync_quorums_a_replica_that_failed_to_heal_aborts_the_allreduce() -> None:
+    """Its peers count it as a contributor, so sending zeros would distort their average."""
     harness = Harness(5, use_async_quorum=False)
     replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     replica.allreduce(np.array([5.0]))
@@ -706,7 +750,10 @@ def test_with_sync_quorums_a_replica_that_failed_to_heal_aborts_the_allreduce() 
     assert not replica.should_commit()
 
 
-def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(harness: Harness) -> None:
+def test_a_replica_that_cannot_fetch_a_peers_state_sends_zeros_and_does_not_commit_or_abort(
+    harness: Harness,
+) -> None:
+    """Its peers can therefore finish the step, and the replica heals in the next one."""
     replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     gradient = np.array([5.0])
     replica.allreduce(gradient)
@@ -720,7 +767,7 @@ def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(harne
     assert harness.start(quorum_with(2, *synced_peers("b", step=9))).should_commit()
 
 
-def test_a_state_that_fails_to_load_is_discarded_and_fetched_again(
+def test_a_healing_replica_whose_load_raises_does_not_commit_and_heals_again_in_the_next_step(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.serve("b", 8)
@@ -739,7 +786,7 @@ def test_a_state_that_fails_to_load_is_discarded_and_fetched_again(
     assert replica.current_step() == 9
 
 
-def test_repeated_load_failures_raise_checkpoint_error(harness: Harness) -> None:
+def test_repeated_failures_to_load_a_peers_state_raise_checkpoint_error(harness: Harness) -> None:
     harness.serve("b", 8)
     harness.load_error = KeyError("layer.9.weight")
     for number in range(1, FAILED_LOADS_MAX):
@@ -748,13 +795,15 @@ def test_repeated_load_failures_raise_checkpoint_error(harness: Harness) -> None
         harness.start(quorum_with(FAILED_LOADS_MAX, *synced_peers("b", step=8))).should_commit()
 
 
-def test_a_heal_source_serves_its_committed_state(harness: Harness) -> None:
+def test_an_up_to_date_replica_sends_its_weights_and_step_counters_to_a_lagging_peer(
+    harness: Harness,
+) -> None:
     harness.start(quorum_with(1, *synced_peers("b", step=3)))
     own = {"step": 5, "batches_committed": 10, "committed_in": 1}
     assert harness.transport.sent == [({"procguard": own, "user": {"default": "own"}}, [1], 5)]
 
 
-def test_before_the_first_step_all_replicas_get_the_same_state() -> None:
+def test_at_step_0_only_the_first_replica_contributes_and_the_others_load_its_state() -> None:
     replica = Harness().start(quorum_with(1, peer("b")))
     assert replica.participating_rank() == 0, "this replica is the source"
     assert replica.num_participants() == 1
@@ -768,14 +817,14 @@ def test_before_the_first_step_all_replicas_get_the_same_state() -> None:
     assert replica.current_step() == 1
 
 
-def test_replicas_in_the_initial_sync_count_toward_min_replica_size() -> None:
+def test_replicas_that_receive_the_initial_state_at_step_0_count_toward_min_replica_size() -> None:
     harness = Harness(min_replica_size=2)
     assert harness.start(quorum_with(1, peer("b"))).should_commit()
     alone = Harness(min_replica_size=2)
     assert not alone.start(quorum_with(1)).should_commit()
 
 
-def test_without_init_sync_each_replica_starts_with_its_own_state() -> None:
+def test_with_init_sync_false_no_state_is_sent_at_step_0_and_all_replicas_contribute() -> None:
     harness = Harness(init_sync=False)
     replica = harness.start(quorum_with(1, peer("b")))
     assert replica.num_participants() == 2
@@ -784,7 +833,9 @@ def test_without_init_sync_each_replica_starts_with_its_own_state() -> None:
 
 
 @pytest.mark.parametrize("use_async_quorum", [True, False])
-def test_without_allow_heal_a_lagging_replica_skips_the_step(use_async_quorum: bool) -> None:
+def test_with_allow_heal_false_a_lagging_replica_does_not_commit_but_its_up_to_date_peer_does(
+    use_async_quorum: bool,
+) -> None:
     harness = Harness(5, use_async_quorum=use_async_quorum)
     harness.serve("b", 8)
     replica = harness.start(quorum_with(1, *synced_peers("b", step=8)), allow_heal=False)
@@ -800,7 +851,7 @@ def test_without_allow_heal_a_lagging_replica_skips_the_step(use_async_quorum: b
 # --- contributors -------------------------------------------------------------------------------------
 
 
-def test_replicas_beyond_the_fixed_world_size_are_spares() -> None:
+def test_replicas_beyond_the_fixed_world_size_are_spares_that_contribute_zeros_but_still_commit() -> None:
     harness = Harness(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
     replica = harness.start(quorum_with(1, *synced_peers("b", "c")))
     assert replica.num_participants() == 2
@@ -820,10 +871,13 @@ def test_replicas_beyond_the_fixed_world_size_are_spares() -> None:
     [(True, 2, None), (False, 2, 0)],
     ids=["async", "sync"],
 )
-def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorums(
+def test_with_a_fixed_world_size_a_spare_replaces_a_healing_replica_only_with_async_quorums(
     use_async_quorum: bool, present: int, rank: int | None
 ) -> None:
-    """Contributors are chosen in rank order. Only async quorums skip replicas that are healing."""
+    """A spare is a replica beyond the fixed world size.
+
+    With sync quorums, the healing replica loads the state first and contributes its own gradients.
+    """
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
     harness = Harness(5, use_async_quorum=use_async_quorum, **rules)
     harness.serve("b", 8)
@@ -838,7 +892,7 @@ def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorum
     assert replica.batches_committed() == 2 * 8 + 2
 
 
-def test_too_few_contributors_commit_nothing_with_a_fixed_world_size() -> None:
+def test_with_a_fixed_world_size_a_step_does_not_commit_if_a_heal_leaves_too_few_contributors() -> None:
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
     harness = Harness(8, **rules)
     replica = harness.start(quorum_with(1, *synced_peers("b", step=5)))
@@ -865,7 +919,7 @@ def test_allreduce_sums_a_list_of_buffers_in_one_collective_without_averaging(ha
     assert [work.op for work in harness.pg.works] == ["sum"]
 
 
-def test_allreduce_averages_integer_buffers(harness: Harness) -> None:
+def test_allreduce_averages_integer_buffers_and_rounds_down(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     counts = np.array([3, 4])
     work = replica.allreduce(counts)
@@ -878,7 +932,9 @@ def test_allreduce_averages_integer_buffers(harness: Harness) -> None:
 # --- state of the Manager itself ----------------------------------------------------------------------
 
 
-def test_the_managers_state_can_be_saved_and_loaded(harness: Harness) -> None:
+def test_state_dict_round_trips_the_step_counters_and_a_torchft_state_dict_also_loads(
+    harness: Harness,
+) -> None:
     harness.start(quorum_with(1)).should_commit()
     other = Harness()
     other.replica.load_state_dict(harness.replica.state_dict())
@@ -898,18 +954,18 @@ def test_load_state_dict_rejects_an_invalid_state(harness: Harness, state: Any) 
     assert harness.replica.current_step() == 5
 
 
-# --- progress -----------------------------------------------------------------------------------------
+# --- progress and phase reports for hang detection ----------------------------------------------------
 
 
-def test_waiting_for_a_collective_reports_the_collective_phase(harness: Harness) -> None:
+def test_a_replica_reports_its_phase_as_collective_while_it_waits_for_an_allreduce(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
     harness.membership.phases.clear()
-    work.wait()  # times out immediately
+    work.wait()  # the fake collective times out immediately
     assert harness.membership.phases == [Phase.COLLECTIVE, Phase.COMPUTE]
 
 
-def test_loading_a_fetched_state_reports_the_heal_phase(harness: Harness) -> None:
+def test_a_replica_reports_its_phase_as_heal_while_it_loads_a_peers_state(harness: Harness) -> None:
     seen: list[Phase] = []
     harness.serve("b", 8)
     harness.start(quorum_with(1, *synced_peers("b", step=8)))
@@ -918,7 +974,10 @@ def test_loading_a_fetched_state_reports_the_heal_phase(harness: Harness) -> Non
     assert seen == [Phase.HEAL]
 
 
-def test_waiting_for_an_abandoned_steps_quorum_reports_the_quorum_phase(harness: Harness) -> None:
+def test_a_replica_reports_its_phase_as_quorum_while_start_quorum_awaits_the_previous_request(
+    harness: Harness,
+) -> None:
+    """``start_quorum()`` is called a second time before the first quorum request has been answered."""
     harness.replica.start_quorum()
     harness.membership.wait_until_asked(1)
     thread = threading.Thread(target=harness.replica.start_quorum)
@@ -935,7 +994,9 @@ def test_report_progress_increments_the_progress_counter(harness: Harness) -> No
     assert harness.membership.status["progress"] == before + 1
 
 
-def test_a_pause_lasts_until_the_end_of_its_block(harness: Harness) -> None:
+def test_the_reported_phase_stays_paused_inside_pause_progress_even_if_a_step_starts(
+    harness: Harness,
+) -> None:
     with harness.replica.pause_progress("checkpoint"):
         harness.start(quorum_with(1))
         assert harness.membership.status["phase"] is Phase.PAUSED, "a step does not end the pause"
@@ -959,7 +1020,7 @@ def test_shutdown_reports_the_final_step_and_closes_the_process_group_and_transp
             call()
 
 
-def test_shutdown_interrupts_wait_quorum(harness: Harness) -> None:
+def test_shutdown_makes_a_wait_quorum_call_in_another_thread_raise(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.membership.wait_until_asked(1)
     errors: list[Exception] = []
@@ -1001,7 +1062,9 @@ def test_shutdown_unblocks_a_process_group_that_is_connecting(harness: Harness) 
 # --- a forked child -----------------------------------------------------------------------------------
 
 
-def test_a_replica_is_inert_in_a_forked_child(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_a_forked_child_step_methods_raise_and_error_reports_and_shutdown_do_nothing(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     status = dict(harness.membership.status)
     monkeypatch.setattr("os.getpid", lambda: replica._pid + 1)
@@ -1069,8 +1132,10 @@ def test_a_failure_notification_during_a_quorum_request_does_not_abort_the_new_s
     assert replica.should_commit()
 
 
-def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alone(harness: Harness) -> None:
-    """This includes the buffers of a healing replica, which would otherwise be zeroed."""
+def test_an_error_while_allreduce_waits_for_the_quorum_skips_it_and_leaves_the_buffer_unchanged(
+    harness: Harness,
+) -> None:
+    """The replica is healing, so it would otherwise have zeroed the buffer."""
     replica = harness.replica
 
     def fail_first(request: Participant) -> Quorum:
@@ -1089,7 +1154,7 @@ def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alo
     assert buffer.tolist() == [1.0, 1.0] and harness.pg.works == []
 
 
-# --- one of several ranks -----------------------------------------------------------------------------
+# --- multi-rank replica groups ------------------------------------------------------------------------
 
 
 def grouped(answer: Callable[[Participant], Quorum]) -> Callable[[Participant], Quorum]:
@@ -1104,11 +1169,14 @@ def grouped(answer: Callable[[Participant], Quorum]) -> Callable[[Participant], 
 
 @pytest.fixture
 def rank_1() -> Harness:
+    """Return rank 1 of a two-rank replica that has committed five steps."""
     return Harness(5, membership=FakeMembership(group_rank=1, group_world_size=2))
 
 
 @pytest.mark.parametrize("outvoted", [False, True])
-def test_a_step_commits_only_if_all_ranks_vote_yes(rank_1: Harness, outvoted: bool) -> None:
+def test_a_multi_rank_replica_commits_a_step_only_if_all_its_ranks_vote_yes(
+    rank_1: Harness, outvoted: bool
+) -> None:
     rank_1.membership.outvoted = outvoted
     replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
     assert replica.should_commit() is not outvoted
@@ -1116,7 +1184,7 @@ def test_a_step_commits_only_if_all_ranks_vote_yes(rank_1: Harness, outvoted: bo
     assert replica.current_step() == 5 + (not outvoted)
 
 
-def test_the_vote_timeout_is_twice_the_collective_timeout(rank_1: Harness) -> None:
+def test_the_timeout_for_the_commit_vote_among_ranks_is_twice_the_collective_timeout(rank_1: Harness) -> None:
     """Another rank might not vote until its collective times out, so the vote must wait longer."""
     for timeout, limit_s in ((None, 2.0), (SECOND / 10, 2.0), (3 * SECOND, 6.0)):
         rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
@@ -1124,14 +1192,14 @@ def test_the_vote_timeout_is_twice_the_collective_timeout(rank_1: Harness) -> No
         assert rank_1.membership.vote_timeout_s == limit_s
 
 
-def test_a_rank_whose_step_failed_votes_no(rank_1: Harness) -> None:
+def test_a_rank_whose_step_failed_votes_against_the_commit(rank_1: Harness) -> None:
     replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
     replica.report_error(RuntimeError("no"))
     assert not replica.should_commit()
     assert rank_1.membership.votes == [(1, False)]
 
 
-def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Harness) -> None:
+def test_step_methods_raise_replica_group_lost_after_the_replica_group_has_failed(rank_1: Harness) -> None:
     replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
     rank_1.membership.group_error = ReplicaGroupLost("replica group a has failed")
     for use in (replica.should_commit, replica.start_quorum, lambda: replica.allreduce(np.zeros(1))):
@@ -1141,7 +1209,7 @@ def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Harness) -> 
     assert rank_1.membership.left_at == 5
 
 
-def test_a_state_that_cannot_be_serialized_raises_before_any_peer_needs_it() -> None:
+def test_an_unserializable_state_raises_at_the_second_step_even_though_no_peer_is_healing() -> None:
     harness = Harness()
     harness.transport.check = encode
     harness.weights = {"since": timedelta(1)}

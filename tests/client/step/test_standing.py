@@ -1,11 +1,8 @@
-"""Steps in a standing quorum: when it is reused, and what triggers a new quorum request.
+"""When a replica reuses its quorum for the next step, and when it requests a new one from the lighthouse.
 
-A standing quorum is one that its members reuse across steps without a new request to the lighthouse. A
-regroup is the lighthouse's instruction to request a new quorum at a given step.
-
-A regroup can also declare the quorum over, which means that a peer has already requested a new one. A
-formation is one period during which a standing quorum is reused. "Triggers a request" means that the replica
-requests a new quorum from the lighthouse.
+A standing quorum is one that its members may reuse across steps until its lease expires. A regroup is the
+lighthouse's instruction to request a new quorum at a given step. An urgent regroup (``is_over=True``) means
+that a peer has already requested a new quorum and will not run that step's collectives in the old one.
 """
 
 from __future__ import annotations
@@ -65,7 +62,7 @@ def regroup(at_step: int, *, is_over: bool = False, formation: int = 1) -> Regro
     return Regroup(QuorumId(EPOCH, 1), formation, at_step, is_over)
 
 
-def test_a_standing_quorum_is_reused_across_steps(harness: Harness) -> None:
+def test_a_standing_quorum_is_reused_across_steps_without_further_quorum_requests(harness: Harness) -> None:
     for _ in range(3):
         harness.replica.start_quorum()
         assert harness.replica.num_participants() == 2
@@ -75,7 +72,7 @@ def test_a_standing_quorum_is_reused_across_steps(harness: Harness) -> None:
     assert harness.replica.current_step() == 9
 
 
-def test_a_standing_quorum_is_reused_with_sync_quorums() -> None:
+def test_a_standing_quorum_is_also_reused_with_use_async_quorum_false() -> None:
     harness = Harness(5, use_async_quorum=False)
     harness.start(standing(1, *synced_peers("b")))
     take_step(harness)
@@ -85,25 +82,27 @@ def test_a_standing_quorum_is_reused_with_sync_quorums() -> None:
 
 
 @pytest.mark.parametrize("options", [{"shrink_only": True}, {"allow_heal": False}])
-def test_changed_start_quorum_options_trigger_a_request(harness: Harness, options: dict[str, Any]) -> None:
+def test_changing_the_arguments_of_start_quorum_triggers_a_new_quorum_request(
+    harness: Harness, options: dict[str, Any]
+) -> None:
     harness.start(standing(1, *synced_peers("b", step=6), formation=2), **options)
     assert request_count(harness) == 2
 
 
-def test_an_expired_lease_triggers_a_request(harness: Harness) -> None:
+def test_an_expired_lease_triggers_a_new_quorum_request(harness: Harness) -> None:
     harness.membership.has_valid_lease = False
     harness.start(standing(1, *synced_peers("b", step=6)))
     assert request_count(harness) == 2
 
 
-def test_a_step_without_a_collective_triggers_a_request(harness: Harness) -> None:
+def test_a_step_without_a_collective_is_followed_by_a_new_quorum_request(harness: Harness) -> None:
     harness.replica.start_quorum()
     assert harness.replica.should_commit()
     harness.start(standing(1, *synced_peers("b", step=7)))
     assert request_count(harness) == 2
 
 
-def test_a_single_replica_reuses_its_quorum_without_collectives() -> None:
+def test_the_only_member_of_a_quorum_reuses_it_even_after_steps_without_collectives() -> None:
     harness = Harness(5)
     harness.start(standing(1))
     for _ in range(3):
@@ -112,7 +111,7 @@ def test_a_single_replica_reuses_its_quorum_without_collectives() -> None:
     assert request_count(harness) == 1
 
 
-def test_a_failed_step_triggers_a_request(harness: Harness) -> None:
+def test_a_failed_step_is_followed_by_a_new_quorum_request_that_reports_the_failure(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.report_error(ValueError("bad batch"))
     assert not harness.replica.should_commit()
@@ -120,13 +119,14 @@ def test_a_failed_step_triggers_a_request(harness: Harness) -> None:
     assert harness.membership.asked[-1].commit_failures == 1
 
 
-def test_loading_a_state_triggers_a_request(harness: Harness) -> None:
+def test_load_state_dict_triggers_a_new_quorum_request_with_the_loaded_step(harness: Harness) -> None:
     harness.replica.load_state_dict({"step": 4, "batches_committed": 8})
     harness.start(standing(2, *synced_peers("b", step=6)))
     assert harness.membership.asked[-1].step == 4
 
 
-def test_a_due_state_check_triggers_a_request() -> None:
+def test_a_new_quorum_is_requested_at_the_step_when_a_periodic_state_checksum_is_due() -> None:
+    """Replicas compare checksums of their training state by sending them with their quorum requests."""
     harness = Harness(5, state_check=StateCheck(7))
     harness.start(standing(1, *synced_peers("b")))
     take_step(harness)
@@ -137,7 +137,8 @@ def test_a_due_state_check_triggers_a_request() -> None:
     assert request_count(harness) == 2
 
 
-def test_a_state_check_does_not_wait_for_an_unreachable_lighthouse() -> None:
+def test_the_quorum_is_reused_despite_a_due_state_checksum_if_the_lighthouse_is_unreachable() -> None:
+    """A periodic comparison of the replicas' state checksums normally triggers a new quorum request."""
     harness = Harness(5, state_check=StateCheck(6))
     harness.start(standing(1, *synced_peers("b")))
     take_step(harness)
@@ -147,7 +148,7 @@ def test_a_state_check_does_not_wait_for_an_unreachable_lighthouse() -> None:
     assert request_count(harness) == 1
 
 
-def test_a_non_standing_quorum_is_requested_for_every_step() -> None:
+def test_every_step_requests_a_quorum_if_the_lighthouse_does_not_grant_a_standing_one() -> None:
     harness = Harness(5)
     for step in (5, 6):
         harness.start(standing(1, *synced_peers("b", step=step), formation=0))
@@ -158,7 +159,9 @@ def test_a_non_standing_quorum_is_requested_for_every_step() -> None:
 # --- invalidation ---------------------------------------------------------------------------------------
 
 
-def test_a_regroup_triggers_a_request_at_the_step_that_it_names(harness: Harness) -> None:
+def test_a_regroup_triggers_a_new_quorum_request_at_the_specified_step_and_not_earlier(
+    harness: Harness,
+) -> None:
     harness.observer.regroup(regroup(at_step=7))
     harness.replica.start_quorum()
     take_step(harness)
@@ -167,7 +170,7 @@ def test_a_regroup_triggers_a_request_at_the_step_that_it_names(harness: Harness
     assert request_count(harness) == 2
 
 
-def test_a_regroup_of_an_earlier_formation_is_ignored(harness: Harness) -> None:
+def test_a_repeated_regroup_is_ignored_once_the_replica_has_received_a_new_quorum(harness: Harness) -> None:
     harness.observer.regroup(regroup(at_step=6, is_over=True))
     harness.start(standing(1, *synced_peers("b", step=6), formation=2))
     take_step(harness)
@@ -177,7 +180,9 @@ def test_a_regroup_of_an_earlier_formation_is_ignored(harness: Harness) -> None:
     assert request_count(harness) == 2
 
 
-def test_a_regroup_before_the_first_collective_triggers_a_request_and_loses_no_step(harness: Harness) -> None:
+def test_an_urgent_regroup_before_the_first_collective_replaces_the_quorum_and_the_step_commits(
+    harness: Harness,
+) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(standing(1, *synced_peers("b", step=6), formation=2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -186,7 +191,7 @@ def test_a_regroup_before_the_first_collective_triggers_a_request_and_loses_no_s
     assert harness.pg.aborted == []
 
 
-def test_a_regroup_aborts_a_running_collective_after_a_grace_period(harness: Harness) -> None:
+def test_an_urgent_regroup_aborts_a_running_collective_after_a_grace_period(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -197,7 +202,9 @@ def test_a_regroup_aborts_a_running_collective_after_a_grace_period(harness: Har
     assert not harness.replica.should_commit()
 
 
-def test_a_step_that_completes_within_the_regroup_grace_period_commits(harness: Harness) -> None:
+def test_a_step_commits_if_its_collective_completes_within_the_grace_period_of_an_urgent_regroup(
+    harness: Harness,
+) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -208,7 +215,7 @@ def test_a_step_that_completes_within_the_regroup_grace_period_commits(harness: 
     assert harness.pg.aborted == []
 
 
-def test_a_regroup_for_a_step_in_progress_takes_effect_at_the_next_step(harness: Harness) -> None:
+def test_a_non_urgent_regroup_during_a_collective_takes_effect_at_the_next_step(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.observer.regroup(regroup(at_step=6))
@@ -223,7 +230,7 @@ def test_a_regroup_for_a_step_in_progress_takes_effect_at_the_next_step(harness:
 
 
 @pytest.mark.parametrize("cause", [{}, {"cause": LEFT, "step": 6}])
-def test_a_peer_exit_before_the_first_collective_loses_no_step(
+def test_a_peer_exit_before_the_steps_first_collective_replaces_the_quorum_and_the_step_commits(
     harness: Harness, cause: dict[str, Any]
 ) -> None:
     harness.replica.start_quorum()
@@ -241,14 +248,16 @@ def test_a_peer_exit_during_a_collective_fails_the_step(harness: Harness) -> Non
     assert not harness.replica.should_commit()
 
 
-def test_a_peer_exit_between_steps_triggers_a_request_for_a_new_quorum_id(harness: Harness) -> None:
+def test_a_peer_failure_between_steps_triggers_a_quorum_request_that_forces_a_new_quorum_id(
+    harness: Harness,
+) -> None:
     harness.hear(notice("b", 2))
     harness.start(standing(2))
     failures = harness.membership.asked[-1].commit_failures
     assert failures == BROKEN_QUORUM, "the aborted process group needs a new quorum ID"
 
 
-def test_a_graceful_peer_exit_triggers_a_request_at_the_next_step(harness: Harness) -> None:
+def test_a_graceful_peer_exit_triggers_a_new_quorum_request_at_the_next_step(harness: Harness) -> None:
     """The peer leaves after it has finished the current step, so that step still commits."""
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
@@ -259,7 +268,7 @@ def test_a_graceful_peer_exit_triggers_a_request_at_the_next_step(harness: Harne
     assert request_count(harness) == 2
 
 
-def test_an_evicted_replica_does_not_rejoin_during_its_step(harness: Harness) -> None:
+def test_a_replica_evicted_mid_step_fails_the_step_without_requesting_a_new_quorum(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.replica.allreduce(np.ones(2))
@@ -268,7 +277,9 @@ def test_an_evicted_replica_does_not_rejoin_during_its_step(harness: Harness) ->
     assert request_count(harness) == 1
 
 
-def test_an_evicted_replica_does_not_rejoin_on_a_regroup_or_peer_failure(harness: Harness) -> None:
+def test_a_replica_evicted_mid_step_requests_no_quorum_even_after_a_regroup_or_peer_failure(
+    harness: Harness,
+) -> None:
     harness.replica.start_quorum()
     harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.observer.regroup(regroup(at_step=6, is_over=True, formation=2))
@@ -276,8 +287,9 @@ def test_an_evicted_replica_does_not_rejoin_on_a_regroup_or_peer_failure(harness
     assert request_count(harness) == 1
 
 
-def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(harness: Harness) -> None:
-    """A replica is excluded when its peers form a new quorum without it. Its current step then fails."""
+def test_a_replica_left_out_of_a_newer_quorum_mid_step_fails_the_step_without_requesting_one(
+    harness: Harness,
+) -> None:
     harness.replica.start_quorum()
     harness.observer.excluded(QuorumId(EPOCH, 2))
     harness.replica.allreduce(np.ones(2))
@@ -285,13 +297,15 @@ def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(harness: 
     assert request_count(harness) == 1
 
 
-def test_an_eviction_between_steps_triggers_a_request_at_the_next_step(harness: Harness) -> None:
+def test_an_eviction_between_steps_triggers_a_new_quorum_request_at_the_next_step(harness: Harness) -> None:
     harness.observer.on_evicted(EPOCH, incarnation_id(1), LEFT)
     harness.start(standing(2, own=3))
     assert request_count(harness) == 2
 
 
-def test_an_error_in_the_request_after_a_regroup_is_raised_by_wait_quorum(harness: Harness) -> None:
+def test_wait_quorum_raises_the_error_of_a_quorum_request_triggered_by_an_urgent_regroup(
+    harness: Harness,
+) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(ProcGuardError("no more"))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -299,7 +313,9 @@ def test_an_error_in_the_request_after_a_regroup_is_raised_by_wait_quorum(harnes
         harness.replica.wait_quorum()
 
 
-def test_no_standing_quorum_is_requested_after_a_step_without_collectives(harness: Harness) -> None:
+def test_a_quorum_request_opts_out_of_quorum_reuse_only_if_the_last_step_had_no_collective(
+    harness: Harness,
+) -> None:
     harness.replica.start_quorum()
     assert harness.replica.should_commit()
     harness.membership.can_reuse_quorum = True

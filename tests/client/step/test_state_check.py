@@ -1,7 +1,8 @@
-"""State checks: when checksums are sent, and how a diverged replica heals in the same step.
+"""State checks, which detect a replica whose training state has silently diverged from its peers' state.
 
-In a state check, the replicas send checksums of their training state with their quorum requests. A replica
-has diverged if its checksum differs from the majority's. To heal is to load the state of a peer.
+Every N steps, the replicas send checksums of their training state with their quorum requests. A replica has
+diverged if its checksum differs from the majority's. It can then heal, which means loading the state of a
+peer.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def test_a_state_check_is_due_every_n_steps_but_not_at_step_0() -> None:
     assert StateCheck().checksum_if_due(5, dict) is None
 
 
-def test_the_checksum_is_sent_only_with_the_request_of_a_checked_step() -> None:
+def test_a_quorum_request_includes_the_checksum_only_when_a_state_check_is_due() -> None:
     harness = harness_with(StateCheck(10))
     assert harness.start(quorum_with(1)).should_commit()
     assert harness.start(quorum_with(1)).should_commit()
@@ -77,7 +78,7 @@ def test_a_diverged_replica_retries_a_failed_heal_and_reports_the_divergence_onc
 
 
 @pytest.mark.parametrize(("heals", "peers"), [(False, ("b", "c")), (True, ("b",))])
-def test_a_diverged_replica_does_not_heal_in_report_mode_or_without_a_majority(
+def test_a_mismatch_is_recorded_without_a_heal_if_healing_is_disabled_or_there_is_no_majority(
     heals: bool, peers: tuple[str, ...]
 ) -> None:
     harness = harness_with(StateCheck(10, heal_on_divergence=heals))
@@ -98,7 +99,9 @@ def test_a_replica_in_the_majority_sends_its_state_to_the_diverged_replica() -> 
     close(replica)
 
 
-def test_a_divergence_callback_error_is_logged_and_the_step_commits(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_exception_in_an_on_divergence_callback_is_logged_and_the_step_still_commits(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     harness = harness_with(StateCheck(10))
     harness.replica.on_divergence(lambda divergence: 1 / 0)
     assert harness.start(quorum_with(1, *others("b"))).should_commit()

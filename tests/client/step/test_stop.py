@@ -1,9 +1,8 @@
-"""Coordinated stops: the step after which each replica stops.
+"""Graceful stops: when ``should_stop()`` becomes true after ``request_stop()``, and which replica saves.
 
-A replica sends its stop request with its next quorum request. The resulting quorum announces the stop to all
-members. The scope of a stop is either one replica (``group``) or all replicas (``job``). A standing quorum is
-one that is reused across steps. A stopping replica saves the final checkpoint if its ``participating_rank()``
-is 0.
+A replica sends its stop request with its next quorum request, and the resulting quorum announces the stop to
+all members. A stop's scope is either one replica (``group``) or all replicas (``job``). A stopping replica
+saves the final checkpoint if its ``participating_rank()`` is 0.
 """
 
 from __future__ import annotations
@@ -17,7 +16,9 @@ from procguard.client.step.driver import STOP_POLL_S
 from procguard.errors import QuorumForgone, UsageError
 from procguard.wire.messages import STOP_DEADLINE_S, Participant, Quorum, StopScope
 from tests.client.fakes import Clock, FakeMembership, incarnation_id, notice
-from tests.client.step.test_replica import Harness, no_thread_is_left, peer, quorum_with, synced_peers  # noqa: F401 - a fixture
+
+# No_thread_is_left is an autouse fixture
+from tests.client.step.test_replica import Harness, no_thread_is_left, peer, quorum_with, synced_peers  # noqa: F401
 from tests.client.step.test_standing import regroup, standing, take_step
 
 
@@ -54,7 +55,7 @@ def test_should_stop_is_false_without_a_stop_request() -> None:
     assert not harness.replica.should_stop()
 
 
-def test_a_replica_keeps_training_until_a_quorum_announces_its_stop() -> None:
+def test_should_stop_stays_false_after_request_stop_until_a_quorum_announces_the_stop() -> None:
     harness = standing_harness()
     harness.replica.request_stop(reason="new disk")
     assert harness.membership.status["stop_scope"] is StopScope.GROUP
@@ -66,7 +67,7 @@ def test_a_replica_keeps_training_until_a_quorum_announces_its_stop() -> None:
     assert harness.replica.should_stop()
 
 
-def test_without_a_lighthouse_a_replica_of_one_rank_stops_independently() -> None:
+def test_a_single_rank_replica_stops_after_its_current_step_if_the_lighthouse_is_unreachable() -> None:
     harness = standing_harness()
     harness.membership.is_lighthouse_unreachable = True
     harness.replica.request_stop()
@@ -77,7 +78,7 @@ def test_without_a_lighthouse_a_replica_of_one_rank_stops_independently() -> Non
     assert len(harness.membership.asked) == 1
 
 
-def test_a_replica_that_ignores_should_stop_keeps_its_standing_quorum() -> None:
+def test_a_replica_that_keeps_training_after_should_stop_reuses_its_quorum_without_a_new_request() -> None:
     harness = standing_harness()
     harness.replica.request_stop()
     step_in_new_quorum(harness, *synced_peers("b", step=6))
@@ -89,7 +90,8 @@ def test_a_replica_that_ignores_should_stop_keeps_its_standing_quorum() -> None:
     assert harness.replica.should_stop()
 
 
-def test_a_rank_stops_only_when_the_quorum_announces_its_request() -> None:
+def test_a_multi_rank_replica_does_not_stop_in_a_quorum_that_formed_before_its_stop_request() -> None:
+    """``should_stop()`` becomes true only after the next quorum, which announces the stop."""
     harness = standing_harness(ranks=2)
     harness.replica.request_stop()
     assert step_in_new_quorum(harness, own=StopScope.NONE).stops is StopScope.GROUP
@@ -98,7 +100,7 @@ def test_a_rank_stops_only_when_the_quorum_announces_its_request() -> None:
     assert harness.replica.should_stop()
 
 
-def test_the_whole_job_stops_after_one_step() -> None:
+def test_a_job_stop_is_sent_with_the_next_quorum_request_and_takes_effect_after_that_step() -> None:
     harness = standing_harness()
     harness.replica.request_stop("job")
     assert step_in_new_quorum(harness, *synced_peers("b", step=6)).stops is StopScope.JOB
@@ -123,13 +125,13 @@ def test_a_replica_stops_even_if_its_last_step_does_not_commit() -> None:
     assert harness.replica.should_stop()
 
 
-def test_a_job_stop_in_an_abandoned_step_applies_after_the_next_step() -> None:
-    """A quorum announces a job stop, but the replica calls ``start_quorum`` again without committing."""
+def test_a_job_stop_announced_in_an_abandoned_step_takes_effect_after_the_next_step() -> None:
+    """The replica abandons the step by calling ``start_quorum()`` again without ``should_commit()``."""
     harness = standing_harness()
     (other,) = synced_peers("b", step=6)
     harness.observer.regroup(regroup(at_step=0))
     harness.start(standing(1, other._replace(stops=StopScope.JOB), formation=2))
-    harness.start(standing(2))  # the peer has stopped
+    harness.start(standing(2))  # the next quorum no longer contains the peer that requested the stop
     assert harness.replica.should_commit()
     assert harness.replica.should_stop()
 
@@ -144,7 +146,7 @@ def stopped_while_waiting(harness: Harness, scope: Literal["group", "job"] = "gr
     assert harness.replica.should_stop()
 
 
-def test_a_drain_stops_a_replica_that_waits_for_a_quorum() -> None:
+def test_an_operators_stop_command_during_the_wait_for_a_quorum_fails_the_step_and_stops() -> None:
     harness = standing_harness()
     harness.observer.regroup(regroup(at_step=0))
     harness.start(QuorumForgone("too few replicas", StopScope.GROUP))
@@ -161,10 +163,8 @@ def trained_with(first: Participant) -> Harness:
     return harness
 
 
-def test_the_first_live_replica_saves_when_all_stop_while_waiting_for_a_quorum() -> None:
-    """If all replicas stop while they wait for a quorum, the first live member of the last quorum saves the
-    checkpoint.
-    """
+def test_the_first_live_replica_saves_the_checkpoint_if_all_stop_while_waiting_for_a_quorum() -> None:
+    """Replicas are ordered as in the last quorum, so the second member saves only if the first has failed."""
     harness = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(harness, all_wait=True)
     assert harness.replica.participating_rank() == 1
@@ -178,36 +178,39 @@ def test_the_first_live_replica_saves_when_all_stop_while_waiting_for_a_quorum()
     assert harness.replica.participating_rank() == 0
 
 
-def test_each_stopping_replica_saves_a_checkpoint_if_peer_liveness_is_unknown() -> None:
+def test_a_replica_that_stops_without_a_quorum_saves_if_it_cannot_tell_that_its_peer_is_alive() -> None:
+    """Normally the peer, as the first member of the last quorum, would save the checkpoint."""
     harness = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(harness, all_wait=False)
     assert harness.replica.participating_rank() == 0
     harness = trained_with(peer("A", 2, 5, 1))
-    harness.membership.can_reuse_quorum = False  # so no failure notifications arrive either
+    harness.membership.can_reuse_quorum = False  # also disables failure notifications about peers
     stopped_while_waiting(harness, all_wait=True)
     assert harness.replica.participating_rank() == 0
 
 
-def test_saving_the_checkpoint_is_not_left_to_a_peer_that_may_not_have_healed() -> None:
+def test_a_replica_that_stops_without_a_quorum_saves_if_its_peer_was_behind_in_the_last_quorum() -> None:
+    """The peer is that quorum's first member and would normally save, but its state may be outdated."""
     harness = trained_with(peer("A", 2, 3, 1))
     stopped_while_waiting(harness, all_wait=True)
     assert harness.replica.participating_rank() == 0
 
 
-def test_saving_the_checkpoint_is_not_left_to_a_peer_that_is_unaware_of_the_job_stop() -> None:
+def test_a_replica_saves_the_checkpoint_itself_if_no_quorum_has_announced_its_job_stop() -> None:
+    """The first member of the last quorum would normally save, but it is unaware of the stop."""
     harness = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(harness, "job", all_wait=True)
     assert harness.replica.participating_rank() == 0
 
 
-def test_a_replica_that_never_had_a_quorum_has_nothing_to_save() -> None:
+def test_a_replica_that_stops_before_its_first_quorum_is_not_chosen_to_save_the_checkpoint() -> None:
     harness = Harness()
     stopped_while_waiting(harness)
     assert not harness.replica.is_participating()
 
 
 def waiting_in_collective(step_s=0.0):
-    """Return a replica that was asked to stop while its collectives wait in a standing quorum."""
+    """Return a replica that has received a stop request while it waits for a collective."""
     harness = Harness(5, max_retries=0)
     clock = harness.replica._clock = Clock()
     for answers in ([standing(1, *synced_peers("b"))], []):
@@ -227,7 +230,7 @@ def advance_stop_timer(harness, seconds):
 
 
 @pytest.mark.parametrize("step_s", [0.0, 30.0])
-def test_a_stopping_replica_abandons_a_collective_after_a_timeout(step_s):
+def test_a_stopping_replica_abandons_a_blocked_collective_after_a_timeout_and_fails_the_step(step_s):
     """The timeout is the duration of a step plus ``STOP_DEADLINE_S``."""
     harness = waiting_in_collective(step_s)
     advance_stop_timer(harness, step_s + STOP_DEADLINE_S)
@@ -241,7 +244,7 @@ def test_a_stopping_replica_abandons_a_collective_after_a_timeout(step_s):
     assert harness.membership.later == []
 
 
-def test_a_stopping_replica_abandons_a_blocked_collective_in_its_first_step():
+def test_a_stopping_replica_times_out_a_blocked_collective_even_in_its_very_first_step():
     harness = Harness()
     harness.start(standing(0, *synced_peers("b")))
     harness.replica.allreduce(np.ones(2))
@@ -251,7 +254,8 @@ def test_a_stopping_replica_abandons_a_blocked_collective_in_its_first_step():
     assert isinstance(harness.replica.errored(), QuorumForgone)
 
 
-def test_a_stopping_replica_finishes_a_slow_step_that_all_peers_have_reached():
+def test_a_stopping_replica_does_not_time_out_a_slow_step_once_one_collective_has_completed():
+    """A completed collective shows that all peers are in this step, so the step is allowed to commit."""
     harness = waiting_in_collective()
     harness.pg.complete()
     harness.replica.allreduce(np.ones(2))

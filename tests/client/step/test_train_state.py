@@ -1,7 +1,7 @@
-"""The state that a heal transfers, and what happens when it cannot be loaded.
+"""``TrainState`` holds a replica's registered state dicts and its progress counters, such as the step.
 
-The state consists of named parts, such as the model, and of progress counters, such as the step. A save
-copies the state for a peer that heals. Saves wait while the trainer has disallowed reading the state.
+``save()`` takes a snapshot of both for a lagging peer, which restores it with ``load()``. The trainer blocks
+snapshots between ``disallow_read()`` and ``allow_read()``, for example during an optimizer step.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def test_a_commit_advances_the_step_and_batch_counters_and_records_the_quorum_id
     assert state.progress == Progress(step=2, committed_in=9, batches=7)
 
 
-def test_failures_in_a_row_are_counted_until_a_commit() -> None:
+def test_consecutive_failed_steps_are_counted_and_a_commit_resets_the_count() -> None:
     state = TrainState()
     state.fail()
     state.fail()
@@ -38,7 +38,7 @@ def test_failures_in_a_row_are_counted_until_a_commit() -> None:
     assert state.progress.commit_failures == 0
 
 
-def test_load_restores_another_replicas_parts_and_progress() -> None:
+def test_load_restores_the_state_dicts_and_progress_counters_saved_by_another_replica() -> None:
     source = state_of({DEFAULT_PART: {"w": 5}, "optimizer": {"lr": 2}})
     source.commit(3, 2)
     model, optimizer = {"w": 0}, {"lr": 0}
@@ -48,7 +48,7 @@ def test_load_restores_another_replicas_parts_and_progress() -> None:
     assert healer.progress == source.progress
 
 
-def test_a_partially_failed_load_resets_the_progress() -> None:
+def test_a_load_that_fails_partway_raises_and_resets_the_progress_counters_to_zero() -> None:
     source = state_of({"a": {"w": 5}, "b": {"w": 6}})
     source.commit(3, 2)
     healer = state_of({"a": {"w": 0}})
@@ -64,7 +64,7 @@ NEGATIVE = {"step": -1, "batches_committed": 0}
 @pytest.mark.parametrize(
     "saved", [{}, {"step": 1}, {"step": "x", "batches_committed": 1}, NEGATIVE, None, [1]]
 )
-def test_load_progress_rejects_an_invalid_state_without_changes(saved: object) -> None:
+def test_load_progress_raises_for_a_malformed_dict_and_leaves_the_step_unchanged(saved: object) -> None:
     state = TrainState()
     state.commit(3, 2)
     with pytest.raises(UsageError, match="not a state dict of a Manager"):
@@ -72,7 +72,7 @@ def test_load_progress_rejects_an_invalid_state_without_changes(saved: object) -
     assert state.progress.step == 1
 
 
-def test_progress_survives_a_users_checkpoint() -> None:
+def test_progress_counters_round_trip_through_save_progress_and_load_progress() -> None:
     state = TrainState()
     state.commit(3, 2)
     other = TrainState()
@@ -80,7 +80,7 @@ def test_progress_survives_a_users_checkpoint() -> None:
     assert other.progress == state.progress
 
 
-def test_a_save_waits_while_reading_is_disallowed() -> None:
+def test_save_blocks_after_disallow_read_until_allow_read_is_called() -> None:
     state = state_of({DEFAULT_PART: {"w": 5}})
     saved: list[object] = []
     state.disallow_read()
@@ -95,7 +95,7 @@ def test_a_save_waits_while_reading_is_disallowed() -> None:
     state.allow_read()
 
 
-def test_a_save_times_out_while_reading_is_disallowed() -> None:
+def test_save_raises_checkpoint_error_if_reading_stays_disallowed_past_its_timeout() -> None:
     state = state_of({DEFAULT_PART: {"w": 5}})
     state.disallow_read()
     with pytest.raises(CheckpointError, match="needs its allow_state_dict_read"):
@@ -104,8 +104,8 @@ def test_a_save_times_out_while_reading_is_disallowed() -> None:
     assert state.save(0.001)["user"] == {DEFAULT_PART: {"w": 5}}
 
 
-def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
-    """``allow_read`` must not release the lock that the reader holds."""
+def test_a_redundant_allow_read_does_not_release_the_lock_held_by_a_save_in_progress() -> None:
+    """A later ``disallow_read()`` must still wait for the save to finish."""
     state = TrainState()
     reading, may_finish = threading.Event(), threading.Event()
     events: list[str] = []
@@ -124,7 +124,7 @@ def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
     state.allow_read()
     writer = threading.Thread(target=lambda: (state.disallow_read(), events.append("disallowed")))
     writer.start()
-    writer.join(0.05)  # it would finish now if the lock had been released
+    writer.join(0.05)  # disallow_read() would return here if the lock had been released
     may_finish.set()
     writer.join(30)
     reader.join(30)
@@ -134,7 +134,7 @@ def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
 
 
 def test_a_failed_load_keeps_the_count_of_commit_failures() -> None:
-    """The replica needs the failure count to choose a different peer for its next heal."""
+    """The replica uses the failure count to choose a different peer to fetch the state from next time."""
     healer = TrainState()
     healer.fail()
     with pytest.raises(CheckpointError):

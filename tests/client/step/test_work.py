@@ -1,4 +1,9 @@
-"""Collectives as the training loop sees them: every wait is bounded, and failures are never raised."""
+"""The ``Work`` and future wrappers that the Manager returns for collectives, and their buffer helpers.
+
+``ManagedWork`` wraps a backend's work object, and ``WrappedFuture`` wraps a user's future. Both apply a
+timeout to every wait, and pass failures to an error callback instead of raising them. The finish callback
+post-processes the buffers of a successful collective, for example by averaging them.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +34,11 @@ from procguard.errors import CollectiveAborted, CollectiveTimeout, UsageError
 ABORTED = CollectiveAborted("quorum 1 was aborted", 1)
 ZERO = timedelta(0)
 MINUTE = timedelta(seconds=60)
-TimeoutErrors = (TimeoutError, concurrent.futures.TimeoutError)  # two classes in Python 3.10
+TimeoutErrors = (TimeoutError, concurrent.futures.TimeoutError)  # these are distinct classes in Python 3.10
 
 
 class PlainWork:
-    """A backend's work object. Waiting for it before it completes raises ``late``."""
+    """A fake backend work object whose ``wait()`` raises the given error while the work is incomplete."""
 
     def __init__(self, late: Exception | None = None) -> None:
         self.future: Future[Any] = Future()
@@ -95,7 +100,8 @@ def test_the_finish_callback_runs_before_the_result_becomes_visible() -> None:
     assert harness.errors == []
 
 
-def test_waiting_on_the_future_counts_as_waiting_in_the_collective() -> None:
+def test_waiting_on_an_incomplete_works_future_enters_the_wait_context_manager() -> None:
+    """The Manager uses this context manager to report that it is blocked in a collective."""
     harness = Harness()
     with pytest.raises(TimeoutErrors):
         harness.work.get_future().result(0)
@@ -105,7 +111,7 @@ def test_waiting_on_the_future_counts_as_waiting_in_the_collective() -> None:
     assert harness.waited == 1, "there is nothing to wait for"
 
 
-def test_a_failure_is_reported_and_never_raised() -> None:
+def test_a_failed_collective_is_passed_to_the_error_callback_and_wait_does_not_raise() -> None:
     harness = Harness()
     harness.inner.future.set_exception(ABORTED)
     assert harness.work.wait()
@@ -116,16 +122,19 @@ def test_a_failure_is_reported_and_never_raised() -> None:
 
 
 @pytest.mark.parametrize("late", [CollectiveTimeout("too long", 1), RuntimeError("backend error")])
-def test_a_wait_that_takes_too_long_is_reported_while_the_work_is_still_in_flight(late: Exception) -> None:
+def test_an_error_from_waiting_on_incomplete_work_is_reported_and_the_future_still_resolves(
+    late: Exception,
+) -> None:
     harness = Harness(late)
     assert harness.work.wait(ZERO)
     assert harness.errors == [late]
     assert harness.work.get_future().result() == "buffers", "the future resolves after the timeout"
-    harness.inner.future.set_exception(ABORTED)  # reporting the timeout aborts the collective
+    # In real use, the reported error makes the Manager abort the collective
+    harness.inner.future.set_exception(ABORTED)
     assert harness.work.get_future().result(0) == "buffers"
 
 
-def test_every_wait_has_a_timeout() -> None:
+def test_waits_on_the_work_or_its_future_pass_the_given_or_default_timeout_to_the_backend() -> None:
     harness = Harness(late=CollectiveTimeout("too long", 1))
     assert harness.work.wait(timedelta(seconds=3))
     assert harness.inner.timeouts == [timedelta(seconds=3)]
@@ -137,7 +146,7 @@ def test_every_wait_has_a_timeout() -> None:
     assert harness.inner.timeouts == [MINUTE]
 
 
-def test_a_float_timeout_is_rejected_without_failing_the_step() -> None:
+def test_wait_raises_usage_error_for_a_float_timeout_without_calling_the_error_callback() -> None:
     harness = Harness()
     with pytest.raises(UsageError, match=r"timeout is 3\.0.*timedelta"):
         harness.work.wait(3.0)  # type: ignore[arg-type]
@@ -166,7 +175,7 @@ def test_an_error_in_the_finish_callback_is_reported_and_the_work_completes() ->
     assert "read-only" in str(harness.errors[0])
 
 
-def test_canceled_work_is_reported_as_failed() -> None:
+def test_canceled_backend_work_is_passed_to_the_error_callback_and_the_future_still_resolves() -> None:
     harness = Harness()
     harness.inner.future.cancel()
     harness.inner.future.set_running_or_notify_cancel()
@@ -180,7 +189,7 @@ def test_completed_work_returns_its_value_immediately() -> None:
     assert work.get_future().result(0) == "buffers"
 
 
-def test_divide_in_place_rounds_integers_down() -> None:
+def test_divide_in_place_divides_floats_exactly_and_rounds_integers_down() -> None:
     floats, integers = np.array([3.0, 5.0]), np.array([3, -5])
     divide_in_place([floats, integers], 2)
     assert floats.tolist() == [1.5, 2.5]
@@ -201,16 +210,16 @@ class Op(Enum):
     AVG = 1
 
 
-def test_the_nonfinite_check_covers_the_imaginary_part_of_complex_buffers() -> None:
+def test_the_finiteness_check_detects_infinity_in_the_imaginary_part_of_a_complex_buffer() -> None:
     buffers = [np.ones(1, np.int32), np.array([complex(1, np.inf)])]
     assert [is_finite(part) for part in floating_point_views(buffers)] == [True, False]
 
 
-def test_op_name_normalizes_strings_and_enum_members() -> None:
+def test_op_name_converts_reduce_op_strings_and_enum_members_to_lowercase_names() -> None:
     assert [op_name(op) for op in ("avg", "MAX", Op.AVG, None, 3)] == ["avg", "max", "avg", None, 3]
 
 
-def test_writable_view_detaches_tensors() -> None:
+def test_writable_view_detaches_a_tensor_and_returns_a_numpy_array_unchanged() -> None:
     class Tensor:
         def detach(self) -> str:
             return "detached"
@@ -220,14 +229,14 @@ def test_writable_view_detaches_tensors() -> None:
     assert writable_view(Tensor()) == "detached"
 
 
-def test_a_process_group_can_convert_futures_to_its_own_type() -> None:
+def test_get_future_applies_the_process_groups_converter_to_return_a_backend_specific_future() -> None:
     def convert(future: Future[Any], value: Any) -> Any:
         return ("torch's", future.result(0), value)
 
     assert CompletedWork(3, convert).get_future() == ("torch's", 3, 3)
 
 
-def test_wrapped_future_supports_futures_with_a_value_method() -> None:
+def test_wrapped_future_accepts_a_torch_style_future_that_has_value_instead_of_result() -> None:
     class Inner:
         def add_done_callback(self, callback: Callable[[Any], None]) -> None:
             callback(self)
