@@ -6,9 +6,8 @@ the loop. The loop is designed to report failures quickly and to avoid false tim
 
 - Queued messages are handled before timeouts are checked, so a member whose heartbeat is already in the inbox
   never times out.
-- A message flood cannot starve timers, because each turn reads for at most half a heartbeat interval. It
-  cannot starve heartbeats either, because transports read their connections round-robin and a heartbeat
-  timeout is at least three intervals.
+- A message flood cannot starve timers, because each turn reads for at most half a heartbeat interval.
+  Connections are read round-robin, so a flood from one client cannot starve the heartbeats of the others.
 - If the loop itself stalls for more than a heartbeat interval (SIGSTOP, suspend, CPU starvation), the core is
   informed before it checks timeouts, so members are not blamed. The loop wakes at least twice per interval,
   so it detects every stall that could cause a timeout.

@@ -18,7 +18,7 @@ from procguard.wire.messages import Settings
 RECONNECT_TIMEOUT_FACTOR = 2
 """The reconnect timeout after a lighthouse restart, as a multiple of the heartbeat timeout."""
 RECONNECT_WINDOW_S_MAX = 60.0
-"""The reconnect timeout is not extended once this much time has passed since the first reconnect."""
+"""After a lighthouse restart, each reconnect extends the reconnect timeout, up to about this total."""
 
 
 def reconnect_timeout_s(settings: Settings) -> float:

@@ -48,10 +48,7 @@ class Survivors:
             time.sleep(PID_SEARCH_INTERVAL_S)
 
     def adopt(self, worker_ids: Iterable[str]) -> Iterable[str]:
-        """Adopt those of ``worker_ids`` that are running, and yield their IDs.
-
-        Call on the event loop thread.
-        """
+        """Adopt each listed worker that is running, and yield its ID. Call on the event loop thread."""
         for worker_id in worker_ids:
             worker = self._workers[worker_id]
             if worker.adopt(self._records.get(worker_id), self._carriers.get(worker.key, [])):

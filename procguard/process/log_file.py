@@ -226,7 +226,7 @@ class LogFile:
             self._cut_with_backup(source)
 
     def _write_marker(self, source: int, cut: int = 0) -> None:
-        """Write the marker. ``cut`` is the number of bytes to discard, or 0 if they are backed up."""
+        """Write the marker. If the rotation makes no backup, ``cut`` is the number of bytes to remove."""
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
         marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)

@@ -293,8 +293,8 @@ class ProcessManager:
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
         """Keep log offsets monotonic after the log was deleted and recreated.
 
-        ``offset`` is the offset that a reader has already reached. If the log ends before that offset, its
-        bytes are renumbered to start there.
+        ``offset`` is the position that a reader has already reached. If the new log ends before that
+        position, ``offset`` becomes the position of the log's first byte.
         """
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
@@ -320,7 +320,7 @@ class ProcessManager:
         return self._adopt_workers(list(self._workers))
 
     def adopt_strangers(self) -> dict[str, WorkerConfig]:
-        """Adopt unregistered workers that a previous guard with the same ``state_dir`` left running.
+        """Adopt *strangers*: unregistered workers left running by a guard with the same ``state_dir``.
 
         Returns:
             A partial configuration per worker ID, sufficient to stop the worker but not to restart it.

@@ -15,7 +15,8 @@ The application that embeds the supervisor may have children of its own, and the
 consumed. A zombie is therefore reaped only if it is known to be an orphan:
 
 - an earlier scan saw it with a token, or
-- it is neither in the supervisor's session nor a session leader, which proves that it was reparented.
+- it is in another session and is not that session's leader. The application's own children always inherit the
+  supervisor's session or lead a new one.
 
 As a result, an orphan that calls ``setsid`` and exits before any scan stays a zombie.
 """

@@ -24,10 +24,7 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""The suffix of ``PROCGUARD_START`` that marks a trainer's monitor process.
-
-That process is spared so that it can report the trainer's exit.
-"""
+"""The ``PROCGUARD_START`` suffix of a *listener*, a helper that must survive to report a worker exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""

@@ -41,7 +41,8 @@ class Record:
         started_at: Unix seconds.
         pid: None until the process has been spawned.
         start_ticks: The process's start time from /proc, used to detect PID reuse.
-        ending: The worker's stop settings, in case the next guard's configuration no longer lists it.
+        ending: The settings for ending (stopping) the process. The next guard needs them if the worker has
+            been removed from the configuration.
     """
 
     worker_id: str

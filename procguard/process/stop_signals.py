@@ -22,7 +22,7 @@ def stop_signals(
     *,
     although_ignored: Collection[int] = (),
 ) -> Iterator[None]:
-    """Within this context, pass each received signal to the callback ``told``, on a helper thread.
+    """Within this context, pass each received signal to ``callback`` on a helper thread.
 
     The callback cannot run in the signal handler, which may interrupt code that holds a lock. This context
     manager is a no-op outside the main thread.

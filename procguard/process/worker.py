@@ -174,7 +174,7 @@ class Worker:
         environment: Mapping[str, str],
         output: Output | None = None,
     ) -> None:
-        """Request a start. ``future`` completes when the worker is running or scheduled, or cannot start."""
+        """Request a start. ``future`` completes after the spawn attempt, or now if ``delay_s > 0``."""
         self._handle_pending_exit()
         self.environment, self.output = environment, output
         self._handle_event(lifecycle.StartRequested(self._register_command(future), delay_s))
@@ -466,8 +466,9 @@ class Worker:
     ) -> MainProcess | None:
         """Find the worker's running main process, normally by the PID in its record.
 
-        The record may be missing or stale if the previous guard died during a spawn. In that case, the main
-        process is the oldest one from the unrecorded launch, provided that it is a session leader.
+        If the previous guard died during a spawn, the record may be missing or stale. The fallback is the
+        oldest process that has one of the worker's tokens, excluding a stale record's token. A main process
+        always leads its session, so return None if the process found is not a session leader.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):

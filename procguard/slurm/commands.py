@@ -79,7 +79,7 @@ class Slurm:
     def _hosts(self, nodes: str, state: str) -> tuple[str, ...]:
         if "[" not in nodes:
             return tuple(nodes.split(",")) if nodes else ()
-        # Skip the scontrol call that expands "node[1-4]": a running job's nodes are only used for display.
+        # Expanding "node[1-4]" runs ``scontrol``. Only ended jobs need it, to count failures per node.
         if state in ("RUNNING", "COMPLETING"):
             return (nodes,)
         return tuple(self._run(["scontrol", "show", "hostnames", nodes]).split())

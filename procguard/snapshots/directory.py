@@ -108,7 +108,7 @@ class CheckpointDirectory:
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
     def stage(self, part: Part, read: ReadChunk) -> None:
-        """Durably write one part to the staging directory, skipping chunks that another node will write."""
+        """Durably write one part to the staging directory, omitting redundant (``is_spare``) chunks."""
         staged = self._staged(part)
         if (staged / _index_file(part.rank)).exists():
             return

@@ -146,7 +146,7 @@ class SnapshotKeeper:
     def _write_all(self) -> None:
         """Write the newest snapshots to disk when ``close`` is called.
 
-        Hung trainers can delay ``close``, so also write them early if it is not called within ``GRACE_S``.
+        A hung trainer can delay ``close``, so an extra write happens if this thread has waited ``GRACE_S``.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:

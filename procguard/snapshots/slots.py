@@ -42,7 +42,7 @@ class Index(msgspec.Struct, frozen=True):
 
     part: Part
     neighbors: tuple[int, ...]
-    """The ranks on this node. Each stores only some of the replicated tensors."""
+    """The ranks on this node, among which the replicated tensors are divided."""
     job: Job
     keep: int
     """The number of checkpoints to keep on disk."""

@@ -25,12 +25,12 @@ def quiet_start() -> None:
 
 
 def as_ever() -> None:
-    """Restore Python's default Ctrl-C handling after ``quiet_start``."""
+    """Undo ``quiet_start``, so that Ctrl-C behaves "as ever" and raises KeyboardInterrupt."""
     _replace(_exit_now, signal.default_int_handler)
 
 
 class Working:
-    """Wraps a command's main work. Inside it, Ctrl-C raises KeyboardInterrupt so that cleanup code runs.
+    """A context manager in which Ctrl-C raises KeyboardInterrupt, so that a working command can clean up.
 
     An uncaught KeyboardInterrupt becomes exit status 130. During an import, Ctrl-C still exits immediately,
     because the import could swallow the exception.

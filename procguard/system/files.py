@@ -38,7 +38,8 @@ def replace_file(
         sync_folder: Also ``fsync`` the directory, to make the rename durable.
 
     Raises:
-        OSError: The write failed. Unless only the final directory flush failed, the old content remains.
+        OSError: Writing the file failed, and the old content remains. Also raised if the directory cannot be
+            synced after the file was replaced.
     """
     temporary = f"{path}.tmp"
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)

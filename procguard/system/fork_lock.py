@@ -17,7 +17,7 @@ import threading
 fork_lock = threading.RLock()
 """Process-wide and reentrant, so that its holder can fork."""
 
-assert logging  # Import logging first, so that a fork acquires fork_lock before logging's own lock.
+assert logging  # Imported first so that a fork takes fork_lock first: pre-fork hooks run in reverse.
 os.register_at_fork(
     before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=fork_lock.release
 )

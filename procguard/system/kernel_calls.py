@@ -51,11 +51,15 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_from_parent(pidfd: int) -> int:
-    """Adopt an inherited pidfd that refers to our parent. An emulated pidfd is reopened in place."""
+    """Adopt an inherited pidfd that refers to this process's parent.
+
+    An emulated pidfd depends on a polling thread in the parent, which cannot report the parent's own exit.
+    Such a pidfd is replaced with one that this process polls, under the same descriptor number.
+    """
     if _is_emulated(pidfd):
         with contextlib.suppress(ProcessLookupError):
             reopened = _poller().open(os.getppid())
-            # A readable pidfd means that the parent has exited, so getppid() returned an unrelated process.
+            # If the old pidfd is already readable, the parent has exited, so keep that pidfd.
             if not select.select([pidfd], [], [], 0)[0]:
                 os.dup2(reopened, pidfd, inheritable=False)
             os.close(reopened)

@@ -18,10 +18,7 @@ STEP_FACTOR, GAP_FACTOR = 10.0, 2.0
 """Safety factors for the hang timeout. See ``StepTimeEstimator.timeout_s``."""
 LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
-"""A recurring gap is forgotten after this many periods without a recurrence.
-
-For example, if evaluations ran every 10 minutes, they stop affecting the timeout 30 minutes after the last.
-"""
+"""A periodic pause, such as an evaluation, is forgotten after it fails to occur this many times."""
 SAMPLE_S, SAMPLES_MAX = 1.0, 31
 
 

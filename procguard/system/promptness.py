@@ -41,8 +41,8 @@ def request_short_time_slice() -> bool:
 def lock_mapped_pages() -> bool:
     """Lock this process's current mappings in memory as they are accessed. Returns True on success.
 
-    Otherwise, memory pressure can evict the code of an idle process. Paging it back in is slow, and can hang
-    if it comes from a network file system that is down.
+    Without locking, memory pressure can evict the code of an idle process. Paging it back in is slow, and can
+    hang if it comes from a network file system that is down.
 
     Requires ``ulimit -l unlimited`` or CAP_IPC_LOCK. Future mappings are not locked, so ``RLIMIT_MEMLOCK``
     cannot make a later allocation fail.

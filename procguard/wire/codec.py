@@ -108,7 +108,8 @@ class Codec(Generic[M]):
             level = self._peer_level
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
         if kind in self._kinds_with_capability_level and not fields[-1]:
-            # Omit a trailing capability_level of 0. Older peers take a slow path for unknown fields.
+            # Older peers do not know the trailing ``capability_level`` field, and decode unknown fields
+            # slowly. Omit the field if it has the default value, 0.
             fields = fields[:-1]
         frame = (self.version, self._numbers[kind], *fields)
         try:

@@ -55,7 +55,7 @@ class RankRequest(NamedTuple):
     last: CommitDecision | None
     """The last commit decision that the rank received. A restarted group server recovers it from here."""
     goes_on: StandingId | None
-    """The standing quorum that the rank can reuse for this step, or None if it needs a new quorum."""
+    """The ID of the quorum that the rank can reuse for this step, or None if it needs a new quorum."""
 
 
 class Vote(NamedTuple):

@@ -94,7 +94,7 @@ class ExcludedFromQuorum(NamedTuple):
 
 
 class RegroupPublished(NamedTuple):
-    """From the listener: the trainer must stop reusing its quorum, either now or at a given step."""
+    """From the listener: the trainer must request a new quorum (*regroup*), now or at a given step."""
 
     regroup: Regroup
 

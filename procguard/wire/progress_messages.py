@@ -25,8 +25,9 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         waiting: 1 if the process is waiting for a peer.
         is_healing: the process is sending training state to a peer, or loading it from one.
         is_state: this report is only a status update, and does not count as progress.
-        manager: None unless the process uses ProcGuard's ``Manager``. Otherwise, a timeout in seconds (0
-            disables it): a replica that is left behind is restarted after this long without progress.
+        manager: the restart timeout of the process's ProcGuard ``Manager``, in seconds, or None if there is
+            no ``Manager``. If the other replicas continue without this one, it is restarted after this long
+            without progress. 0 disables the timeout.
         is_done: every ``Manager`` in the process has shut down.
         collectives: True if the process has made progress in its collectives, False if it no longer has a
             process group, and None if this report is not about collectives.

@@ -155,7 +155,7 @@ class RoundReason(IntEnum):
     """Why the next round has not formed yet."""
 
     GOES_ON = 0
-    """The current round is full or about to finish, so additional nodes must wait."""
+    """The current round goes on running. It is full or about to finish, so additional nodes must wait."""
     TOO_FEW_NODES = 1
     NODES_MISSING = 2
     """Nodes of the last round have yet to stop their workers, or have lost their connection."""
@@ -170,7 +170,7 @@ class RoundWaiting(NamedTuple):
     have: UInt63
     """The number of nodes that are ready to join the next round."""
     need: UInt63
-    """The value of ``have`` that the lighthouse is waiting for, or 0 if ``reason`` is ``GOES_ON``."""
+    """The value of ``have`` that the lighthouse is waiting for, or 0 while the current round continues."""
     missing: tuple[Name, ...]
 
 

@@ -80,7 +80,7 @@ class QuarantineView(NamedTuple):
     reason: Text
     age_s: Seconds
     strikes: UInt63
-    """How often the replica was quarantined or failed the test since it last trained without a fault."""
+    """The number of quarantines and failed tests since the replica last trained without a fault."""
     retry_in_s: Seconds | None
     """Time until the next readmission test, or None if the replica is excluded permanently and must exit."""
 
@@ -149,7 +149,7 @@ class IncidentView(NamedTuple):
     silent_s: Seconds
     """Time from the member's last heartbeat to the notification: an upper bound on the detection latency."""
     told_count: UInt63
-    """The number of ranks that were notified."""
+    """The number of ranks that were told about the incident."""
     next_quorum_s: Seconds | None
     """Time until the other members had a quorum without this member."""
     next_step_s: Seconds | None
@@ -163,7 +163,7 @@ class IncidentView(NamedTuple):
     healed_s: Seconds | None
     """Time until the replica had rejoined and caught up."""
     healed_steps: UInt63 | None
-    """The number of steps that the job committed until the replica had caught up, including that step."""
+    """The number of steps from the incident through the first commit of the rejoined replica."""
 
 
 @optional_fields("seconds_settled")

@@ -154,7 +154,7 @@ class Launches:
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
-                # Every replica that committed the job's newest step has exited, so roll back by one step.
+                # This member is one step behind, and all replicas ahead have exited. Roll back to its step.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
@@ -182,7 +182,7 @@ class Launches:
         if not continues and launch.record.is_final:
             if any(member.provenance or member.health.report for member in members):
                 return self._reject_late(job, launch, members, now)
-            # Begin a new launch for replicas of older ProcGuard releases, which ignore rejections.
+            # These replicas are late, but their older release ignores rejections. Begin a new launch.
             launch, reached = self._begin(job.job_id, launch), 0
         lost = 0 if is_retry else max(0, reached - step)
         if lost and (waiting := self._await_holders(job, launch, members, step, now)):
@@ -280,9 +280,9 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
 def _is_phase_behind(launch: Launch, last: Departure) -> bool:
     """Return whether a restarted script is entering a training phase that the job has already finished.
 
-    Suppose that a script trains in two phases, and a replica crashes in phase 2. It restarts in phase 1, but
-    loads its peers' state and finishes phase 2 with them. When its own code then reaches phase 2, it must not
-    begin a new launch.
+    Suppose that a script calls ``train()`` twice, and one replica crashes during the second call. After the
+    restart, that replica's first call loads its peers' state and finishes together with their second call.
+    The replica then makes its own second call, which must not begin a new launch.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [
@@ -296,6 +296,7 @@ def _is_phase_behind(launch: Launch, last: Departure) -> bool:
 
 
 def _may_begin_a_run(member: Member) -> bool:
+    """Return whether a member of a finished job could be either a late starter or part of a new run."""
     origin = member.provenance or _NO_PROVENANCE
     return (
         not (origin.launch_id or origin.is_restart)

@@ -93,7 +93,7 @@ class JobRecord:
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
             last = stated
         elif stated is None and last.reason is LeaveReason.FINISHED and report.exit_code == STOPPED:
-            # The script exited from a signal handler, so it was stopped before it finished.
+            # The script reported that it finished, but its exit code shows that it was stopped.
             last = last._replace(reason=LeaveReason.STOPPED)
         reason = (
             LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason

@@ -51,8 +51,8 @@ class Observers:
     """The observers of all jobs.
 
     Args:
-        wait_s: the base timeout for an observer's wait for a step boundary. ``EXTRA_WAIT_STEPS`` typical step
-            times are added to it, as are any pauses that the replicas have announced.
+        wait_s: how long an observer may wait for the next step boundary. The limit is extended by a few step
+            times (``EXTRA_WAIT_STEPS``), and by any pauses that the replicas have announced.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:

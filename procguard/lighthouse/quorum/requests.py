@@ -187,8 +187,7 @@ class QuorumRequests:
     def invalidate_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
         """Invalidate the standing quorum if there is a new quorum request or a member has to stop.
 
-        This only queues the notification to the members, so call it before publishing the job's
-        notifications.
+        The message that informs the members is queued in ``job.notices``. The caller must flush that queue.
         """
         requesting = _pending_requests(job)
         steps = [
@@ -285,9 +284,9 @@ class QuorumRequests:
     def invalidate_restored_quorum(self, job: Job) -> None:
         """Break the deadlock that occurs if the lighthouse restarts partway through sending a quorum.
 
-        Members that received the quorum block in a collective, while the rest still wait for an answer to
-        their requests. Invalidating the quorum makes all of them request a new one. This is harmless for a
-        member that is not actually blocked.
+        Some members have received the quorum and are blocked in a collective, while the others are still
+        waiting for the quorum. Invalidating the quorum makes all of them request a new one. This is harmless
+        for a member that is not actually blocked.
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
@@ -308,8 +307,8 @@ class QuorumRequests:
         join_timeout_s = self._settings.join_timeout_s
         was_in = frozenset(job.previous.members) if job.previous else frozenset()
         if any(m.request and (m.replica_id, m.incarnation) in was_in for m in live):
-            # Do not wait for members that are leaving. One of their peers has requested the next quorum, so
-            # their final step is over.
+            # A member of the previous quorum has requested a new one, so the previous step has ended. Members
+            # that were told to stop after that step will send no more requests, so do not wait for them.
             live = [member for member in live if not member.is_leaving]
         for member in live:
             member.update_idle_time(now)

@@ -38,7 +38,7 @@ class Conditions(Struct, frozen=True):
     is_quorum_restored: bool
     """The previous quorum formed before a lighthouse restart, and was restored from members' reports."""
     join_timeout_expired: bool
-    """There have been enough requests for a quorum for at least ``join_timeout``."""
+    """At least ``join_timeout`` has passed since there were enough requests to form a quorum."""
     is_quorum_in_use: bool = False
     """The members of the previous quorum may still be reusing it for further training steps."""
 

@@ -2,8 +2,8 @@
 
 Members stop using the quorum if they lose contact with the lighthouse (the quorum server) for longer than a
 timeout, the *lease*. Until the lease expires, even silent members may still be training, so no other quorum
-may form. The exception is when a member is known to have exited or has requested a new quorum, because the
-others cannot complete a collective without it.
+may form. However, a collective needs every member. A new quorum may therefore form early if one member is
+known to have exited or has requested a new quorum.
 
 To change the membership, the lighthouse broadcasts a ``Regroup``, which tells the members at which step to
 request a new quorum. It picks a step far enough ahead that every member is notified in time.
@@ -51,7 +51,8 @@ class StandingQuorum:
     Attributes:
         is_over: no further step can complete, because a member has exited or requested a new quorum.
         is_departure_published: the members have been notified that one of them failed or left.
-        is_unreachable: all members went silent at the same time, so none is marked as failed yet.
+        is_unreachable: all members went silent at the same time. The lighthouse itself may be cut off, so no
+            member is marked as failed yet.
         regroup: the last ``Regroup`` broadcast for this quorum.
     """
 
@@ -100,7 +101,7 @@ class StandingQuorum:
     # --- invalidation
 
     def on_member_request(self, step: int, now: float) -> Regroup | None:
-        """Record that a member has requested a new quorum at ``step``, which therefore cannot complete.
+        """Record that a member has stopped using this quorum and has requested a new one for ``step``.
 
         Returns the ``Regroup`` to broadcast, or None if an earlier ``Regroup`` already makes the other
         members request a new quorum by this step.

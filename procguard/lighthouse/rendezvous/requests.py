@@ -140,7 +140,7 @@ class RendezvousRequests:
         self._members.mark_changed(run.job_id)
 
     def should_postpone_eviction(self, slot: Slot, now: float) -> bool:
-        """Return whether to postpone evicting a silent node, since eviction restarts every worker.
+        """Return whether to postpone the eviction of a silent node.
 
         Eviction is postponed in any of these cases:
 
@@ -228,9 +228,9 @@ class RendezvousRequests:
     def _tolerate_stalls(self, job: Job, run: Run, now: float) -> None:
         """Raise the nodes' failure detection timeouts to the run's keep-alive timeout.
 
-        Evicting a node restarts every worker, so a brief stall must not trigger it. The grace period after a
-        disconnect is raised only while a round is running, because between rounds the workers are restarting
-        anyway.
+        Evicting a node restarts every worker, so a brief stall must not cause an eviction. The heartbeat
+        timeout is always raised. The time allowed for reconnecting is raised only during a round, because
+        between rounds the workers are restarting anyway.
         """
         is_running = run.round is not None and not run.cancel_reason and run.end is RunEnd.OPEN
         grace_s = run.keep_alive_s if is_running else 0.0
@@ -239,10 +239,7 @@ class RendezvousRequests:
                 self._leases.set_min_timeouts(slot, run.keep_alive_s, grace_s, now)
 
     def _set_timer(self, run: Run, now: float) -> None:
-        """Start or stop the timeout for nodes to join.
-
-        It restarts whenever the reason for waiting changes.
-        """
+        """Start or stop the timeout for nodes to join. A new reason for waiting restarts the timeout."""
         length_s = wait_timeout_s(run.waiting, run.limits) if run.limits else None
         if run.last_status is None or run.waiting.reason is not run.last_status.waiting.reason:
             self._timers.stop(Timer.NODES_AWAITED, run)
@@ -265,7 +262,7 @@ class RendezvousRequests:
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
-        """Answer pending node reports, unless a worker failure may be about to end the run."""
+        """Answer pending node reports. Once the restart limit is hit, first wait to see if the run ends."""
         if run.exceeds_restart_limit:
             return
         for name, serial in run.unanswered.items():

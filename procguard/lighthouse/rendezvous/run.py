@@ -34,6 +34,7 @@ from procguard.wire.rendezvous_messages import (
 
 NO_ROUND = RoundId(0, 0)
 NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
+"""The placeholder for a run with no waiting nodes. ``GOES_ON`` means that the current round continues."""
 
 
 class LiveNode(NamedTuple):
@@ -118,8 +119,8 @@ class Run:
         self.nodes[name] = node
         if is_new:
             self._apply_new_report(name, node, report)
-        # Process report.finish even in a duplicate report. After a lighthouse restart, a node resends its
-        # last report, and only then includes the round that it applies to.
+        # Process ``report.finish`` even if the report is a duplicate. The first copy may have arrived just
+        # after a lighthouse restart, before the current round was restored.
         if report.finish and self._is_about_round(name, node, report):
             self.finished[name] = report.finish
         return None

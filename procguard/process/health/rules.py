@@ -3,7 +3,7 @@
 The process monitor passes events to ``step`` and performs the effects that it returns: sample resource usage,
 request the health URL, or report a failure. To drive timeouts, it sends a ``Tick`` event at
 ``next_deadline()``. Times are monotonic seconds. The *start period* is the time that a new process has to
-become ready.
+become ready. Workers send messages such as ``READY=1`` through the ``sd_notify`` protocol.
 
 =====================================  ===========================================================
 Observation                            Status
@@ -14,7 +14,7 @@ Heartbeats stopped                     UNRESPONSIVE after ``heartbeat_timeout_s`
 ``WATCHDOG=trigger``                   UNRESPONSIVE immediately
 Consecutive health URL failures        UNHEALTHY
 Idle, if ``idle_fails`` is set         UNRESPONSIVE after ``heartbeat_timeout_s``
-Required ``READY=1`` not sent          UNRESPONSIVE when the start period ends
+No ``READY=1``, if one is required     UNRESPONSIVE when the start period ends
 Still running after ``STOPPING=1``     UNRESPONSIVE after ``stop_timeout_s``
 =====================================  ===========================================================
 
@@ -405,7 +405,7 @@ class HealthTable:
         return effects
 
     def restart_deadlines(self, now: float) -> None:
-        """Reset every deadline after the monitor stalled."""
+        """Restart all timeouts after a monitor stall, during which heartbeats could not be received."""
         for worker_id in self._workers:
             self.step(worker_id, MonitorStalled(), now)
 

@@ -57,14 +57,13 @@ class OpenLog:
         return is_at_path(self._fd, self._path)
 
     def mark_attached(self, size: int) -> None:
-        """Record that the file is still at the configured log path, and has this size."""
         self.delivered, self._size_when_detached = size, None
 
     def move_output(self, slack_bytes: int) -> None:
         """Copy new output from the detached file to the configured log path, and shrink the detached file.
 
-        Some file systems can shrink a file only by truncating it, which may lose concurrent writes. The file
-        is therefore truncated only after it has grown by more than ``slack_bytes``.
+        Shrinking uses ``FALLOC_FL_COLLAPSE_RANGE`` where supported. The fallback, truncation, may lose
+        concurrent writes, so it is delayed until the file has grown by more than ``slack_bytes``.
         """
         status = os.fstat(self._fd)
         if self._size_when_detached is None:

@@ -10,7 +10,7 @@ Clients are either *members*, which take part in a job, or *operators*, who may 
 
 The lighthouse needs ``lighthouse.key`` and ``allowed``. A client needs only its own key file.
 
-A key file is rejected if other users can access it, and the allow-list if they can write to it. As an
+The allow-list must not be writable by other users, and key files must not be accessible to them at all. As an
 exception, a root-owned key file may be group-readable, which is how Kubernetes provides secrets to non-root
 processes. Error messages never include secrets.
 """

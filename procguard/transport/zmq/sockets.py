@@ -61,8 +61,8 @@ COMMON_OPTIONS: Options = {
 }
 SERVER: Options = {
     zmq.BACKLOG: BACKLOG_COUNT,
-    # Set a ZAP (authentication) domain so that libzmq rejects protocols older than ZMTP 3. Otherwise, it
-    # would accept them without a handshake, and mistake stray HTTP requests for such a protocol.
+    # Set a ZAP (authentication) domain so that libzmq requires ZMTP 3. Older protocol versions have no
+    # handshake, so libzmq could mistake a stray HTTP request for an old client.
     zmq.ZAP_DOMAIN: b"procguard",
 }
 ROUTER: Options = SERVER | {
@@ -192,7 +192,7 @@ def _listen_shared(host: str, port: int) -> socket.socket:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        # Tag the socket with a distinctive ``SO_SNDBUF``, so that forked children can find and close it.
+        # A forked child closes every inherited socket that has this unusual send buffer size.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARKER_SNDBUF_BYTES)
         listening.setblocking(False)
         listening.bind(address)

@@ -21,7 +21,7 @@ LOOPBACK_EXTRA_CONNECTIONS = 64
 """Loopback clients may exceed the limit by this many connections, so that a local operator can get in."""
 OPEN_FILES_WANTED = 4 * CONNECTIONS_COUNT_MAX
 RECEIVE_TIMEOUT_S = 30.0
-"""How long to wait for a request to begin. The timer restarts at the first byte to cover the rest."""
+"""How long a client may take to begin a request. It then has the same time to finish sending the request."""
 SEND_TIMEOUT_S = 60.0
 """How long a client may take to read buffered output."""
 HEAD_BYTES_MAX = 1 << 16
