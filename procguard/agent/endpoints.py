@@ -119,8 +119,9 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 def lighthouse_ports(port: int) -> tuple[int, ...]:
     """Return the preferred port and the fallback port for a job's embedded lighthouse.
 
-    A lighthouse binds two consecutive ports. Jobs whose ``port`` is 29500 and 29501 prefer 29510 and 29511,
-    and therefore collide. Their fallbacks (30500 and 31502) are always even, so they do not overlap.
+    A lighthouse also binds the next higher port. The preferred port is ``port + PORT_OFFSET``, so the
+    lighthouses of two jobs collide if the jobs have adjacent values of ``port``. To avoid a second collision,
+    the fallback is always an even number.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

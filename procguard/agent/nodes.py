@@ -45,8 +45,8 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
     With the static backend, the endpoint may be either rank 0's address, as in torchrun, or an external
     lighthouse that is still starting. To tell them apart:
 
-    - Node 0 waits ``STARTUP_GRACE_S`` for a lighthouse to appear. If the port is still free on its own host,
-      it takes the endpoint to be rank 0's address.
+    - Node 0 waits ``STARTUP_GRACE_S`` for a lighthouse to appear. If node 0 can then bind the endpoint
+      itself, the endpoint must be rank 0's address.
     - The other nodes poll until they find either an external lighthouse or node 0's embedded one.
     """
     plan = endpoints.resolve(job, has_credentials=bool(environment.get(KEYS_VARIABLE)))
@@ -212,7 +212,6 @@ def _start_lighthouse(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
 
 
 def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
-    """Return ``(family, sockaddr)`` pairs, IPv4 first, or an empty list if ``host`` does not resolve."""
     try:
         return sorted(
             (found[0], found[4]) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -106,8 +106,8 @@ class StoreHost:
         return self._call({key: request[key] for key in ("path", "port", "use_libuv")}, OPEN_TIMEOUT_S)
 
     def _start(self, python: str, environment: dict[str, str]) -> None:
-        # When a worker is terminated, so is every process that has the worker's value of START_VARIABLE in
-        # its environment. Give the subprocess the agent's value, so that it survives.
+        # The environment variable ``START_VARIABLE`` tags a worker and its descendants, so that they can be
+        # terminated together. Replace the worker's tag with the agent's, so that the subprocess survives.
         environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:

@@ -97,7 +97,8 @@ class WorkerRunner:
 
     def start(self, rendezvous_env: Mapping[str, str], monitor_env: Mapping[str, str]) -> None:
         """Start the workers with these extra environment variables. Post ``NotStarted`` on failure."""
-        # If the user has set PROCGUARD_LIGHTHOUSE or PROCGUARD_JOB_ID, ignore ``rendezvous_env`` entirely.
+        # ``rendezvous_env`` holds the lighthouse (quorum server) address and the job ID, which are only valid
+        # as a pair. If the user has set either environment variable, override neither.
         if any(name in os.environ for name in rendezvous_env):
             rendezvous_env = {}
         variables = {SIGNALS_VARIABLE: self._options.signal_names, **rendezvous_env, **monitor_env}

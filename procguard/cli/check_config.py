@@ -28,7 +28,7 @@ EXIT_CODE_INVALID = 2
 def check_config(ctx: click.Context, *, file: Path, json_wanted: bool, elsewhere: bool) -> None:
     """Validate a guard configuration file and list all errors.
 
-    Exits with code 2 if the file is invalid.
+    Pass --elsewhere if the file will be used on another machine. Exits with code 2 if the file is invalid.
     """
     config, problems = checked(
         file, elsewhere=elsewhere, warn=lambda warning: click.echo(f"Warning: {warning}", err=True)

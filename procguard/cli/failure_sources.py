@@ -1,7 +1,8 @@
 """Fetches failure data from a guard (the process supervisor) and a lighthouse (the quorum server).
 
 If the command line selects any sources, only those are queried. Otherwise, the local guard and the lighthouse
-in ``PROCGUARD_LIGHTHOUSE`` are queried. If neither exists, the lighthouse on localhost is tried.
+in ``PROCGUARD_LIGHTHOUSE`` are queried. If no guard is running and that environment variable is unset, the
+lighthouse on localhost is tried.
 """
 
 from __future__ import annotations

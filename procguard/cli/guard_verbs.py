@@ -65,7 +65,6 @@ def _print_json(value: object, one_line: bool = False) -> None:
 
 
 def _selected_workers(command: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
-    """Return the worker names, or None for ``--all``. Raises ``UsageError`` if both or neither are given."""
     if all_workers and names:
         raise UsageError(f"--all cannot be combined with a worker name ({names[0]}); remove one")
     if not all_workers and not names:
@@ -116,7 +115,7 @@ def _run_worker_command(
 
 
 def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
-    """Return how each worker stopped, for example by SIGKILL. Stops before ``since`` are ignored."""
+    """Return how each worker was stopped (e.g. by SIGKILL), if it exited at or after the time ``since``."""
     try:
         workers = client.ask("status")["workers"]
     except GuardError:  # the stop details are optional, and the guard may have exited by now

@@ -82,7 +82,7 @@ class DepartureFile:
         - The agent reports ``FAILED``.
         - The script reports ``FINISHED``, although the agent interrupted it.
 
-        Neither override applies if the last recorded reason was a graceful stop.
+        If the previous call to this method recorded a graceful stop, the agent's reason is ignored.
         """
         if self._path is None or self.provenance is None:
             return reason
@@ -100,7 +100,7 @@ class DepartureFile:
         return reason
 
     def record_peer_finished(self, step: int) -> None:
-        """Tell the launcher that a peer has finished the job, since older lighthouses do not notify it."""
+        """Tell the launcher that a peer has finished the job. Older lighthouses do not report this event."""
         if self._path is not None:
             self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
             self._path = None

@@ -61,8 +61,9 @@ class Manager(Replica):
         min_replica_size: minimum number of replicas required to commit a step.
         use_async_quorum: form the quorum during the forward pass. A replica then contributes no gradients to
             the step in which it heals.
-        timeout: timeout for collectives, process group reconfiguration and stalled state transfers. A slow
-            transfer that exceeds it still completes, but the current training step is discarded.
+        timeout: timeout for collectives and process group reconfiguration. A state transfer fails if no data
+            arrives for this long. If data keeps arriving but the whole transfer takes longer than
+            ``timeout``, the transfer completes and the current training step is discarded.
         quorum_timeout: how long to wait for a quorum. The log shows which replicas are missing.
         connect_timeout: how long to wait for the lighthouse's first response.
         rank: rank within the replica. Default: ``RANK``, or 0.

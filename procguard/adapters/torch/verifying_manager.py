@@ -135,10 +135,10 @@ class VerifyingManager(Manager):
         super()._load(current)
 
     def _compare_with_peer(self, current: Round, healed_at: int) -> None:
-        """Diagnose a checksum mismatch by comparing the local state with the state fetched from a peer.
+        """Log how the local state differs from a peer's state, and decide whether to load the peer's state.
 
-        This replica loads the peer's state only if the ``must_match`` values differ by more than rounding
-        errors. It never loads that state if the peer's ``must_match`` values contain NaN or infinity.
+        The peer's state is loaded only if its ``must_match`` values are finite and differ from the local
+        values by more than rounding errors.
         """
         check, step = self._heal_check, self._committed_step()
         assert check is not None
@@ -153,7 +153,7 @@ class VerifyingManager(Manager):
             text += f" in {format_keys(found.errors)}"
             if check.record_harmful_mismatch():
                 self._divergence_error = f"{DIVERGENCE_PREFIX}{text}. Likely cause: {found.likely_cause()}"
-                self.request_stop("job", self._divergence_error)  # propagates to all replicas
+                self.request_stop("job", self._divergence_error)
             else:
                 _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
             return

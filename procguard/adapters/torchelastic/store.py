@@ -1,8 +1,8 @@
 """A c10d ``Store`` through which torchrun's agents exchange worker counts after each rendezvous.
 
 The data lives on the lighthouse (ProcGuard's coordination server), in a separate store per rendezvous round.
-An agent exits on any store error. If a node fails during the exchange, reads therefore return placeholder
-values instead of raising. The surviving agents start their workers, see on their next poll that the round was
+If a node fails during the exchange, the store returns placeholder values, because an exception would make the
+other agents exit too. The surviving agents start their workers, see on their next poll that the round was
 canceled, and rendezvous again.
 
 The lighthouse also implements torchrun's exit barrier, which passes only when every node has succeeded.

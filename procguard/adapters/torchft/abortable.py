@@ -180,9 +180,8 @@ class AbortableGroup:
 class NativeGroup:
     """Adapts a native PyTorch process group, whose methods cannot be patched.
 
-    Attributes:
-        begun: the all-reduce count. It stays 0, because the calls cannot be intercepted. This disables quorum
-            caching across replicas, so every step requests a new quorum.
+    Replicas may reuse a quorum only after a step that ran an all-reduce. This class cannot observe
+    all-reduces, so their count (``begun``) stays 0, and every step requests a new quorum.
     """
 
     begun = 0

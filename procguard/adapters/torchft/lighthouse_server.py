@@ -37,7 +37,7 @@ CLIENT_TIMEOUT_MS = 5_000
 """The default for callers of ``LighthouseClient.heartbeat``. It equals torchft's default."""
 DISCONNECT_GRACE_MS = 300
 STANDING_LEASE_S = 0.0
-"""Zero disables quorum caching, so that a new replica is admitted at the next step, as in torchft."""
+"""How long replicas may reuse a quorum. With 0, new replicas can join at every step, as in torchft."""
 HEARTBEATS_PER_TIMEOUT_MIN = 3
 SHUTDOWN_TIMEOUT_S = 5.0
 
@@ -155,7 +155,6 @@ def _check_positive_int(name: str, value: object) -> int:
 
 
 def _advertised_host(host: str) -> str:
-    """Return the host that clients should use to reach this bind address."""
     if not ipaddress.ip_address(host).is_unspecified:
         return host
     name = socket.gethostname()

@@ -7,8 +7,7 @@ That lookup is served from the last quorum result when possible, without contact
 ``ManagerServer``. This saves a connection, and works even if authentication blocks connections between
 groups.
 
-A rank registers with the lighthouse (the server that forms quorums) on its first call. Call ``take_seat`` to
-register it earlier, so that a crash during startup is detected too.
+By default, a rank registers with the lighthouse (the server that forms quorums) on its first call.
 """
 
 from __future__ import annotations
@@ -70,11 +69,13 @@ class ManagerClient:
                 self._get_group()
 
     def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Register a rank with the lighthouse now instead of on first use. Not part of torchft's API.
+        """Register a rank with the lighthouse, which gives the rank its place ("seat") in the job.
+
+        Call this early, so that a crash during startup is detected too. Not part of torchft's API.
 
         Args:
             group_rank (int): Rank of this process in its replica group.
-            ends (Abortable): Process group wrapper whose collectives are aborted when a peer fails.
+            ends (Abortable): The object that ends (aborts) this rank's collectives when a peer fails.
 
         Raises:
             RuntimeError: If the rank cannot join.
@@ -121,7 +122,7 @@ class ManagerClient:
             return self._member(group_rank).quorum(request, wait_s)
 
     def _checkpoint_metadata(self, rank: int, timeout: timedelta) -> str:
-        """Return the checkpoint address that ``rank`` of the server's group reported in its last quorum.
+        """Return the latest checkpoint address of a rank in the server's replica group.
 
         Raises:
             TimeoutError: the server did not respond.

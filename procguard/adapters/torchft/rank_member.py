@@ -159,7 +159,8 @@ class RankMember:
     def _request_with_retry(self, current_round: Round, request: QuorumRequest) -> Quorum:
         """Request a quorum, and handle the race in which a peer fails just as the quorum forms.
 
-        A single-rank group retries. A multi-rank group cannot, so it aborts the quorum's collectives.
+        A single-rank group requests another quorum. In a multi-rank group, the other ranks may already be
+        using the quorum, so this rank aborts the quorum's collectives, which fails the step.
         """
         deadline = self._clock() + current_round.timeout.total_seconds()
         self._abort.begin_round()

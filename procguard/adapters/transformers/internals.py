@@ -27,7 +27,7 @@ from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 
 LOSS_START_STEP_ATTRIBUTES = ("_initial_global_step", "_globalstep_last_logged")
-"""Trainer averages the loss since the steps in these attributes. Advancing them excludes missed steps."""
+"""The Trainer attributes that hold the step at which a running average of the loss starts."""
 LOCAL_FIELDS = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
 """``TrainerState`` fields that are local to each replica or are rebuilt for each checkpoint."""
 
@@ -149,7 +149,7 @@ class BaseTrainer(Trainer):
     def _finalize_training(self, *args: Any) -> Any:
         """Finish training without letting ``save_total_limit`` delete the last checkpoint.
 
-        A stopped run resumes from it, and the other replicas rely on it to confirm that the save succeeded.
+        That checkpoint is needed to resume, and other replicas may still be waiting to see it on disk.
         """
         if self._manager is not None:
             self._manager.verify_final_weights()

@@ -255,7 +255,8 @@ class ProcGuardTrainer(BaseTrainer):
                 # Divide the loss by the mean token count across replicas, to weight all tokens equally.
                 self.manager.allreduce(count).wait()
             else:
-                # Compensate for Trainer summing the token count and scaling the loss by the world size.
+                # ``loss_divisor`` works with per-rank values, but Trainer sums the token count over the ranks
+                # and multiplies the loss by their number. Divide the count and scale the divisor to match.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         return self._remaining_batches[: self.args.gradient_accumulation_steps], count

@@ -128,8 +128,8 @@ def exit_with_step() -> None:
 def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = run_command) -> None:
     """Requeue the job if it loses its first node, which runs the batch script and ``srun``.
 
-    With ``--no-kill``, Slurm would leave such a job running indefinitely. Only local task 0 on nodes 1 and 2
-    polls Slurm.
+    With ``--no-kill``, Slurm would leave such a job running indefinitely. To limit the load on Slurm, only
+    the second and third nodes poll for this failure, each from a single task.
     """
 
     def watch() -> None:
@@ -171,7 +171,6 @@ def _int_from_env(environment: Mapping[str, str], name: str) -> int:
 
 
 def _first_host(environment: Mapping[str, str], run_command: RunCommand) -> str:
-    """Return the host that runs task 0 of this step."""
     nodes = environment.get("SLURM_STEP_NODELIST") or environment.get("SLURM_JOB_NODELIST", "")
     try:
         first, *_ = run_command(("scontrol", "show", "hostnames", nodes)).split()

@@ -106,8 +106,8 @@ def _lacks_group(state: RankState, wait: Wait) -> bool:
     if state.groups is None:
         return _is_not_waiting(state)
     group = state.groups.get(wait.new_group)
-    # PyTorch numbers process groups in creation order. If a rank skips a new_group() call, its later groups
-    # have the same names as different groups on other ranks.
+    # Compare the members too, because a name can refer to different groups on different ranks. PyTorch names
+    # groups with a counter, which falls behind on a rank that skips a ``new_group()`` call.
     return group is None or group.members not in ((), wait.members)
 
 

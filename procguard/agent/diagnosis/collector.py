@@ -68,8 +68,8 @@ class Collector:
     def capture(self, pids: Mapping[int, int], *, may_signal: bool) -> dict[int, RankState]:
         """Query the running workers during a stall, and return all states by local rank.
 
-        A stack dump signal can crash a busy process, so only blocked processes receive one unless
-        ``may_signal`` is set.
+        Blocked processes may be signaled to dump their stacks. Pass ``signal_busy=True`` to signal busy
+        processes too, at the risk of crashing them.
         """
         states = self._query(pids, may_signal)
         for local_rank in self._empty_states.keys() - pids.keys():

@@ -126,14 +126,14 @@ class RankState(msgspec.Struct, frozen=True):
 
     Attributes:
         groups: Its process groups by name. None if its collectives are unknown.
-        condition: Why it did not answer the agent's query, such as "is suspended".
+        condition: What prevents the process from reporting its own state, such as "is suspended".
         error: Its uncaught exception, or the communication error that stopped it, as "Type: message".
         exit: How the process failed, such as "SIGABRT". Empty if the agent terminated it.
         failed_at: Unix time of the exception or exit.
         aborted_in_background: A native thread, such as Gloo's or NCCL's, aborted the process.
         exit_call: The stack of its call to ``sys.exit()`` or a similar function.
         is_exiting: Its script has finished, and the interpreter is shutting down or has exited.
-        has_left: It has destroyed its process groups.
+        has_left: It has left its process groups with ``destroy_process_group()``, but may still be running.
         by_watchdog: A background thread, such as a watchdog, exited the process while its collectives were
             stalled.
     """

@@ -22,7 +22,7 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 HANG_PREFIX = "hung: "
-"""Marks a failure message as a hang, because the message is all that the other nodes receive."""
+"""The prefix of a hang's failure message. Other nodes use it to tell a hang from a crash."""
 REMOTE_FAILURE_MARKER = "workers failed on"
 """A substring of the stop reason that the agent receives when another node's workers have failed."""
 CLOSE_TIMEOUT_S = 1.0
@@ -88,7 +88,8 @@ class Investigator:
     def capture_before_stop(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
         """Capture the workers' states before the agent terminates them because of a failure on any node.
 
-        To keep restarts fast, the workers are not queried if the failure was a SIGKILL.
+        If a worker died of SIGKILL, the cause is external (such as the OOM killer). The surviving workers
+        cannot explain that failure, so they are not queried.
         """
         if self._collector and (has_failed or REMOTE_FAILURE_MARKER in because):
             self._has_failed = True

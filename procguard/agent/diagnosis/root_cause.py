@@ -78,10 +78,10 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 
 
 def _infer_communication_errors(states: States, world_size: int) -> States:
-    """Assign a communication error to each rank that failed only because a peer never entered a collective.
+    """Mark the ranks that failed while waiting for an absent peer as having a communication error.
 
-    This keeps such a rank from being blamed when its script swallowed the real error, raised a different one,
-    or enforced its own timeout.
+    Such a rank must not be blamed, even if its script swallowed the real error, raised a different one, or
+    enforced its own timeout.
     """
     lowest: dict[str, int] = {}
     abandoned: set[tuple[str, int]] = set()
@@ -181,8 +181,9 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
                 f"mismatched collectives: {join_truncated([called[t] for t in others])}, but {called[usual]}"
             )
             return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # The recorded calls all match, but an aborted rank leaves no record of its call. If just one rank has
-        # a record, and its call differs from its own earlier calls, assume that it caused the abort.
+        # An aborted rank leaves no record of its last call, so the records can hide a mismatch. If only one
+        # rank recorded this collective, compare the call with that rank's earlier calls. If the call is
+        # unusual, blame that rank for aborting the others.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual
@@ -318,7 +319,6 @@ def _blame_callers(states: States, blockage: Blockage, peer_activity: str) -> Di
 
 
 def _blame_exceptions(states: States, culprits: Collection[int]) -> Diagnosis | None:
-    """Report the culprits' caught exceptions as the root cause, provided that every culprit has one."""
     has_causes = all(states[rank].cause for rank in culprits) and _describe_exceptions(states, culprits)
     return _blame(states, dict.fromkeys(culprits, "raised an exception")) if has_causes else None
 
@@ -370,7 +370,6 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
 
 
 def _format_caught_exception(culprits: Iterable[RankState]) -> list[str]:
-    """Format one exception that a culprit caught. It can be a useful hint even if it is not the cause."""
     for state in culprits:
         if state.caught and state.caught.traceback:
             kind = "Exception" if state.cause else "Last caught exception"

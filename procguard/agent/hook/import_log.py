@@ -76,8 +76,8 @@ class ImportLog:
     def _detect_seed(self) -> bool:
         """Return True once, when the script first appears to have seeded ``random``.
 
-        Any change of the RNG state counts as seeding, unless an installed package drew random numbers at
-        import time.
+        A change of the RNG state normally counts as seeding. While an installed package is being imported,
+        the package may just be drawing random numbers, so only a freshly seeded state counts.
         """
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False

@@ -9,10 +9,10 @@ from fnmatch import fnmatchcase
 _INSTALLED = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3\.\d+t?/|^<frozen ")
 _PACKAGE = re.compile(r".*?/(?:site|dist)-packages/([^/.]+)")
 _PROCGUARD = __file__.rpartition("/agent/hook/")[0] + "/"
-"""ProcGuard's package directory.
+"""ProcGuard's package directory, which counts as installed code even in an editable install.
 
-ProcGuard counts as installed code even in an editable install. Otherwise torch, which imports ProcGuard's
-rendezvous plugin, would appear to import the user's own code.
+Warm restarts never preload a package that imports user code. If ProcGuard counted as user code, this rule
+would exclude torch, which imports ProcGuard's rendezvous plugin.
 """
 
 

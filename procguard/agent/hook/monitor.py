@@ -34,8 +34,9 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # After an exec, the first report cancels any pause of the agent's progress timeout. Send it now,
-        # before the new script can request a pause of its own.
+        # A script can pause the agent's hang detection. If the script then calls exec, the next report
+        # resumes detection. Send that report before the new script runs, because a later report could undo a
+        # pause that the new script has requested.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()
@@ -114,7 +115,6 @@ class Monitor:
             self._counters = counters
 
     def _send(self, **fields: bool) -> bool:
-        """Send a progress report (``progress_messages.Report``) to the agent. Returns True on success."""
         report = json.dumps({"pid": self._pid, **fields})
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)

@@ -70,7 +70,8 @@ class Preloader:
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the modules in ``plan``. Returns the unsafe ones, each with a reason."""
-        # Check for added or removed module files now, because this call overwrites the list of known files.
+        # ``load`` ends by replacing the list of known module files. First compare the old list with the files
+        # on disk, so that no added or removed file goes unnoticed.
         self._changed_module_path = self.changed_module()
         self._user_modules, self._packages = set(plan["own"]), plan["packages"]
         with self._observing():
@@ -105,7 +106,7 @@ class Preloader:
         return find_module_files(self._searched_paths, self._searched_names)
 
     def _import(self, name: str, changes: dict[str, str | None]) -> None:
-        """Import a module with the environment and ``sys.path`` that the worker had when it imported it."""
+        """Import a module with the environment and ``sys.path`` that were recorded in an earlier worker."""
         changes, own_path = dict(changes), sys.path[:]
         given, self._ignore_python_rng = changes.pop(SYS_PATH_KEY, None), not changes.pop(SEEDED_KEY, None)
         path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))

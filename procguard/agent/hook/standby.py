@@ -40,7 +40,7 @@ class Standby:
         self._libc = ctypes.CDLL(None)
         self._libc.getenv.restype = ctypes.c_void_p
         self._addresses = {key: (self._libc.getenv(key), len(value)) for key, value in os.environb.items()}
-        """The address and length of each value in ``/proc/PID/environ``."""
+        """The memory address and length of each environment variable's value, for overwriting it in place."""
         self._name = ctypes.create_string_buffer(16)
         self._libc.prctl(PR_GET_NAME, self._name, 0, 0, 0)
         self._libc.prctl(PR_SET_NAME, PROCESS_NAME, 0, 0, 0)

@@ -21,10 +21,10 @@ Frames = Sequence[tuple[FrameType, int]]
 
 
 def detect_wait_for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | None:
-    """Detect blocking on other ranks that the flight recorder misses, such as in ``new_group`` or a store.
+    """Detect whether a thread is waiting for other ranks, for example in ``new_group`` or a store call.
 
-    Returns the fields of an ``evidence.Wait``, or None if the thread is not waiting for other ranks. Pass
-    ``is_blocked=False`` if the frames come from a traceback rather than a live thread.
+    PyTorch's flight recorder misses these cases. Returns the fields of an ``evidence.Wait``, or None if the
+    thread is not waiting. Pass ``is_blocked=False`` if the frames come from a traceback.
     """
     for frame, _ in reversed(frames):
         name = frame.f_code.co_name if frame.f_code.co_filename.endswith(C10D) else ""

@@ -61,9 +61,9 @@ class Settings(NamedTuple):
     nodes: int = 1
     node_rank: int = 0
     has_per_node_launch_id: bool = False
-    """Whether each node generated its own ``launch_id``, which identifies one run of the job.
+    """Whether each node had to generate its own ``launch_id``, because no shared ID was provided.
 
-    If so, the lighthouse cannot use the ID to distinguish a late node from a new run.
+    Without a shared ID, the lighthouse cannot tell a late node from a new run of the job.
     """
     hosts_lighthouse: bool = False
     max_restarts: int = 3

@@ -93,8 +93,9 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         )
     wanted = options["nproc_per_node"]
     workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
-    # If GPU detection finds nothing, CUDA_VISIBLE_DEVICES may list devices that do not exist. Trust it only
-    # with --nproc-per-node=gpu, or if it lists enough devices for all workers.
+    # GPU detection can fail in a container, so fall back on CUDA_VISIBLE_DEVICES. A list with too few GPUs
+    # would fail the job, which may not need GPUs at all. Ignore such a list, unless the user explicitly
+    # requested GPUs.
     if not gpus:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []

@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 POLLS_MAX = 60
-"""How many polls to wait for the workers to finish importing before preloading the modules seen so far."""
+"""If the workers are still importing after this many polls, preload the modules seen so far."""
 ANSWER_TIMEOUT_S = 2.0
 IMPORT_TIMEOUT_S = 1800.0
 FORK_TIMEOUT_S = 10.0
@@ -142,10 +142,7 @@ class Standby:
 
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart]) -> Iterator[Forker | None]:
-        """Lock the standby while the workers start.
-
-        Yield a function that forks one, or None for a cold start.
-        """
+        """Lock the standby while the workers start. Yield a function that forks a worker, or None."""
         is_first, self._starts = not self._starts, starts
         is_reserved = not is_first and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
         self._is_forking = is_reserved and self._process is not None
@@ -214,7 +211,6 @@ class Standby:
                     self._preload(self._plan, starts[0])
 
     def _query_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
-        """Send ``request`` to each worker and return the replies by PID, skipping unresponsive workers."""
         answers = {}
         for start in starts:
             for pid, path in self._hook.sockets_by_pid(start.local_rank).items():

@@ -119,8 +119,8 @@ class Liveness:
     def get_idle_s(self) -> float:
         """Return the seconds since the last progress, for the HTTP health check.
 
-        This is normally the time since the agent last called ``check``. Once the workers have exceeded their
-        progress timeout, it is their idle time instead, unless one of them has an active watchdog timer.
+        If the workers have exceeded their progress timeout and have no active watchdog timer, return the
+        workers' idle time. In all other cases, return the time since the agent last called ``check``.
         """
         return (
             self._next_timer_in_s == inf and self._steps.overdue_s

@@ -27,7 +27,7 @@ MIN_OBSERVED_STEPS, MIN_OBSERVED_TIME_FACTOR = 100, 10.0
 For example, a 60 s timeout requires at least 100 steps and 600 s of training.
 """
 STACK_DUMP_FRACTION = 0.75
-"""Stacks are dumped after this fraction of the timeout, so that no node has killed its workers yet."""
+"""Dump stacks after this fraction of the timeout, before any node kills its workers."""
 
 
 class ProgressAlert(NamedTuple):
@@ -158,9 +158,10 @@ class StepWatch:
             self._record_progress(self._now(), is_step=self._steps.timer_set(pid), should_arm=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
-        """Resume the timeout if a worker that paused it has since exited or been suspended.
+        """Check for exited or suspended workers, which must not keep the timeout paused.
 
-        A worker that was waiting for its peers is treated the same way.
+        A worker can pause the timeout explicitly, or by reporting that it is waiting for its peers. Either
+        kind of pause is canceled if the worker has exited or is suspended.
 
         Args:
             state_of: returns the state of a PID: ``T`` if it is suspended, or ``X`` if it has exited.
@@ -279,7 +280,6 @@ class StepWatch:
             self._retry_timeout_s = 0.0
 
     def _stop_tracking_collectives(self, pid: int, why: str) -> None:
-        """Forget ``pid``, and disarm the timeout if it was the only source of progress."""
         if self._in_groups == {pid} and not self._expects_reports:
             self._disarm(why)
         self._in_groups.discard(pid)

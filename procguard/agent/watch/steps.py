@@ -37,9 +37,9 @@ class Steps:
         return is_new
 
     def timer_set(self, pid: int) -> bool:
-        """Count a worker's torchelastic watchdog timer as a step, except its first timer in a round.
+        """Record a new torchelastic watchdog timer, and return whether it counts as a completed step.
 
-        Return whether the timer was counted.
+        Scripts typically set a timer as each step starts, so a worker's second timer ends its first step.
         """
         is_second = pid in self._pids_with_timers
         self._pids_with_timers.add(pid)

@@ -20,10 +20,7 @@ TIMERS_COUNT_MAX = 10_000
 
 
 class Timer(Struct, frozen=True):
-    """A worker's timer.
-
-    On expiry, ``signal`` is sent to the worker. If it is 0, the expiry is only logged.
-    """
+    """A timer that sends ``signal`` to a worker on expiry. With ``signal=0``, the expiry is only logged."""
 
     pid: int
     scope: Any = field(name="scope_id")

@@ -35,8 +35,8 @@ from procguard.client.checkpoint.stream import decode
 from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError
 
-# The source may hold a request for this fraction of the timeout while its state is not ready. The remainder
-# leaves time for its error response to arrive.
+# The fraction of the timeout that the source may spend waiting for its state to become ready. It is less than
+# 1 so that an error response can still arrive in time.
 SOURCE_WAIT_FRACTION = 0.9
 TIMEOUT_MAX_S = 86_400.0  # poll() takes milliseconds as a signed 32-bit integer
 PROGRESS_INTERVAL_S = 0.1
@@ -214,7 +214,6 @@ def _bracketed(host: str) -> str:
 
 
 def _memory_bytes() -> int:
-    """The size of physical memory, used to reject a state that could never fit."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
@@ -252,7 +251,6 @@ class PagePrefault:
 
 
 def _whole_pages(view: memoryview) -> tuple[int, int]:
-    """Return the address range of the pages that lie entirely within this view."""
     address = ctypes.addressof(ctypes.c_char.from_buffer(view))
     page = mmap.PAGESIZE
     return -(-address // page) * page, (address + len(view)) // page * page

@@ -8,7 +8,7 @@ one node use these queries to split a download among themselves (see ``sharing``
 - 400: the request is malformed.
 - 403: the access token is unknown.
 - 409: the published state is for a different step.
-- 425: retry later, because this rank is still downloading the arrays that it will serve.
+- 425: retry later. This rank is itself healing, and has not yet received its share of a split download.
 - 503: no state was published in time, the server is busy, or ``abort`` was called.
 
 Transfers read the trainer's live arrays, so call ``withdraw`` before modifying them.
@@ -287,9 +287,8 @@ class _RequestHandler(DeadlineRequestHandler):
             self.server.source.release(self.connection, is_transfer=is_transfer)
 
     def _stream(self, encoded: Encoded, stall_timeout_s: float) -> None:
-        # Use SO_SNDTIMEO instead of settimeout(), so that each chunk needs only one system call. Reacquiring
-        # the GIL after a system call takes 5 ms if the training thread is busy. In that case SO_SNDTIMEO
-        # raises the throughput from 0.2 to 0.5 GB/s.
+        # Use SO_SNDTIMEO instead of settimeout(), so that each chunk needs only one system call. While the
+        # training thread is busy, every system call costs 5 ms to reacquire the GIL.
         self.connection.settimeout(None)
         # Halve the timeout, because a stall can span two send() calls: the first times out with a partial
         # write, and only the second raises.

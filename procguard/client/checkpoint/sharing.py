@@ -1,7 +1,8 @@
 """Splits the download of a peer's state among the ranks of one node.
 
-If several ranks need the same array, one of them downloads it and serves it to the others. Identical arrays
-are found by digest, because optimizer state and buffers may differ by rank even in an unsharded model.
+If several ranks need the same array, one of them downloads it and serves it to the others. Arrays are matched
+by digest rather than by name, because optimizer state and buffers with the same name may differ between
+ranks, even in an unsharded model.
 """
 
 from __future__ import annotations

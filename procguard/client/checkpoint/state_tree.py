@@ -44,15 +44,15 @@ def by_path(state: Any) -> dict[str, Any]:
 
 
 def is_under(path: str, names: Collection[str]) -> bool:
-    """Return whether ``path`` contains one of ``names``, such as ``"model"`` or ``"model.bias"``."""
+    """Return whether one of ``names``, such as ``"model"`` or ``"model.bias"``, occurs in ``path``."""
     return any(f".{name}." in path for name in names)
 
 
 def find_reassigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
     """Compare two snapshots of a state, and return the path of the first reassigned number or string.
 
-    Returns None if there is none. Floats are compared by identity, to detect a learning rate that was set
-    again to the same value.
+    Returns None if there is none. Assigning an equal float, such as an unchanged learning rate, also counts
+    as a reassignment, so floats are compared by identity.
     """
     old = by_path(before)
     for path, value in by_path(after).items():

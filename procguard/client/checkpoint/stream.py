@@ -20,10 +20,9 @@ value as a tagged list:
 Buffers are sent and received without copying, except that noncontiguous and GPU arrays are staged in host
 memory one at a time. A receiver may ask the sender to omit arrays, which then decode as ``Omitted``.
 
-The checksum of a ``bytes`` object is its CRC-32. For speed (25 GB/s instead of 4.2 GB/s), an array is first
-reduced: each 4 KiB page is summed as little-endian uint64 values, modulo 2**64. The CRC-32 then covers these
-sums and the final partial page. This detects any changed word, and lost, duplicated or reordered pages, but
-is not cryptographic.
+The checksum of a ``bytes`` object is its CRC-32. Arrays use a faster checksum. First, each 4 KiB page is
+summed as little-endian uint64 values, modulo 2**64. The CRC-32 then covers these sums and the final partial
+page. This detects any changed word, and lost, duplicated or reordered pages, but is not cryptographic.
 
 A stream is untrusted input. Sizes are validated before memory is allocated, nothing is returned until every
 checksum has matched, and pickle is not used. NumPy and torch are imported only when needed.
@@ -366,7 +365,8 @@ class _Decoder:
         except MemoryError as error:
             raise CheckpointError(f"no memory for {length} bytes of the state") from error
         with target.getbuffer() as view:
-            self._fill(view, zlib.crc32, _no_prepare)  # the prepare hook could keep the view alive
+            # Skip the ``Prepare`` hook: if it kept the view, ``getvalue`` would have to copy the data.
+            self._fill(view, zlib.crc32, _no_prepare)
         return target.getvalue()
 
     def _ndarray(self, dtype_name: str, shape: list[Any], fortran: bool) -> Any:

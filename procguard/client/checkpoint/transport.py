@@ -256,8 +256,10 @@ def healing_address(default: str) -> str:
     """Return the address on which to serve checkpoints. Raises ``ConfigError`` for an unknown interface.
 
     In order of preference:
+
     1. The interface in ``PROCGUARD_HEAL_IFNAME``.
-    2. The interface that NCCL or Gloo uses. Skipped if ``default`` is loopback, a host name, or behind NAT.
+    2. The interface that NCCL or Gloo uses, provided that ``default`` is the IP address of a local,
+       non-loopback interface. In other setups, such as NAT, peers may reach only ``default``.
     3. ``default``, the local address of the lighthouse connection, which is often on a slow network.
     """
     if isinstance(names := HEAL_IFNAME.read(os.environ), str):

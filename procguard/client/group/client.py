@@ -5,8 +5,9 @@ looks up its address at the lighthouse (the job's quorum server). Calls are seri
 thread can interrupt them with ``GroupClient.abort``.
 
 If the lighthouse evicts the replica, each rank rejoins the job during its next call. If some ranks do not
-rejoin, the call raises, so that the whole replica is restarted. It raises before its timeout only if another
-replica is ahead, because then a restart loses no progress.
+rejoin, the call eventually raises an error, so that the whole replica is restarted. A restart could lose
+progress, so the call normally waits as long as the caller allows. If another replica has reached a later
+step, nothing would be lost, and the call fails early.
 
 A *round* is one attempt at a training step. An *incarnation* is an ID that changes with each rejoin.
 """
@@ -74,7 +75,7 @@ class VoteWait(NamedTuple):
     """Inputs that determine how long ``GroupClient.vote`` waits for the other ranks."""
 
     extended_timeout_s: float = 0.0
-    """A longer vote timeout, used if no other replica is ahead, because a restart could lose progress."""
+    """A longer timeout for when no other replica is ahead. In that case, timing out can lose progress."""
     error: str = ""
     """The error with which the step failed on this rank, or empty."""
     step_s: float = 0.0
@@ -179,7 +180,7 @@ class GroupClient:
 
         Raises:
             QuorumTimeout: no quorum formed in time.
-            QuorumForgone: the replica is stopping, and has withdrawn its request.
+            QuorumForgone: the replica is stopping and no longer needs a quorum, so it withdrew the request.
             ReplicaGroupLost: another rank has exited.
         """
         wait = _Stopwatch(self._clock)
@@ -319,7 +320,6 @@ class GroupClient:
         return self._member is not None and (self._member.peer_step or 0) > self._step
 
     def _check_rejoin(self, wait: _Stopwatch) -> None:
-        """Raise if other ranks have not rejoined in time after an eviction, and another replica is ahead."""
         if (eviction := self._eviction) is None:
             return
         wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())

@@ -10,7 +10,8 @@ follows:
 - *Quorum.* Some ranks may already have the quorum and will not request it again. Instead of waiting for them,
   the server asks the lighthouse to resend the quorum (``AnswerWanted``).
 - *Vote.* Each request carries the last commit decision that the rank received, and the server relays it to
-  the other ranks. A rank that starts the next round without a decision never voted, so the step fails.
+  the other ranks. If a request for the next round carries no decision, its sender skipped the vote, and the
+  step fails.
 
 An *incarnation* is one period of membership at the lighthouse. After an eviction, the ranks finish the vote
 in progress and rejoin with a higher incarnation. The next quorum is requested once all of them have rejoined.
@@ -325,7 +326,6 @@ def merge_requests(ranks: list[Participant]) -> Participant:
 
 
 def _merge_reports(ranks: list[StepReport | None]) -> StepReport | None:
-    """Merge step reports, keeping the most specific failure reason and the longest compute time."""
     reports = [report for report in ranks if report is not None]
     if len(reports) < len(ranks):
         return None
