@@ -4,7 +4,7 @@ Reports go to the lighthouse (the quorum server), by way of a Manager, and to th
 supervisor is ``procguard-run`` (the *agent*, a torchrun replacement) or a *guard* (a general-purpose process
 supervisor). Each supervisor has a hang timeout that stays inactive until a call arms it:
 
-- ``report_step`` arms only the agent's timeout, because a step may take longer than the guard allows.
+- ``report_step`` arms only the agent's timeout. The guard's timeout may be shorter than a training step.
 - ``beat`` arms only the guard's timeout.
 - ``report_progress`` arms the agent's timeout under ``procguard-run``, and otherwise the guard's.
 
@@ -97,9 +97,9 @@ def beat() -> bool:
 class Reporter:
     """Sends the progress reports of one process. Lock-free, because signal handlers call it.
 
-    Pauses cannot be reported to a guard over ZeroMQ, which only carries heartbeats. So once the guard's
-    timeout is armed, a background thread sends heartbeats during pauses, and while a Manager is making
-    progress or waiting for peers.
+    The guard's heartbeat protocol has no message for a pause. To keep the guard's timeout from expiring, a
+    background thread sends heartbeats during each pause. The thread also sends heartbeats while a Manager is
+    making progress or waiting for peers.
     """
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class Reporter:
             _thread.start_new_thread(self._run, ())  # not a Thread, so that user code cannot join it
 
     def tick(self) -> None:
-        """Poll the state and report it. Waits for peers are too frequent to report one by one."""
+        """Poll the state and report it. Reporting every change as it happens would be too expensive."""
         has_progressed, self.has_progressed = self.has_progressed, False
         self.send_state_if_changed()
         if is_paused_or_waiting := self._state() is not Signal.RESUME:

@@ -242,7 +242,7 @@ def broken_rules(
 
     Args:
         workers: The valid workers, each with its index in the YAML ``workers`` list.
-        also_there: The IDs of workers that failed validation. ``depends_on`` may still refer to them.
+        invalid_worker_ids: The workers that failed validation. ``depends_on`` may still refer to them.
         streams: The ``log_file`` paths that are pipes or devices, which several workers may share.
     """
     workers = [

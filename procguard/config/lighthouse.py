@@ -92,6 +92,7 @@ class LighthouseConfig(BaseModel):
     disconnect_grace_ms: Milliseconds = 300
     join_timeout_ms: Milliseconds = 60_000
     standing_lease_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 45_000
+    """The lease on a standing (cached) quorum: how long replicas may reuse it if the lighthouse is silent."""
     # If stall_timeout_ms is 0, the timeout is derived from the job's step times.
     stall_timeout_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 0
     quarantine_after: Annotated[int, Field(ge=0, le=1000)] = 3  # 0 disables quarantine

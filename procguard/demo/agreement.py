@@ -67,7 +67,8 @@ def _check_timestamps(
     """Check that the lighthouse's timestamps are consistent with the replicas' logs.
 
     A failure notification must be sent after the fault, and before any survivor receives it. The lighthouse
-    also cannot see training resume, or the failed replica rejoin, before the replicas have logged it.
+    also records when training resumed and when the failed replica healed. Neither time may be earlier than
+    the corresponding time in the replicas' logs.
     """
     earliest, latest = (
         final_snapshot.requested_at - reported.age_s - TIMESTAMP_TOLERANCE_S,

@@ -25,8 +25,8 @@ CACHED_ANSWERS_MAX = 32
 def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return the ``host:port`` addresses that accept no TCP connection in ``CONNECT_ATTEMPTS`` tries.
 
-    The kernel completes TCP handshakes, so a busy or paused process on either side does not cause a false
-    positive. Addresses that do not resolve are skipped.
+    A busy or paused peer still counts as reachable, because its kernel completes the TCP handshake. An
+    address that does not resolve is skipped.
     """
     targets = {address: found for address in addresses if (found := _resolve(address))}
     with selectors.PollSelector() as selector:

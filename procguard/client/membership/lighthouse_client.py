@@ -61,7 +61,7 @@ MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 REPORTED_REQUEST_COUNT_MAX = 2
-"""Stop counting quorum requests at 2, because the lighthouse treats all higher counts identically."""
+"""The lighthouse recognizes a restarted rank by its number of quorum requests: 0, 1, or at least 2."""
 WAIT_LOG_AFTER_S = 10.0
 """Log a warning after waiting this long for a quorum, and again each time the total wait doubles."""
 
@@ -163,7 +163,7 @@ class LighthouseClient:
         """Request the next quorum and wait for it.
 
         Args:
-            get_incarnation_end: polled during the wait to detect that this replica was evicted.
+            get_eviction: polled during the wait to detect that this replica was evicted.
             waited_s: how long the caller has already waited. Used only in the timeout message.
             get_stop_scope: polled during the wait to detect a request to stop gracefully.
 

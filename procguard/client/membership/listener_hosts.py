@@ -65,8 +65,7 @@ class ListenerProcess:
         program: the Python source to run.
         arguments: the program's command-line arguments. A new topic is appended to them.
         watched: the file descriptors through which the listener monitors the trainer.
-        secret: the authentication keys, if any. They go through a pipe, because other processes can read
-            arguments and environment variables, and the key file may have changed since it was read.
+        secret: the authentication keys, if any. A pipe carries them, so other processes cannot read them.
 
     Raises:
         OSError: the process could not be started.

@@ -105,7 +105,7 @@ class WatchedFd(NamedTuple):
 
 
 def _exits_last(ready: tuple[selectors.SelectorKey, int]) -> bool:
-    """A sort key that puts pidfds last, so that a listener's link is read before its exit is handled."""
+    """Sort pidfds after links, so that a listener's final messages are read before its exit is handled."""
     return ready[0].data is not None and ready[0].data.is_pidfd
 
 
@@ -149,7 +149,7 @@ class ListenerSupervisor:
         self.abort: Callable[[Abort], None] = lambda abort: None
         """Called on the failure thread when the lighthouse tells this rank to abort its step.
 
-        ``diagnose`` and ``abort`` are called only if this trainer sends step reports to the lighthouse.
+        ``Diagnose`` and ``Abort`` are sent only to trainers that report the outcome of each step.
         """
         self._closing = False
         self._startup_finished = threading.Event()
@@ -179,9 +179,9 @@ class ListenerSupervisor:
         self._thread.start()
 
     def in_quorum(self, message: InQuorum, requested_at: float = -inf) -> None:
-        """Tell the listeners which quorum the trainer is using, and start the lease from ``requested_at``.
+        """Tell the listeners which quorum the trainer is using. Repeated calls for one quorum do nothing.
 
-        A repeated call for the same quorum is a no-op and does not renew the lease.
+        The trainer may reuse the quorum for a limited time (the *lease*), which starts at ``requested_at``.
         """
         with self._lock:
             if message == self._in_quorum:
@@ -285,12 +285,10 @@ class ListenerSupervisor:
             self._receive(watched.slot, message)
 
     def _wanted_slots(self) -> list[ListenerSlot]:
-        """Return the slots that need a listener, omitting the fallback thread if the process is ready."""
         process_is_ready = self._process_slot is not None and self._process_slot.is_ready
         return [slot for slot in self._slots if slot is self._process_slot or not process_is_ready]
 
     def _fill_slots(self) -> None:
-        """Register new listeners, stop unneeded ones and schedule the start of missing ones."""
         now = self._clock()
         wanted = self._wanted_slots()
         for slot in self._slots:

@@ -241,7 +241,7 @@ class Membership:
 
     @property
     def can_observe(self) -> bool:
-        """Whether the lighthouse lets a process fetch the training state from a replica without training."""
+        """Whether the lighthouse lets a new replica fetch a peer's state during startup."""
         return self._client.welcome.settings.observer_wait_s > 0
 
     def is_lease_valid(self) -> bool:
@@ -325,8 +325,9 @@ class Membership:
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle this replica's removal from the job.
 
-        The replica can rejoin without restarting, unless one of its ranks has exited or left. If a rank left
-        gracefully, the current step is not aborted, because this rank may still have to save the final step.
+        If all of the replica's ranks are still running, it can rejoin without restarting. A rank that left
+        gracefully has probably finished training. In that case, the step in progress is not aborted, so that
+        the remaining ranks can commit and save it.
         """
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
             self._group.on_evicted(incarnation, cause)
@@ -342,11 +343,9 @@ class Membership:
         self._observer.on_evicted(epoch, incarnation, cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
-        """Notify the observer that a quorum formed without this replica."""
         self._observer.excluded(quorum_id)
 
     def regroup(self, regroup: Regroup) -> None:
-        """Notify the observer that the cached quorum was invalidated."""
         self._observer.regroup(regroup)
 
     # --- helpers ------------------------------------------------------------------------------------

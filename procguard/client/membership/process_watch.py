@@ -1,4 +1,4 @@
-"""Low-latency detection of a trainer's exit by its *listener*, the process that sends its heartbeats.
+"""Lets a *listener* (a trainer's monitor process) detect the trainer's exit with low latency.
 
 The usual signs of an exit (a pidfd, a pipe's EOF, a TCP FIN) appear only after the kernel has freed the
 process's memory, which takes 150 ms for 2 GiB. An EOF or FIN is further delayed by any forked data loader
@@ -266,7 +266,7 @@ class ProcessWatcher:
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
                 os.eventfd_read(self._wake_fd)
-        released = self._released  # read this flag first, so the /proc data is never older
+        released = self._released  # read the flag before /proc, which has to confirm the release
         state = self._examine(released)
         if self._death is None:
             self._death = state.death

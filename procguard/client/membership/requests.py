@@ -190,8 +190,8 @@ class Requests:
         If the quorum has already formed, this replica still joins it, because the peers expect it to.
 
         Args:
-            stop_scope: whether this replica or the whole job is stopping. If so, peers do not wait for this
-                replica.
+            stop_scope: ``GROUP`` if this replica is stopping, or ``JOB`` if the whole job is stopping. In
+                both cases, the peers do not wait for this replica.
         """
         assert self._participant is not None
         if self._has_ended:

@@ -3,8 +3,8 @@
 It is a *robust*, *process-shared* pthread mutex in memory that two processes map. A thread of one process
 keeps the mutex locked for its whole lifetime, and the other process waits for the mutex. When the thread
 starts to exit, before any memory is freed, the kernel walks the thread's list of robust locks, marks this one
-"owner died" and wakes a waiter (``man 2 get_robust_list``). The same happens on ``exec``, so the waiter must
-check what the release means.
+"owner died" and wakes a waiter (``man 2 get_robust_list``). The kernel also does this on ``exec``, so the
+waiter must check whether the thread really exited.
 
 The memory is mapped through ctypes because Python unmaps its ``mmap`` objects during finalization, and the
 kernel cannot mark an unmapped lock. A mapping made here is **never unmapped**, and costs one page per lock

@@ -371,7 +371,8 @@ class Session:
         if not isinstance(message, Beacon | NoticeBatch):
             return
         if message.epoch < notices.epoch:
-            # The lighthouse's epoch is lower than this listener's. Register again so that it catches up.
+            # The lighthouse has restarted with an outdated epoch. Send a ``Hello``, which makes the
+            # lighthouse advance past this listener's epoch.
             if self.state is SessionState.ACTIVE:
                 yield self._register(now)
             return
@@ -481,7 +482,10 @@ class Session:
         yield self._register(now)
 
     def _end_incarnation(self, cause: Cause) -> Effects:
-        """Stop the heartbeats and notify the trainer, unless it left voluntarily and has no other ranks."""
+        """Stop sending heartbeats, and notify the trainer that its incarnation has ended.
+
+        The notification is skipped if the trainer left voluntarily and is the only rank of its replica.
+        """
         if self.state in (SessionState.INACTIVE, SessionState.REPORTING_EXIT):
             return
         self.state, self.is_left_behind = SessionState.INACTIVE, cause.kind is CauseKind.STALLED
@@ -523,7 +527,7 @@ class Session:
 
 
 def _exit_report(hello: Hello, claim: Claim, cause: Cause, step: int, uncaught: str) -> Obituary | Leave:
-    """Build the report of the trainer's exit. ``uncaught`` is the text of its uncaught exception, if any."""
+    """Build the exit report: a ``Leave`` for a clean exit, or an ``Obituary``, which carries a cause."""
     if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
         if claim.incarnation == UNKNOWN_INCARNATION:  # cannot send Leave without an incarnation
             return Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))

@@ -40,7 +40,8 @@ def connect(
 ) -> LighthouseRendezvous:
     """Register this node with a run, and return its rendezvous handle.
 
-    Call this on the main thread: crash detection becomes slower once the calling thread has exited.
+    Call this on the main thread. Fast crash detection relies on a mutex that the calling thread holds, so it
+    works only while that thread is alive.
 
     Args:
         lighthouse: the lighthouse's address.

@@ -232,8 +232,9 @@ class LighthouseRendezvous:
         session = self._session
         with self._exchange_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # After a restart, an older lighthouse cancels the round on any store request. Send to a restarted
-            # lighthouse only if it is known to support ``exchange_values``.
+            # The value is sent as a store request. Earlier releases of the lighthouse cancel the round if
+            # they receive a store request after restarting. So if the lighthouse has restarted, send the
+            # value only if ``exchange_values`` is known to be supported.
             if (
                 self._has_left
                 or self._supports_exchange is False

@@ -71,12 +71,11 @@ class FencedAbort:
         self._callbacks.append(callback)
 
     def failures(self) -> list[Notice]:
-        """Return the failure notifications received so far, oldest first."""
         with self._lock:
             return list(self._failures)
 
     def begin_round(self) -> None:
-        """Clear the current quorum before requesting a new one, so that later failures do not abort it."""
+        """Forget the previous round's quorum, so that later failures do not abort it."""
         with self._lock:
             self._fence.begin_round()
 
@@ -87,7 +86,6 @@ class FencedAbort:
             return self._fence.install(quorum, self._get_committed_step())
 
     def can_reuse(self, step: int) -> bool:
-        """Return whether the current quorum is a standing quorum that is still valid."""
         with self._lock:
             return self._fence.can_reuse(step)
 

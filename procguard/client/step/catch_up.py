@@ -1,7 +1,7 @@
 """Plans how a new replica joins a running job without stalling its peers during its own startup. No I/O.
 
-1. The replica joins a single quorum, the *transfer quorum*, as an *observer*: it fetches the training state
-   from a peer but does not train. The peers then continue without it.
+1. The replica fetches the training state from a peer, but does not train yet. Such a replica is called an
+   *observer*. The fetch happens in a one-off *transfer quorum*, after which the peers resume training.
 2. The script runs its setup code, with the fetched state already loaded.
 3. The replica runs a *rehearsal*: a local warm-up step that compiles the model and starts the data loader,
    but does not commit.

@@ -31,7 +31,7 @@ class Description(NamedTuple):
     nonce: str = ""
     """A random input to ``quorum_secret``. Empty unless the lighthouse connection is encrypted."""
     abstains: bool = False
-    """Whether to exclude this replica's gradients, provided that enough other replicas contribute."""
+    """Whether this replica asks to contribute no gradients, because its batch may be from a past epoch."""
 
     def encode(self) -> bytes:
         nonce = _NONCE + self.nonce.encode() if self.nonce else b""

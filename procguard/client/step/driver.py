@@ -6,7 +6,8 @@
 - A *quarantined* replica is suspected of being faulty, and is kept out of its peers' quorums.
 
 Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure thread*. The
-failure thread and the process group's threads may only fail a round or replace its unused quorum.
+failure thread and the process group's threads are limited to two actions. They can mark the current round as
+failed, and they can request a new quorum if the round has not yet used its standing quorum.
 """
 
 from __future__ import annotations
@@ -449,10 +450,7 @@ class StepDriver:
         return current is not None and current.replace_quorum(self._request)
 
     def _fail(self, current: Round, error: Exception, *, is_reported: bool = False) -> None:
-        """Prevent the round from committing, and abort its quorum so that peers stop waiting.
-
-        ``is_reported`` is True if the error came through ``report_error``.
-        """
+        """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
         if self._in_forked_child() or current.concluded:
             return
         self._recorder.fail(classify_error(error, is_reported=is_reported), error)

@@ -52,7 +52,7 @@ class Fence:
         """If set, the current quorum may finish its step but must not be reused."""
         self._last_regroup: Regroup | None = None
         self._scheduled_to_end: tuple[int, int] | None = None
-        """The last standing quorum that the lighthouse scheduled to end, usually to admit a replica."""
+        """The latest quorum whose end the lighthouse has scheduled, usually to admit a new replica."""
         self._last_ended: dict[str, EndedIncarnation] = {}
         self._seen_notices: dict[tuple[str, Incarnation], None] = {}
 

@@ -101,7 +101,7 @@ class Formation:
         self._authenticates = self._options.authenticates and pg.supports_authentication
         self._nonce = ""
         self.checks_steps = False
-        """Whether every member's backend can detect a collective that is called from different steps."""
+        """Whether every member's backend can verify that all members of a collective are at the same step."""
         self._request_count = 0
         self._last_checked_quorum: Quorum | None = None
         self._configured_quorum_id = 0
@@ -245,8 +245,9 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # Do not request a standing quorum while replicas compare state checksums to verify a heal. An older
-        # lighthouse ignores the checksums, so it would miss that a replica has to heal again.
+        # If the state checksums show that a heal went wrong, the replica needs a new quorum to heal again.
+        # Earlier releases of the lighthouse ignore the checksums and would let the old quorum be reused. So
+        # do not request a standing quorum while a heal is being verified.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
@@ -285,7 +286,8 @@ class Formation:
                 _log.info("%s; requesting a new quorum", error)
                 return False
             except CollectiveError as error:
-                # If two replicas share a device, the outdated one exits so that the other can train.
+                # ``DeviceConflict`` means that two replicas were assigned the same GPU, which NCCL does not
+                # support. The replica that is behind exits, so that the up-to-date replica can train.
                 if isinstance(error, DeviceConflict) and plan.is_behind:
                     raise UsageError(str(error)) from None
                 self._failed_to_connect(current, quorum, error)

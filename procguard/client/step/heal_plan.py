@@ -4,9 +4,9 @@ Every replica derives the same plan from the quorum.
 
 To *heal* is to load the training state from an up-to-date replica, the *source*. A replica is up to date if
 it has the greatest ``(step, committed_in)``, where ``committed_in`` is the ID of the quorum in which it last
-committed. The step alone is not enough. If replica A commits step 10 while its peers abort it and redo it in
-a later quorum, all are at step 10, but A has different weights. Optionally, a replica also heals if its state
-checksum differs from the majority's.
+committed. The step alone is not enough. Suppose that only replica A commits step 10, and its peers redo that
+step in a later quorum. All replicas are then at step 10, but A has different weights. Optionally, a replica
+also heals if its state checksum differs from the majority's.
 
 Healing replicas are spread evenly over the sources. A replica moves to the next source after each failed
 step, in case the network path to the previous one is broken.
@@ -26,8 +26,8 @@ from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quor
 HEALERS_MAX, HEALERS_MIN = 64, 4
 """Bounds on the number of multi-rank replicas that may heal from one source in a step.
 
-The limit starts at ``HEALERS_MAX``, the number of connections that a source accepts. Each failed step halves
-the limit, down to ``HEALERS_MIN``, the number of transfers that a source runs concurrently.
+The limit starts at ``DESTINATIONS_MAX``, the number of connections that a source accepts. Each failed step
+halves the limit, down to ``DESTINATIONS_MIN``, the number of transfers that a source runs concurrently.
 """
 DEFERRED = "procguard:deferred"
 """Sent in place of checkpoint metadata by a rank that can neither send nor load state in this step.
@@ -120,7 +120,6 @@ def _can_heal(participant: Participant) -> bool:
 
 
 def _admitted_healers(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
-    """Return the ranks that heal in this quorum: all of ``behind``, unless that overloads the sources."""
     participants = quorum.participants
     failures = max([participants[rank].commit_failures % BROKEN_QUORUM for rank in behind], default=0)
     most = source_count * max(HEALERS_MIN, HEALERS_MAX >> min(failures, HEALERS_MAX))

@@ -1,4 +1,4 @@
-"""Fetches the training state for a rank of an outdated replica from the same rank of an up-to-date one.
+"""Fetches the training state from an up-to-date replica. Each rank downloads from the matching rank.
 
 With ``HTTPTransport``, ranks on the same node share their downloads: if several of them need the same array,
 one rank downloads it and serves it to the others.

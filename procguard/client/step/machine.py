@@ -320,9 +320,10 @@ class StepMachine:
         """Make this the final round, because a stop was requested and no quorum formed in time.
 
         The round gets a placeholder quorum, whose first member saves the final checkpoint. By default, this
-        replica is the only member, because a duplicate checkpoint is better than none. If ``failures`` is
-        given and the stop is not job-wide, the surviving peers of the last step are included too. They all
-        have the same state, so only one needs to save it.
+        replica is the only member, because a duplicate checkpoint is better than none.
+
+        If no peer is still training, all survivors of the last step have the same state, and one checkpoint
+        is enough. The placeholder then includes those survivors, except when the whole job is stopping.
 
         Args:
             own_entry: this replica's entry in the placeholder quorum.
@@ -343,8 +344,9 @@ class StepMachine:
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
         """Run the round as a trial, because this replica is in quarantine.
 
-        A quarantined replica must not save its outdated state as the final checkpoint. If it is stopping, the
-        trial quorum therefore lists its former peers as being one step ahead.
+        A quarantined replica has outdated state, which must not become the final checkpoint. A replica that
+        is behind never saves a checkpoint. So if this replica is stopping, it is made to appear behind: its
+        former peers are added to the trial quorum, with a higher step number.
         """
         (ours,) = members = trial.participants
         if ours.stops and self._last_adopted is not None:

@@ -50,7 +50,7 @@ class ProcessGroup(ABC):
     accepts_probes = False
     """Whether peers may open and close TCP connections to ``handle()`` to test the network."""
     checks_steps = False
-    """Whether ``allreduce`` takes ``step=N`` and fails with ``CollectiveMismatch`` unless all N are equal."""
+    """Whether ``allreduce`` compares each rank's ``step`` argument (see ``CollectiveMismatch``)."""
     confirms_steps = False
     """Whether the Manager runs a barrier (``confirm``) before each commit. Must be equal on all replicas."""
 
@@ -115,9 +115,9 @@ class ProcessGroup(ABC):
         return type(self).authenticate is not ProcessGroup.authenticate
 
     def foreign_future(self, future: Future[Any], value: Any) -> Any:
-        """Convert ``future`` to this backend's future type, such as ``torch.futures.Future``.
+        """Convert ``future`` to this backend's own future type, such as ``torch.futures.Future``.
 
-        ``value`` holds tensors on the same devices as the eventual result.
+        PyTorch must know the result's devices in advance. ``value`` holds tensors on those devices.
         """
         return future
 

@@ -20,10 +20,7 @@ SILENT_PEERS_MAX = 8
 
 
 def classify_error(error: Exception, *, is_reported: bool) -> Failure:
-    """Classify an error as a timeout, a local failure or a peer's failure.
-
-    ``is_reported`` means that the error came from the user's training loop. Only such errors can be local.
-    """
+    """Classify an error as a timeout, a local failure or a peer's failure."""
     if isinstance(error, CollectiveTimeout):
         return Failure.TIMEOUT
     return Failure.LOCAL if is_reported and not isinstance(error, CollectiveError) else Failure.PEER

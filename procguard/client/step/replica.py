@@ -55,9 +55,10 @@ class Replica(StepDriver):
             buffers: one array or tensor, or a sequence of them. Each rank reduces its shard of a DTensor.
             op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by the number of
                 participants, not counting those that ``on_nonfinite`` excludes.
-            on_lost: a callback that allocates new buffers after a failure. Passing it avoids a staging copy,
-                but a failed collective may then keep writing to the old buffers, so they must not be reused.
-                It runs on the thread that waits for the work or calls ``should_commit``.
+            on_lost: a callback that replaces buffers lost to a failure. By default, the collective works on a
+                copy. With ``on_lost``, it works directly on the buffers and may keep writing to them after a
+                failure, so they must not be reused. The callback runs on the thread that waits for the work
+                or calls ``should_commit``.
 
         Raises:
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
@@ -164,9 +165,9 @@ class Replica(StepDriver):
         self._machine.state_replaced()
 
     def abandon_step(self) -> None:
-        """Discard a step that was started by accident, without reporting a failure.
+        """Discard the current step at the next ``start_quorum``, without reporting a failure.
 
-        Takes effect at the next ``start_quorum``.
+        For example, fetching a batch can start a step even if the script only wants to inspect the batch.
         """
         self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
@@ -218,10 +219,10 @@ class Replica(StepDriver):
         self._recorder.mark_nonfinite()
 
     def report_samples(self, indices: Sequence[int]) -> None:
-        """Record the dataset indices of this step's batch, which must be selected by ``batch_number``.
+        """Record the dataset indices of this step's batch.
 
-        If the step then fails with ``report_error``, another replica retries the batch to distinguish bad
-        data from a faulty replica. See ``bad_batches``.
+        The script must choose its batches with ``batch_number()``. If the step fails with ``report_error``,
+        another replica retries the batch to find out whether the data is at fault (see ``bad_batches``).
         """
         self._recorder.add_samples(indices)
 
@@ -378,7 +379,7 @@ class Replica(StepDriver):
         return self._abort.failures()
 
     def hears_of_peers(self) -> bool:
-        """Return whether this replica would be notified of a peer's failure.
+        """Return whether this replica would hear from the lighthouse if a peer failed.
 
         This requires ``proactive_recovery`` and a reachable lighthouse.
         """
@@ -459,10 +460,11 @@ class Replica(StepDriver):
             self._rehearsal_quorum = self._catch_up_quorum
 
     def require_alike(self, description: str) -> Callable[[], None]:
-        """Require all replicas to pass the same ``description``, such as a model's shapes.
+        """Require ``description`` to be identical on all replicas.
 
-        All replicas must call this in the same order. A replica that disagrees with the up-to-date replicas
-        raises ``UsageError``, and the others continue. Returns a function that removes the requirement.
+        Use this for settings such as the model's shapes, and call it in the same order on every replica. A
+        replica that disagrees with the up-to-date replicas raises ``UsageError``, and the others continue.
+        Returns a function that removes the requirement.
         """
         line = description.replace("\n", " ")
         self._required_settings.append(line)
@@ -482,7 +484,7 @@ class Replica(StepDriver):
 
     @property
     def confirms_steps(self) -> bool:
-        """Whether ``should_commit`` is a barrier: peers cannot commit until this replica calls it."""
+        """Whether a step commits only after every replica has confirmed it by calling ``should_commit``."""
         return self._pg.confirms_steps and self._formation.checks_steps
 
     def _contributors(self) -> tuple[int, ...]:

@@ -2,7 +2,7 @@
 
 1. A rank sends a stop request to the lighthouse (the quorum server) in its heartbeat.
 2. The lighthouse attaches the request to a quorum, so all ranks see it in the same step.
-3. The affected replicas stop after that step. The others continue while they save a final checkpoint.
+3. The affected replicas finish that step, save a final checkpoint and stop. All other replicas keep training.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class StopAgreement:
     def requested(self) -> tuple[StopScope, str]:
         """The scope and reason of the request to send to the lighthouse.
 
-        The scope is ``NONE`` once the stop is confirmed, so the request is not resent if training continues.
+        Once the stop is confirmed, the scope is ``NONE``, even if the script ignores the stop and continues.
         """
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
@@ -72,7 +72,6 @@ class StopAgreement:
         return True
 
     def _find_request(self, quorum: Quorum) -> tuple[StopScope, str]:
-        """Return the quorum's stop request for this replica. A job-wide stop takes precedence."""
         requests = [
             (participant.stops, participant.stop_reason)
             for participant in quorum.participants

@@ -94,9 +94,10 @@ class TrainState:
     def export_progress(self) -> dict[str, int]:
         """Return the counters with a fixed set of keys, as ``torch.distributed.checkpoint`` requires.
 
-        The optional shuffle seed cannot have its own key, so it is stored as ``~seed`` in ``committed_in``,
-        overwriting the quorum ID. A replica restored from such a checkpoint cannot verify that its state
-        matches its peers', so it heals even if they are at the same step.
+        The shuffle seed is optional, so it cannot have its own key. If there is a seed, its bitwise
+        complement replaces the quorum ID under ``committed_in``. The complement is negative, which
+        distinguishes it from a quorum ID. Without the quorum ID, a restored replica cannot verify that it has
+        the same state as its peers, so it heals even if they are at the same step.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
@@ -115,7 +116,6 @@ class TrainState:
         self.progress, self.order_seed = Progress(step, committed_in, batches), seed
 
     def parts(self) -> dict[str, Any]:
-        """Call the registered ``state_dict`` functions and return the results by key."""
         parts: dict[str, Any] = transform(self._read(), pack)
         return parts
 
@@ -134,9 +134,9 @@ class TrainState:
             return without_frames(error)
 
     def find_assigned_scalar(self, snapshot: Snapshot | None) -> str | None:
-        """Return the key path of a number or string that the script has assigned since ``snapshot``, or None.
+        """Return the key path of a state entry that the script has set since ``snapshot``, or None.
 
-        An example is a new learning rate, which healing would overwrite. Ignores keys in ``may_differ``.
+        Healing would overwrite the new value. Only numbers and strings outside ``may_differ`` are checked.
         """
         if not isinstance(snapshot, dict):
             return None
@@ -248,8 +248,8 @@ class Phases:
     """Tracks what the trainer is doing (its phase) and a progress counter. Heartbeats carry both.
 
     Phases can overlap, for example when one thread waits in a collective while another writes a checkpoint.
-    The highest active ``Phase`` is reported, so that hang detection counts only time spent purely in
-    ``COMPUTE``.
+    The active ``Phase`` with the highest value is reported, or ``COMPUTE`` if none is active. Hang detection
+    counts only the time spent in ``COMPUTE``.
 
     Args:
         update_status: called with the phase and the counter on every change.

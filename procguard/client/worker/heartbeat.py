@@ -1,6 +1,6 @@
 """Sends a worker's heartbeats to its guard (process supervisor), and runs the guard's commands.
 
-There are two modes:
+The ``Heart`` class is the worker's connection to the guard. It has two modes:
 
 - The program calls ``Heart.beat()`` in its main loop, which proves that the loop is not hung. Commands run
   inside ``beat()``. ``report_progress()`` also sends a heartbeat.
@@ -205,7 +205,6 @@ class Heart:
         self.close()
 
     def _exchange(self, transport: MemberTransport, now: float) -> list[Command]:
-        """Handle received messages, send a heartbeat if one is due, and return the commands to run."""
         commands, self._deferred = self._deferred, []
         for frame in transport.receive(RECEIVE_MAX):
             try:
@@ -214,7 +213,7 @@ class Heart:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
             if isinstance(reply, HelloWanted) and not self._guard_has_replied:
-                # A guard that answers the version probe but no Hello uses a different protocol version.
+                # The guard answered the probe but ignored every ``Hello``, so its protocol version differs.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
             if isinstance(reply, Command):
