@@ -51,7 +51,7 @@ STOPPED_EARLY = SIGNAL_BASE + signal.SIGTERM
 """The exit code that makes a scheduler restart this replica."""
 SAY_EVERY_STEPS = 100
 END_EVERY_STEPS = 50
-"""SIGUSR1 takes effect at a multiple of this step count, because ranks receive it at different times."""
+"""SIGUSR1 reaches ranks at different times. To stop together, they train until a multiple of this step."""
 
 
 def train(manager: Manager, model: Model, steps: int, step_time_s: float, journal: Journal) -> None:
@@ -80,8 +80,6 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
 
 
 class Digits:
-    """Training and test sets: 64 pixels in [0, 1] and a label from 0 to 9."""
-
     def __init__(self) -> None:
         pixels, digits = load_digits(return_X_y=True)
         is_test = np.arange(len(digits)) % TEST_SHARE == 0
@@ -89,7 +87,7 @@ class Digits:
         self.test: tuple[Array, Labels] = (pixels[is_test] / 16, digits[is_test])
 
     def batch(self, step: int, share: int) -> tuple[Array, Labels]:
-        """Return a deterministic random batch for this step and replica."""
+        """Return a random batch that is determined by ``step`` and ``rank_seed``."""
         pixels, digits = self.train
         chosen = np.random.default_rng((step, share)).choice(len(digits), BATCH, replace=False)
         return pixels[chosen], digits[chosen]

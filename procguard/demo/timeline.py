@@ -105,7 +105,7 @@ class Outage:
 
     @property
     def is_over(self) -> bool:
-        """Whether every process has kept training for ``RECONNECT_S / 2`` since the lighthouse restarted."""
+        """Whether every process has trained for long enough after the restart to count as reconnected."""
         return (
             self.restarted_at is not None
             and min(self._last_step_at.values(), default=0.0) > self.restarted_at + RECONNECT_S / 2
@@ -159,8 +159,6 @@ class RunHistory:
         self._unexplained_lost_steps: defaultdict[int, Counter[str]] = defaultdict(Counter)
         """Failed steps that no injected fault explains, counted by step number and process name."""
 
-    # --- queries ---
-
     def names_of(self, replica_id: str) -> tuple[str, ...]:
         return tuple([display_name(replica_id, rank, self.ranks) for rank in range(self.ranks)])
 
@@ -186,8 +184,6 @@ class RunHistory:
         last = self.incidents[-1] if self.incidents else None
         return last if last is not None and last.healed_at is None else None
 
-    # --- injected faults ---
-
     def inject_fault(self, fault: Fault, at: float) -> None:
         assert self._current_incident is None
         victims = self.names_of(fault.replica_id)
@@ -211,8 +207,6 @@ class RunHistory:
         assert self.outage is not None
         self.outage.restarted_at = at
         self._add_milestone(at, Stage.LIGHTHOUSE_RESTARTED)
-
-    # --- journal entries ---
 
     def add_entry(self, entry: Entry) -> None:
         if isinstance(entry, StepFinished):

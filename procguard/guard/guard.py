@@ -418,12 +418,12 @@ class ProcGuard:
                 )
         if adopted:
             _log.info("Adopted from an earlier guard: %s", ", ".join(adopted))
-        # If the previous guard was killed during shutdown, finish stopping its workers. Do this first,
-        # because opening the communication adapter can block until the lighthouse (the quorum server) is
-        # reachable.
+        # If the previous guard was killed during shutdown, finish stopping its workers. Do this before
+        # opening the communication adapter, which can block for as long as its server is unreachable.
         desired.finish_end()
         self._events.open_adapter(self._get_config().communication.adapter_type, self._worker_configs)
-        # Signal readiness before the workers have started, because resuming a recovery can take a long time.
+        # Notify systemd now that the guard is ready. Starting the workers can involve a long recovery, which
+        # could exceed systemd's startup timeout.
         self._has_adopted.set()
         self._service.ready(f"guarding {len(self._worker_configs)} workers")
         self._reload.resume(desired)

@@ -73,7 +73,7 @@ class LauncherRecord(BaseModel):
     tasks: tuple[dict[str, object], ...] = ()
     """The worker's assigned tasks, from the guard's last start command."""
     restarts_due: tuple[float, ...] = ()
-    """The monotonic times at which recent restarts were scheduled to run. Cleared after a reboot."""
+    """The restart history: the monotonic time at which each recent restart was due. Cleared on reboot."""
     failures_in_a_row: int = 0
     boot_id: str = ""
 
@@ -311,7 +311,6 @@ class LauncherCore:
     # --- the worker
 
     def _on_launcher_started(self, event: LauncherStarted, now: float) -> None:
-        """Start the worker if it should be running, and resume the commands left by the previous launcher."""
         record = self.record
         signals = [command for command in record.pending if command.verb is CommandVerb.SIGNAL]
         results = [

@@ -37,14 +37,14 @@ class Admission(Enum):
     SUPERSEDE_AND_JOIN = auto()
     """Mark the holder as failed, and assign the sender a new incarnation.
 
-    Applies if the lighthouse has lost contact with the holder. Also applies if the sender is a fresh process,
-    but the holder's ranks are rejoining mid-training and so cannot form a group with it.
+    This happens if the lighthouse has lost contact with the holder. It also happens if a restarted rank meets
+    ranks that are rejoining in the middle of training, because old and new ranks cannot form one group.
     """
     SUPERSEDE_AND_ADOPT = auto()
     """Mark the holder as failed, and accept the sender's newer incarnation as in ``ADOPT``.
 
-    After a lighthouse restart, a delayed ``Hello`` or another member's record of the last quorum can register
-    a stale holder.
+    A restarted lighthouse rebuilds its member list from what the replicas report. If a report is out of date,
+    the holder can be an older incarnation of the sender.
     """
     REJOIN = auto()
     """Tell the sender to join from scratch, because its incarnation is no longer valid."""
@@ -89,8 +89,8 @@ def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
     )  # a group requests a quorum only after all of its ranks have joined
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
-        # A fresh process must not join ranks that are mid-training. Ranks that were launched together differ
-        # by at most one quorum request, so a larger gap means that the sender was restarted.
+        # A restarted rank must not join ranks that are in the middle of training. To detect a restart,
+        # compare how many quorum requests the ranks have made: ranks that started together differ by 0 or 1.
         if live.prior_requests and not hello.rounds and (live.prior_requests > 1 or not is_same_run):
             return Admission.SUPERSEDE_AND_JOIN
         if is_same_run and (live.prior_requests or hello.rounds <= 1):

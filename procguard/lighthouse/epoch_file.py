@@ -5,9 +5,10 @@ Each start uses ``max(stored + 1, wall clock in ms)``, which increases even if t
 file is lost. The epoch is written before any port is bound, and the directory is locked against other
 lighthouses.
 
-After a restart, the lighthouse waits for the previous replicas to reconnect before it forms a quorum. Any
-existing epoch file therefore counts as evidence of a restart, even if it is corrupt or the disk is too full
-to update it. A corrupt file is renamed, never overwritten. A file from a newer ProcGuard version is an error.
+A restarted lighthouse must wait for the previous replicas to reconnect, or it could form a second quorum
+while they are still training. To be safe, it assumes a restart whenever an epoch file exists, even if the
+file is corrupt or cannot be updated. A corrupt file is renamed, never overwritten. A file from a newer
+ProcGuard version is an error.
 """
 
 from __future__ import annotations
@@ -96,7 +97,6 @@ class EpochFile:
             ) from None
 
     def _read(self, wall_clock_ms: int) -> int | None:
-        """Return the stored epoch, or None if the file is missing or unparsable."""
         with self._as_state_error():
             try:
                 # ``opened`` uses O_NONBLOCK, so it does not hang if the path is a FIFO.

@@ -50,21 +50,22 @@ class TopicUnsubscribed(Struct, frozen=True):
 
 
 class BatchEnded(Struct, frozen=True):
-    """A batch of messages was read, and more may be queued.
+    """The event loop has read a batch of messages, and will continue reading.
 
     The core publishes notifications and decides quorums, but does not check deadlines.
     """
 
 
 class TurnEnded(Struct, frozen=True):
-    """The event loop has read all queued messages, or has reached its time limit for reading.
+    """The event loop has finished a *turn* (one iteration), which can include several batches of messages.
 
-    The core checks deadlines, publishes notifications and decides quorums.
+    A turn ends when no messages are left or its time limit expires. The core then checks deadlines, publishes
+    notifications and decides quorums.
     """
 
 
 class LoopStalled(Struct, frozen=True):
-    """The lighthouse's own loop did not run for longer than a heartbeat interval."""
+    """The lighthouse's own event loop was stalled for more than one heartbeat interval."""
 
     gap_s: float
 

@@ -12,13 +12,15 @@ from procguard.lighthouse.events import Outbox, PersistEpoch
 from procguard.wire.messages import EPOCH_MAX, QUORUM_NUMBER_BITS
 
 EPOCHS_RESERVED = 1 << 32
-"""Epochs this close to ``EPOCH_MAX`` are ignored if a replica reports one, so that epochs cannot run out."""
+"""The size of a reserved range of epochs just below ``EPOCH_MAX``.
+
+When a replica reports a newer epoch, the lighthouse skips past that epoch. A bogus report could use up all
+remaining epochs, so reports in the reserved range are ignored.
+"""
 NUMBER_MAX = (1 << QUORUM_NUMBER_BITS) - 1
 
 
 class IdSequence:
-    """Generates increasing IDs."""
-
     def __init__(self, epoch: int, outbox: Outbox) -> None:
         assert 0 < epoch <= EPOCH_MAX
         self.epoch = epoch

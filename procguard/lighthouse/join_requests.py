@@ -80,7 +80,6 @@ class JoinRequests:
         self._admit(peer, hello, job, now)
 
     def _precheck(self, hello: Hello) -> Rejected | None:
-        """Check for a dead or unsupported process, a conflicting ``min_replicas``, and capacity limits."""
         if hello.token in self._members.dead_tokens:
             return admission.reported_dead(self._members.dead_tokens[hello.token])
         unsupported = admission.validate_hello(hello)
@@ -131,7 +130,8 @@ class JoinRequests:
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
         self._update_slot(slot, hello, peer)
         self._leases.grant(slot, now)
-        # The job's only member overrides any ``min_replicas`` left over from an earlier run.
+        # If the job has no other members, its ``min_replicas`` may be left over from an earlier run. In that
+        # case, reset the value even if the Hello does not specify one.
         if hello.min_replicas or len(job.members) == 1:
             job.min_replicas = self._min_replicas(hello)
         if hello.claim and hello.claim.quorum:
@@ -171,8 +171,9 @@ class JoinRequests:
     def _update_slot(self, slot: Slot, hello: Hello, peer: bytes) -> None:
         """Update a rank from a Hello, unless the Hello comes from a stale listener.
 
-        Each listener has its own connection, so an exited listener's Hello can arrive after its
-        replacement's. Accepting it would point the group's other ranks at a dead address.
+        Each listener has its own connection, so a Hello can arrive after its sender has exited and been
+        replaced. A Hello carries the address to which the group's other ranks connect, and a stale address
+        must not overwrite the current one.
         """
         if hello.topic:
             is_subscribed, current_is_subscribed = (
@@ -193,9 +194,9 @@ class JoinRequests:
     def _restore_listener(self, slot: Slot) -> None:
         """Fall back to a previous listener of this rank, if one is still subscribed.
 
-        This resolves a race. When a listener dies, the trainer starts a temporary listener thread and then a
-        new listener process. If their Hellos arrive out of order, the lighthouse takes the thread for the
-        current listener, and must switch back to the process when the thread exits.
+        When a listener dies, the trainer starts a temporary listener thread and then a new listener process.
+        If their Hellos arrive out of order, the lighthouse wrongly records the thread as the current
+        listener. It must then switch back to the process when the thread exits.
         """
         while slot.previous_listeners:
             listener = slot.previous_listeners.pop()

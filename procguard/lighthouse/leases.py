@@ -32,7 +32,7 @@ RECONNECT_EXTRA_S_MAX = 12.0
 This covers the client's reconnect interval, which is at most 10 s.
 """
 SIMULTANEOUS_INTERVALS = 2
-"""Ranks whose last heartbeats are within this many heartbeat intervals went silent simultaneously."""
+"""Ranks count as going silent together if their last heartbeats are at most this many intervals apart."""
 EVICTION_RECHECK_S = 1.0
 
 
@@ -228,7 +228,6 @@ class Leases:
         member.transition(trigger, now)
 
     def _record_progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
-        """Record the rank's progress. A fixed progress timeout applies only to the compute phase."""
         if heartbeat.phase is not slot.phase:
             slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
         elif heartbeat.phase is Phase.HEAL:

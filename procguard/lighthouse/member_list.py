@@ -143,7 +143,8 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            # An evicted member may have kept training. Its exit proves that it has stopped.
+            # An evicted member might still be training in a standing quorum, which is a quorum that is reused
+            # across steps. The exit proves that the old quorum has stopped, so a new one can form safely.
             elif (standing := self.jobs[member.job_id].standing) is not None:
                 standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:

@@ -1,7 +1,7 @@
 """The lighthouse's records of jobs, members and ranks, and the state machine of a member.
 
-A *member* is one incarnation of a replica group, with one ``Slot`` per rank. It fails as a unit: it is
-*suspect* (possibly failed) while any rank is, and it ends when any rank fails or leaves.
+A *member* is one incarnation of a replica group, with one ``Slot`` per rank. If any rank is *suspect*
+(possibly failed), the member is suspect. If any rank fails or leaves, the member is removed.
 
 A rank registers by sending ``Hello``. Its *listener* is the monitor process or thread that sends its
 heartbeats. A *standing quorum* is reused across steps, so its members send no quorum requests.
@@ -283,7 +283,7 @@ class Member:
         self.has_auto_timeout = False  # whether the member's progress_timeout is "auto"
         self.request_expires_at = inf
         self.prior_requests = 0
-        """The number of quorum requests made before this incarnation joined. 0 for a new process."""
+        """How many quorum requests the replica had made before this join. 0 for a newly started process."""
         self.provenance: Provenance | None = None
         self.launch: Launch | None = None
         self.has_exited = False
@@ -345,7 +345,6 @@ class Member:
         )
 
     def end_request(self, now: float) -> None:
-        """Clear the pending quorum request and reset the idle time."""
         self.request = None
         self.idle_since, self.idle_since_step = now, self.step
 
@@ -355,7 +354,10 @@ class Member:
             self.idle_since, self.idle_since_step = now, self.step
 
     def overdue(self, now: float, join_timeout_s: float) -> bool:
-        """Return whether the member has been idle for so long that it no longer counts toward a majority."""
+        """Return whether the member has gone too long without requesting a quorum or finishing a step.
+
+        A quorum requires a majority of the live members, and overdue members are excluded from that count.
+        """
         limit_s = max(join_timeout_s, OVERDUE_FACTOR * self.longest_step_s)
         return self.request is None and now - self.idle_since > limit_s
 

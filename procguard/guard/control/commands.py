@@ -135,7 +135,6 @@ class GuardCommands:
         return _reported_exit(report) if report else None
 
     def _no_restart_reasons(self, record: WorkerRecord) -> list[str]:
-        """Explain why the worker will not be restarted automatically. Empty if that is not the case."""
         if record.exhausted:
             return [f"gave up: {record.left_out}"]
         return [record.left_out] if record.left_out else []

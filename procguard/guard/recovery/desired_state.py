@@ -253,10 +253,7 @@ class DesiredState:
     # --- after the guard was killed
 
     def finish_end(self) -> None:
-        """If the previous guard was killed during its shutdown, stop the workers that it left running.
-
-        The normal startup then starts all workers together.
-        """
+        """If the previous guard was killed during its shutdown, stop the workers that it left running."""
         if self._state.document.ending:
             if left := sorted(self._workers.running_locally()):
                 _log.warning("The previous guard was killed while stopping %s", ", ".join(left))
@@ -417,5 +414,4 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
 
 
 def _had_finished(state: WorkerState, record: WorkerRecord) -> bool:
-    """Return whether the worker is recorded as finished, possibly by an earlier guard."""
     return record.left_out == LEFT_OUT_FINISHED and state in _INACTIVE_STATES

@@ -34,7 +34,11 @@ class OutcomeKind(str, Enum):
     """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """The failure was reported from a callback of a running recovery, so it was queued without waiting."""
+    """The failure was added to the queue, and its real outcome is not known yet.
+
+    Reporting a failure normally blocks until the recovery ends. A callback that runs inside a recovery would
+    deadlock that way, so it receives this result immediately.
+    """
     INTERRUPTED = "interrupted"
     """The supervisor is shutting down. It finishes the recovery when it is restarted."""
     DISABLED = "disabled"

@@ -3,9 +3,9 @@
 A *recovery* stops and restarts workers after a failure. Recoveries, starts and restarts are serialized by the
 *recovery lock*. A stop command takes effect immediately, even during a recovery.
 
-A running recovery also handles new failures until it has finished stopping workers. Later failures wait for
-the next recovery. With ``stop_all_on_failure``, they instead send the running recovery back to stopping
-workers.
+If another worker fails while a recovery is still stopping workers, the same recovery handles both failures.
+If the failure comes later, it normally waits for the next recovery. But if ``stop_all_on_failure`` is set,
+the current recovery starts over and stops all workers.
 
 If a guard is killed, its workers can keep running. The next guard *adopts* them and calls ``resume``.
 
@@ -396,14 +396,14 @@ class FailureHandler:
     ) -> None:
         """Stop workers and then start their replacements, for a restart or a configuration reload.
 
-        The recovery lock is released while the workers exit, so that other workers can recover meanwhile.
+        The recovery lock is released while the workers exit, so a recovery may begin meanwhile. That recovery
+        may need the replacements to form a quorum, so ``start`` can run on the recovery thread.
 
         Args:
             prepare: Returns the workers to stop. Called with the recovery lock held.
             reason: The stop reason to record for each worker.
-            start: Starts the replacements. It receives the workers that could not be stopped, and is called
-                with the recovery lock held. It may run on the thread of a concurrent recovery, because the
-                recovering workers may be unable to form a quorum without the replacements.
+            start: Starts the replacements. Receives the workers that could not be stopped. Called with the
+                recovery lock held.
 
         Raises:
             GuardError: The guard is shutting down.
@@ -440,9 +440,8 @@ class FailureHandler:
     # --- nonblocking handlers for process manager events
 
     def worker_started(self, worker_id: str) -> None:
-        """Record that a worker's process has started."""
-        # If the previous guard was killed during shutdown, this is an adopted worker that is about to be
-        # stopped. Keep its pending start, so that it is started again afterward.
+        # This method is also called for adopted workers. If the previous guard was killed during shutdown,
+        # those workers are about to be stopped and restarted, so do not clear their start requests.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)
@@ -503,9 +502,9 @@ class FailureHandler:
             self._workers.stop_in_order(living | self._workers.scheduled_locally(), StopReason.SHUTDOWN)
 
     def closed(self) -> None:
-        """Record that shutdown has stopped the workers.
+        """Mark the handler as closed in the state file. Call this after :meth:`stop_local_workers`.
 
-        Without this call, the next guard stops any workers that are still running.
+        If the guard exits without this call, the next guard stops any workers that are still running.
         """
         self._desired.closed()
 
@@ -604,7 +603,6 @@ class FailureHandler:
 
 
 def _unique(worker_ids: Iterable[str]) -> list[str]:
-    """Remove duplicates. A string is treated as a single ID."""
     return list(dict.fromkeys([worker_ids] if isinstance(worker_ids, str) else worker_ids))
 
 

@@ -124,17 +124,18 @@ class Journal:
     left_out: tuple[tuple[str, str], ...] = ()
     """The workers that will not restart, with the reason for each."""
     counted: tuple[str, ...] = ()
-    """Workers whose failure already counts toward their restart limit, so a retry does not count it twice."""
+    """The workers whose failure is already in their restart history. A retry must not record it again."""
     trouble: str = ""
     """Why the last attempt failed."""
     hopeless: str = ""
-    """If not empty, the reason why the recovery must be abandoned."""
+    """The reason why the recovery is hopeless and must be abandoned, or "" if it can continue."""
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """True if the workers in ``failed`` actually exited cleanly and only need a restart.
+    """Whether this recovery is for finished workers, which exited cleanly but have ``restart: always``.
 
-    Real failures are then handled by a separate recovery.
+    Such a recovery stores these workers in ``failed``. If any worker crashes meanwhile, the crash is left to
+    the next recovery.
     """
 
     @property

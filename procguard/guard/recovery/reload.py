@@ -105,8 +105,8 @@ class Reload:
             return [*change.stopped, *change.to_start]
 
         def start(desired: DesiredState, _: Collection[str]) -> None:
-            # Stop outdated workers again, because a concurrent recovery may have restarted one with its old
-            # settings.
+            # ``replace_workers`` has already stopped the outdated workers, but a concurrent recovery may have
+            # restarted some of them with their old settings. Stop any such workers now.
             unkillable = self._apply_change(desired, change, configs)
             errors.update(dict.fromkeys(sorted(unkillable), "could not be stopped"))
             self._update_adapter(before, after)
@@ -145,8 +145,6 @@ class Reload:
     def finish(self) -> None:
         if self._state.document.reloading:
             self._state.update_anyway(lambda document: replace(document, reloading=False), durable=True)
-
-    # --- internals
 
     def _diff_configs(
         self, after: Mapping[str, WorkerConfig], treat_as_outdated: Collection[str] = ()

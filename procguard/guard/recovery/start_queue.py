@@ -3,9 +3,9 @@
 The queue never blocks on a dependency, so a slow one delays only its dependents. Instead, callers poll
 ``advance`` while holding the *recovery lock*, which serializes failure recovery and operator commands.
 
-A worker is skipped if a dependency fails permanently while the worker is waiting for it. If the dependency
-had already failed before the wait, the worker starts anyway. This lets a running job survive the loss of a
-helper process.
+If a dependency fails permanently while a worker is waiting for it, the worker is skipped. A dependency that
+failed before the worker was queued is ignored, so that a job that has lost a helper process can still restart
+its other workers.
 """
 
 from __future__ import annotations

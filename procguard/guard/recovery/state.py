@@ -7,8 +7,8 @@ By default, each update blocks until it is saved, and concurrent updates are bat
 normally do not wait for the disk.
 
 If writes start to fail, for example on a full disk, only the first failure raises ``StateError``. Updates are
-still applied in memory, and each one retries the write. Use ``update_if_kept`` for a change that must not
-take effect unless it is saved.
+still applied in memory, and each one retries the write. If a change is safe only when it is kept on disk, use
+``update_if_kept``.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ _log = logging.getLogger(__name__)
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
 """Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
 NESTING = 16
-"""The JSON nesting depth reserved for the state file's own structure.
+"""The number of JSON nesting levels that are reserved for the state file's own structure.
 
-A custom value is rejected unless it still parses when nested this deep.
+The JSON parser has a depth limit, so custom values must stay this many levels below that limit.
 """
 
 
@@ -178,12 +178,12 @@ class StateManager:
     def update_anyway(
         self, change: Callable[[Document], Document], *, durable: bool = False, later: bool = False
     ) -> None:
-        """Like :meth:`update`, but only log a failed save. Not durable by default."""
+        """Apply a change even if saving it fails. Unlike :meth:`update`, never raise ``StateError``."""
         with contextlib.suppress(StateError):
             self.update(change, durable=durable, later=later)
 
     def update_if_kept(self, change: Callable[[Document], Document]) -> Document:
-        """Apply a change atomically, but only if it can be saved. Return the new state.
+        """Apply a change only if it can be kept on disk, and return the new state.
 
         Raises:
             StateError: The change could not be saved and was discarded.

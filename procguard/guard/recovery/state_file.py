@@ -36,9 +36,9 @@ from procguard.system.files import Locked, lock_file, replace_file
 VERSION = 1
 FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
-"""The ``left_out`` value of a worker whose dependency failed. The dependency's ID is appended."""
+"""The status text of a worker whose dependency failed. The ID of the dependency is appended."""
 LEFT_OUT_FINISHED = "it has finished"
-"""The ``left_out`` value of a worker that exited cleanly. It prevents a restart after a guard crash."""
+"""The status text of a worker that exited cleanly. Such a worker is not restarted after a guard crash."""
 WRITE_HINT = "state_file must be a file in a writable directory with free space"
 
 
@@ -47,7 +47,7 @@ class WorkerRecord:
     wanted: bool | None = None
     """True if the worker should run, False if an operator stopped it, or None if unspecified."""
     left_out: str = ""
-    """If not empty, the reason why the worker stays stopped instead of being restarted automatically."""
+    """Why the worker is left out of automatic restarts, or "" if it is not left out."""
     exhausted: bool = False
     """The worker has reached its restart limit."""
     start_due: float | None = None
@@ -78,7 +78,7 @@ class Document:
     recovery: Journal | None = None
     gave_up: PermanentFailure | None = None
     chains_count: int = 0
-    """The total number of recoveries that have begun."""
+    """The number of recoveries that have begun. Each recovery is one *chain* of stop and restart steps."""
     reloading: bool = False
     """A reload is in progress. After a crash, the next guard continues it."""
     ending: bool = False

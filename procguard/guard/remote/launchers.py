@@ -268,7 +268,7 @@ class Launchers:
         )
 
     def _end_isolation(self) -> None:
-        """Start the reconnect timeout of any launcher that was lost while the guard's network was down."""
+        """After a network outage, give the launchers that are still lost a deadline to reconnect."""
         now = self._clock()
         for session in self._sessions.values():
             session.isolation_ended(now)

@@ -21,9 +21,10 @@ def abort_if_link_broken(job: Job, members: Sequence[Member], outbox: Outbox) ->
 
 
 def abort_if_failed(job: Job, members: Sequence[Member], reported_by: float, outbox: Outbox) -> bool:
-    """Abort the step if a member reported a local error by ``reported_by``. Return whether it was aborted.
+    """Abort the step if a member reported a local error at or before ``cutoff_time``.
 
-    The failed member has aborted its own process group, but not every backend propagates that to the peers.
+    The failed member has aborted its own process group, but not every backend propagates an abort to the
+    peers. Returns whether the step was aborted.
     """
     quorum = job.health.quorum
     if quorum is None or all(member.request for member in members):
@@ -38,10 +39,10 @@ def abort_if_failed(job: Job, members: Sequence[Member], reported_by: float, out
 
 
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
-    """Abort the step on members that an operator asked to stop, if they have waited too long for a peer.
+    """Abort the step on drained members that have waited too long for a busy peer.
 
-    The peer may be saving a checkpoint, for example. A member that initiated its own stop needs no abort,
-    because it times out by itself after ``STOP_DEADLINE_S``.
+    A member is *drained* when an operator asks it to stop. A member that initiated its own stop needs no
+    abort, because it times out after ``STOP_DEADLINE_S``.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stop_scope and m.watchdog.waited_s(now) >= limit_s]

@@ -22,10 +22,7 @@ from procguard.system.text import format_duration, join_names
 from procguard.wire.messages import NAMED_MAX, Failure, StepReport
 
 LATE_TIMEOUT_FRACTION = 0.75
-"""A replica is late if it keeps a peer waiting for more than this fraction of the peer's timeout.
-
-For example, if the peer computed for 1 s and its timeout is 8 s, a replica that takes over 7 s is late.
-"""
+"""A replica is late if it keeps a peer waiting for more than this fraction of the peer's timeout."""
 EXACT_COVER_MAX = 12
 """Above this many replicas, ``smallest_cover`` uses a greedy approximation instead of exhaustive search."""
 

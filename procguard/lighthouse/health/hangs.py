@@ -44,8 +44,9 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.shared_delay_s)
         if is_starting := progress.commits < member.health.commits_at_join + WARMUP_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
-        # If the job would drop below ``min_replicas``, an eviction does not unblock it and only restarts the
-        # member sooner. In that case, wait at least half of the member's progress timeout.
+        # An eviction normally lets the peers continue. If fewer than ``min_replicas`` would remain, the peers
+        # stay blocked, so there is no hurry. Wait for at least half of ``progress_timeout_s``, the fixed
+        # timeout that serves as the fallback for "auto".
         if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         first = member.slots[0]
@@ -67,8 +68,9 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
 def _update_healing_watchdogs(job: Job, now: float) -> None:
     """Keep ranks that are sending state to a healing peer from being treated as hung.
 
-    Senders and receivers report the same phase, so the role is inferred. A rank in a transfer counts as a
-    sender if another replica in a transfer is at an earlier step or has recently made progress.
+    Senders and receivers both report ``Phase.HEAL``, so the lighthouse must guess the roles. It assumes that
+    a replica in this phase is receiving if its step is behind or its heal has recently made progress. The
+    other replicas in this phase are assumed to be sending to it.
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

@@ -167,7 +167,8 @@ class HealthMonitor:
             source_step = max([member.step for member in members if member not in healers], default=-1)
             for member in healers:
                 member.health.must_heal = member.step <= source_step
-        # Force a heal by clearing ``committed_in``, which makes the member appear to be behind its peers.
+        # ``committed_in`` is the ID of the quorum in which a member last committed a step. Setting it to 0
+        # makes the member look outdated, which forces the member to heal.
         return [
             member.request._replace(committed_in=0) if member.health.must_heal else member.request
             for member in members
@@ -221,8 +222,9 @@ class HealthMonitor:
     def extends_join_timeout(self, job: Job, now: float) -> bool:
         """Handle an expired join timeout. Return True to keep waiting for the missing members.
 
-        The wait continues as long as a member is healing. It is also extended, once, if the missing members
-        are blocked in a step that has failed elsewhere. That step is aborted so that they can join.
+        The wait continues as long as a member is healing. If a member has reported that its step failed, the
+        missing members may still be blocked in that step. The step is then aborted, and they get one more
+        chance to join.
         """
         members = quorum_members(job)
         if healing_replicas(job, members, now):
@@ -244,7 +246,6 @@ class HealthMonitor:
         self._find_outliers(job, quorum_members(job), now)
 
     def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
-        """Find stragglers and members with non-finite gradients, and schedule their eviction."""
         progress = job.health.progress
         times = {member.replica_id: seconds for member in members if (seconds := member.compute_s)}
         known = {member.replica_id for member in members if member.health.straggler}

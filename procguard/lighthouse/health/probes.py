@@ -50,9 +50,9 @@ def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
 def confirmed_failures(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozenset[Link]:
     """Return the failed links, without those that may have been caused by a transient outage.
 
-    Ranks do not probe simultaneously, so an outage that begins or ends during a round can look like one bad
-    link. An isolated link that fails in only one direction therefore counts only if it is also in
-    ``failed_before``.
+    Ranks do not probe simultaneously, so a brief outage can make a single probe fail. A failure is confirmed
+    if the link also failed in the opposite direction, if either end has a failed link to a third replica, or
+    if the link is also in ``failed_before``.
     """
     peers: dict[str, set[str]] = defaultdict(set)
     for a, b in failed:

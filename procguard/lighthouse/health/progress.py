@@ -67,7 +67,7 @@ class Progress:
         has_committed: whether the current run has committed a step.
         replicas: the size of the current quorum.
         full_size: the number of replicas when none is missing.
-        shared_delay_s: the longest time in the current step for which all replicas were idle at once.
+        shared_idle_s: the longest period since the last commit during which every replica was idle.
     """
 
     def __init__(self, stall_timeout_s: float = 0.0) -> None:

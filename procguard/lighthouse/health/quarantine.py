@@ -67,7 +67,8 @@ def can_continue(job: Job, members: Sequence[Member]) -> bool:
 def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now: float) -> bool:
     """Return whether ``member`` may be forced to heal from one of ``sources``.
 
-    Forced heals are rate-limited, and are used only for faults that corrupt state could cause.
+    A heal replaces the member's state, so it can fix only errors and non-finite gradients. Forced heals are
+    rate-limited.
     """
     is_due = now - member.health.forced_heal_at >= FORCED_HEAL_INTERVAL_S
     is_own = blame.fault in (Fault.ERROR, Fault.NONFINITE)
@@ -156,7 +157,6 @@ class Quarantines:
         self._strike(job, member, now)
 
     def _strike(self, job: Job, member: Member, now: float) -> None:
-        """Count a strike, and schedule the next readmission check or tell the member to exit."""
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
         record.strikes += 1
@@ -240,10 +240,10 @@ class Quarantines:
 
         Trial steps use the member's own state, so they can never succeed if that state is corrupt.
 
-        - With non-finite gradients, the member heals at every check until it has too many strikes. This is
-          harmless, because such gradients are excluded from the average.
-        - With errors, it heals only once, because each error costs the whole quorum a step. That happens at
-          its last check, or earlier if its gradients are also non-finite.
+        - If the fault is non-finite gradients, the member may heal at every check until it has too many
+          strikes. Readmitting it is harmless, because such gradients are excluded from the average.
+        - If the fault is an error, the member may heal only once, because each error costs the whole quorum a
+          step. The heal waits until the last check, except when the gradients are also non-finite.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None

@@ -119,7 +119,7 @@ class MemberHealth:
     must_heal: bool = False
     """Whether the member must heal in the next quorum.
 
-    This replaces a quarantine if the job cannot continue without the member.
+    Set for a faulty member that cannot be quarantined because the job needs it.
     """
     forced_heal_at: float = -inf
     readmitted_at: float = -inf
@@ -144,9 +144,9 @@ class Stall:
     observed_s: float
     """The job's total running time when the stall began."""
     seconds_lost: float
-    """The job's total time lost to failures and departures when the stall was detected.
+    """A snapshot, taken when the stall was detected, of the time that the job had lost.
 
-    This excludes any recovery that was still in progress.
+    It covers the failures and departures from which the job had already recovered.
     """
     stack: str = ""
     stack_replica_id: str = ""

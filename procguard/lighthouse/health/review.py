@@ -99,9 +99,9 @@ class Review:
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
 
     def _reset_errors(self, record: MemberHealth) -> None:
-        """Reset a member's error count after a commit, and raise its error limit if it has recovered.
+        """Reset a member's error count after a commit, and raise its error limit.
 
-        For example, a member that commits after 2 errors is allowed 4 extra errors from then on.
+        The commit shows that the errors were transient, so the limit grows by up to twice their number.
         """
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
@@ -110,7 +110,7 @@ class Review:
         record.errors, record.has_healed_for_errors = 0, False
 
     def _score_late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
-        """Blame members that missed a quorum because they were slow, and return those to quarantine."""
+        """Blame members that were too slow to join a quorum. Return those that should be quarantined."""
         over_limit = {}
         for member in members:
             record = member.health
@@ -126,7 +126,7 @@ class Review:
     def _score_failed_step(
         self, job: Job, survivors: Sequence[Member], reports: Mapping[str, StepReport], now: float
     ) -> dict[str, Blame]:
-        """Assign blame for a failed step, and return the members to quarantine.
+        """Assign blame for a failed step. Return the members that should be quarantined.
 
         ``survivors`` are the members of the previous quorum that are also in the next one.
         """

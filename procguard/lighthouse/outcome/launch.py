@@ -93,10 +93,10 @@ class Launch:
         )
 
     def recoverable_step_bound(self, member: Member) -> int:
-        """Return an exclusive upper bound on the steps that ``member`` could recover from a healthy peer.
+        """Return the step number below which ``member`` can get its training state from a healthy peer.
 
-        For example, if a peer is at step 10 and waiting for a quorum, the bound is 11. If that peer is not
-        waiting, the bound is 10, because it may be stuck in the same step as ``member``.
+        A peer can supply the state if it is ahead of ``member``. A peer at the same step might be hung, so it
+        qualifies only if it has shown that it is responsive by requesting a quorum.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
@@ -104,8 +104,8 @@ class Launch:
     def depends_on(self, member: Member) -> bool:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.
 
-        A peer that reports being one step behind counts as up to date, because replicas train in lockstep.
-        Even a member outside the last quorum can have the only copy, if that quorum has since failed.
+        A peer that reports being one step behind counts as up to date, because replicas train in lockstep. A
+        member outside the last quorum can also have the only copy, if its peers have all failed.
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False

@@ -39,8 +39,9 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            # A script with several training phases leaves the job after each one. If a group is still
-            # running, ignore its report of having left, which may be from the previous phase.
+            # A script with several training phases leaves and rejoins the job between phases. If a group's
+            # process is still running, the departure that its launcher reports may belong to the previous
+            # phase, so ignore that departure.
             is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
@@ -101,8 +102,8 @@ class Launchers:
         # A group that has not joined may still be starting. When it joins, it learns that the job is over.
         if member is None:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        # A replica outside the last quorum is obsolete. The exception is one that has resumed from the job's
-        # final step and is waiting for the launch's first quorum.
+        # A replica that was not in the last quorum is obsolete. However, a launch that resumes from the job's
+        # final checkpoint can end without forming any quorum. Let its replicas exit on their own.
         if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > UNRESPONSIVE_GRACE_S:
@@ -110,7 +111,8 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # An evicted replica finished the job, while this group rolled back to an earlier step.
+            # A replica kept training after it was evicted, and finished the job. Meanwhile, this group rolled
+            # back to an earlier step, so it is only repeating completed work.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
