@@ -50,9 +50,9 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. If it is
-            above 1, each ``scheduler.step()`` is repeated ``replicas_in_step`` times, provided that the
-            scheduler was prepared before the replica joined the job.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader.
+            Accelerate advances an LR scheduler once per process. If ``replicas`` is above 1, the processes of
+            the other replicas count too. For this to work, prepare the scheduler together with its optimizer.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -222,12 +222,12 @@ class Accelerator(accelerate.Accelerator):
         self._manager = manager
         self._train_loader.connect(elastic)
         loop_of(manager).has_scaler = self.scaler is not None
-        # The first registration loads the checkpoint, if any, through ``_resume``. The second replaces
-        # ``_resume`` with ``_heal``, which loads state from peers.
+        # ``register_state_dict_fn`` immediately passes any checkpointed state to the given load function, so
+        # register ``_resume`` first. Then replace it with ``_heal``, which loads a peer's state.
         manager.register_state_dict_fn("accelerator", self._resume, self._healing_state)
         manager.register_state_dict_fn("accelerator", self._heal, self._healing_state)
         manager.exclude_from_state_check([f"accelerator.{REGISTERED_OBJECTS_KEY}"])
-        # Rank 0 saves an unsharded model on its own, so a script may call save_state on that rank only.
+        # All ranks must call ``save_state`` for a sharded model. Rank 0 can save an unsharded model alone.
         all_ranks = self.num_processes > 1 and any(map(is_sharded, self._modules))
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._on_writer_election, all_ranks=all_ranks
@@ -296,7 +296,7 @@ class Accelerator(accelerate.Accelerator):
         is_set, manager = bool(super().check_trigger()), self._manager
         if manager is None or self._has_ended or manager.should_stop() or not manager.steps_begun():
             return is_set
-        if self.is_catching_up:  # no peer is left in this epoch to join the all-gather
+        if self.is_catching_up:  # the peers are in a later epoch and would not join the all-gather
             return False
         sampler = self._loader.elastic.sampler
         # With ``global_batch_size``, the number of batches per step differs between replicas, so the trigger
@@ -305,7 +305,8 @@ class Accelerator(accelerate.Accelerator):
         rows = manager.gather_between_steps([is_set]) if is_aligned else None
         if any(flag for (flag,) in rows or ()):
             self.set_trigger()
-        if super().check_trigger():  # this replica's ranks must agree, even if the all-gather failed
+        # The all-gather may have failed on some ranks, so also reduce the trigger within this replica.
+        if super().check_trigger():
             return True
         if is_set:
             self.set_trigger()

@@ -35,7 +35,6 @@ class TrainLoader:
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
         self._uses_epochs_iterator = False
-        """Whether the script iterates over ``epochs()``, and so does not expect empty epochs."""
 
     def connect(self, elastic: ElasticLoader) -> None:
         self._elastic = elastic
@@ -118,10 +117,10 @@ class TrainLoader:
 
     @property
     def _has_batches_left(self) -> bool:
-        """Whether a script that iterates over ``epochs()`` is in the middle of a step.
+        """Whether the loader must yield the rest of the step's batches, even if the epoch has changed.
 
-        If healing changes the epoch, the current step is discarded. The loader still yields the step's
-        remaining batches, so that the script reaches ``optimizer.step()``.
+        If healing changes the epoch, the current step is discarded. A script that uses ``epochs()`` still
+        gets the remaining batches of that step, so that the script reaches ``optimizer.step()``.
         """
         sampler = self.elastic.sampler
         return self._uses_epochs_iterator and sampler.has_fetched_in_step() and not sampler.has_all_batches

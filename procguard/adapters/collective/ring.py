@@ -220,13 +220,12 @@ class Ring:
         return True
 
     def _wait(self) -> None:
-        """Block until a socket is ready, the collective is aborted, or the timeout expires."""
         poller = select.poll()
         poller.register(self._wakeup, select.POLLIN)
         if self._incoming:
             poller.register(self._predecessor, select.POLLIN)
-        # The successor never sends, so a readable socket means EOF. EOF is an error unless this rank has
-        # already sent its last segment.
+        # Data flows one way on each connection, so the socket to the successor becomes readable only at EOF.
+        # Once this rank has sent its last segment, that EOF is harmless.
         if self._outgoing:
             poller.register(self._successor, select.POLLIN | select.POLLOUT)
         elif not self._is_last_step:

@@ -8,7 +8,7 @@ notifications:
 - Failures that only the lighthouse can detect (a heartbeat timeout, a suspended or hung trainer, an eviction)
   go to the failure callback. Process exits do not, because the guard is the workers' parent and sees them
   first.
-- Notifications can be lost, so the adapter also reads the recent ones from each snapshot.
+- Each snapshot lists the recent notifications, which lets the adapter recover any that were lost.
 
 While the lighthouse is unreachable, or has just restarted, the adapter keeps reporting heartbeats for the
 workers that were last known to be healthy. Commands are not supported: ``send_command`` returns False.

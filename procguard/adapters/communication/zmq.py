@@ -297,8 +297,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 reply = connections.handle_hello(frame.peer, message)
                 sender_id = message.replica_id if isinstance(reply, Welcome) else None
         if isinstance(message, Hello) and is_legacy(frame.payload):
-            # Reject a worker that uses an older protocol version. It will keep resending its Hello, and each
-            # Hello counts as a heartbeat.
+            # Reject a worker that uses an older protocol version. The worker keeps resending its ``Hello``.
+            # Count each one as a heartbeat, so that the guard does not mistake the worker for a failed one.
             reply = reject_legacy("worker", message)
             if sender_id is not None and sender_id not in self._legacy_workers:
                 self._legacy_workers.add(sender_id)

@@ -168,7 +168,7 @@ class TrainingLoops:
         return self._validation_metrics
 
     def monitors_training_metric(self, config_or_callback: Any, is_plateau: bool) -> bool:
-        """Return whether the metric that ``config_or_callback`` monitors would come from training.
+        """Return whether ``config_or_callback`` monitors a training metric, not a validation metric.
 
         Pass a ``ReduceLROnPlateau`` scheduler config with ``is_plateau=True``, or an ``EarlyStopping``
         callback with ``is_plateau=False``.
@@ -248,7 +248,8 @@ class TrainingLoops:
         if self.epochs_done != epoch:
             call._call_callback_hooks(self._trainer, "on_train_epoch_start")
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
-            # Load again, because the peer's state already includes the effects of the epoch start hooks.
+            # The peer had already run the epoch start hooks, so their effects have now been applied twice.
+            # Reload the peer's state to undo the second run.
             self.load(state)
 
     def call_batch_start_hooks(self, batch: Any, batches_left: int) -> None:

@@ -309,7 +309,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _ends_schedule(self) -> bool:
         """Whether the current step is the last one of the LR schedule.
 
-        Training stops there even if data is left over because fewer replicas took part than expected.
+        Training stops after this step, even though missing replicas may have left some data unused.
         """
         return bool(self._trainer.global_step + 1 == self._lr_schedule_steps != self._trainer.max_steps)
 
@@ -388,7 +388,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a validation step. The first surviving replica takes global rank 0, so that it logs."""
+        """Reassign global rank 0 to the first surviving replica, because Lightning logs only on that rank."""
         if self._manager is not None and WriterElection(self._manager).is_first_alive():
             self._set_replica_index(0)
         return super().validation_step(*args, **kwargs)
@@ -398,7 +398,6 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._loops.has_validated = True
 
     def _reject_replica_local_metrics(self) -> None:
-        """Reject plateau schedulers and early stopping if replicas could reach different decisions."""
         plateaus = [each for each in self.lr_scheduler_configs if each.reduce_on_plateau]
         for each in (*plateaus, *self._trainer.early_stopping_callbacks):
             is_plateau = each in plateaus

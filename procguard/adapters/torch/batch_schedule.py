@@ -25,14 +25,17 @@ NUM_PLACEHOLDERS = 16
 """The number of placeholder batches to cycle through when a step is retried.
 
 A rank that skips a bad batch must still run backward to join the all-reduce. It does so on a *placeholder*
-batch, whose gradients are ignored.
+batch, whose gradients are ignored. The placeholder could be bad too, so each retry uses a different one.
 """
 
 _log = logging.getLogger(__name__)
 
 
 class Steps(Protocol):
-    """The Manager methods that data loading uses."""
+    """The Manager methods that data loading uses.
+
+    ``require_alike`` checks that all replicas are set up alike, by comparing their ``description`` strings.
+    """
 
     def start_quorum(self) -> None: ...
 
@@ -63,7 +66,7 @@ class BatchSchedule:
 
     Attributes:
         global_batch: splits a fixed global batch among the replicas. None if the size is not fixed.
-        step_places: the positions of this rank's batches.
+        step_places: the place (position) of each of this rank's batches in the job's data.
         step_shares: the shares that all replicas together train on.
         own_shares: the shares that this replica trains on.
         skips_bad_batches: whether to skip a batch that repeatedly fails its step, instead of raising.
@@ -147,7 +150,11 @@ class BatchSchedule:
         self.requested_epoch = epoch
 
     def commit_pending_updates(self) -> None:
-        """Commit the step if all batches were fetched but some of several optimizers never stepped."""
+        """Commit a step that is still open after its last batch.
+
+        With several optimizers, a step normally commits once all of them have stepped. If the training loop
+        skips an optimizer, the step stays open until this method commits it.
+        """
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 

@@ -216,8 +216,8 @@ def buckets_of(
 def pad(buckets: Sequence[Bucket], ranks: int) -> None:
     """Pad each bucket so that it divides evenly among the ranks and has a unique size.
 
-    Process groups check that all ranks reduce the same size. With unique sizes, that check fails the step if
-    replicas send their buckets in different orders. Otherwise, gradients of different layers could be summed.
+    If replicas sent their buckets in different orders, gradients of different layers could be summed. Unique
+    sizes prevent that, because the process group rejects an all-reduce whose sizes differ.
     """
     multiple = ranks * ALIGNMENT
     taken: set[int] = set()

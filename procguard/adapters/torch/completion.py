@@ -212,7 +212,7 @@ class InterpreterExit:
                 self._changed.notify_all()
 
     def register(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` at the start of interpreter shutdown, while ``delay`` can still be entered."""
+        """Run ``callback`` at interpreter exit, just before ``delay`` starts to block its callers."""
         self._callbacks[callback] = None
 
     def unregister(self, callback: Callable[[], None]) -> None:

@@ -69,10 +69,10 @@ class WholeReplica(NamedTuple):
 class DistributedDataParallel(nn.Module):
     """Averages gradients across replicas during ``backward``.
 
-    Rank i averages with rank i of every other replica. The ranks within a replica may hold different parts of
-    a model and are not averaged; use ``prepare`` for that. A trainable parameter that a backward pass does
-    not reach gets a zero gradient. ``Optimizer.step`` also averages batch norm statistics; other buffers stay
-    local and are copied only by healing.
+    Rank i averages with rank i of every other replica. Gradients are not averaged within a replica, because
+    its ranks may hold different parts of a model. To average within the replica too, use ``prepare``. A
+    trainable parameter that a backward pass does not reach gets a zero gradient. ``Optimizer.step`` also
+    averages batch norm statistics; other buffers stay local and are copied only by healing.
 
     Wrap the model with the same layers frozen on all replicas, including after a resume. You may freeze or
     unfreeze layers later, if all replicas do so before the same step. Unfreezing a layer that was initially
@@ -128,7 +128,6 @@ class DistributedDataParallel(nn.Module):
         self._finished_reduction: Reduction | None = None
         """Kept until the commit, because a reduction may defer checks that need a GPU sync."""
         self._backward_id = NO_BACKWARD
-        """The ID of the backward pass whose gradients are being reduced."""
         self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired in this step
         self._stale = _StaleGradients()
         self._torch_wrappers = ddp_modules(module)
@@ -228,12 +227,12 @@ class DistributedDataParallel(nn.Module):
         return self._reduction_finished_step == self._manager.steps_begun()
 
     def trained(self) -> bytes:
-        """Return the parameters' ``requires_grad`` flags, one byte each, for a healing peer to copy."""
+        """Return which parameters are being trained, as one ``requires_grad`` flag per byte."""
         known = [reference() for reference in self._all_parameters]
         return bytes(parameter is not None and parameter.requires_grad for parameter in known)
 
     def train_those(self, trained: bytes) -> None:
-        """Apply the ``requires_grad`` flags from a peer's ``trained()``. Frozen parameters lose ``grad``."""
+        """Choose the parameters to train from a peer's flags. Freeze the others and clear their ``grad``."""
         for reference, is_trained in zip(self._all_parameters, trained, strict=True):
             if (parameter := reference()) is not None:
                 parameter.requires_grad_(bool(is_trained))
@@ -306,7 +305,6 @@ class DistributedDataParallel(nn.Module):
                 )
 
     def _check_ranks(self) -> None:
-        """Raise if this replica's ranks get different batches but do not average their gradients."""
         ranks = loop_of(self._manager).data_ranks
         if ranks == 1 or self._ranks_verified:
             return
@@ -355,7 +353,6 @@ class DistributedDataParallel(nn.Module):
         self._layout = []
 
     def _prepare_buckets(self) -> None:
-        """Rebuild the buckets if the parameters have changed, and prepare them for a backward pass."""
         self._track_unfrozen_parameters()
         layout = layout_of(self._averaged)
         if layout != self._layout:
@@ -398,14 +395,14 @@ class DistributedDataParallel(nn.Module):
             self._finish()
 
     def _finish(self) -> None:
-        """Complete the reduction, so that the gradients are averaged when ``backward`` returns."""
         if backward_must_start_step(self._manager):
             begin_step_after_backward(self._manager)
         reduction, self._reduction = self._reduction or self._new_reduction(), None
         if not self.has_reduced():
             self._stale.drop(self._averaged)
         reduction.finish()
-        # PyTorch's DDP sets gradients without firing hooks, so they would be mistaken for stale ones.
+        # After a discarded step, ``_StaleGradients`` relies on hooks to tell new gradients from leftover
+        # ones. This does not work with PyTorch's DDP, which sets gradients without firing hooks.
         if self._spans_replica and not self._torch_wrappers:
             self._stale.on_reduction(self._averaged)
         self._finished_reduction = reduction

@@ -127,7 +127,8 @@ class DiscoveredState:
     def use_scaler(self, scaler: Any) -> None:
         """Register the scaler that is stepping the optimizer, and load its pending state dict, if any.
 
-        If the loss scale changes, the step is discarded, because its gradients used the old scale.
+        Loading that state dict can change the loss scale. In that case, the current step is discarded,
+        because its gradients were computed with the old scale.
         """
         if not any(each is scaler for each in self._scalers):
             scale = scaler.get_scale()
@@ -172,7 +173,6 @@ class DiscoveredState:
             self._load_pending(name, each)
 
     def _load_pending(self, name: str, target: Any) -> bool:
-        """Load the pending state dict for ``name`` into ``target``. Return False if there is none."""
         if name not in self._pending_states:
             return False
         target.load_state_dict(self._pending_states.pop(name))

@@ -117,7 +117,6 @@ class ElasticLoader:
 
     @property
     def dataset(self) -> Any:
-        """The dataset of the wrapped loader."""
         return self.original.dataset
 
     @property
@@ -159,6 +158,7 @@ class ElasticLoader:
 
     @property
     def _shares_per_step(self) -> int:
+        """The expected number of replicas, or ``global_batch_size`` divided by a replica's batch size."""
         fixed = self.sampler.global_batch
         return getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
 

@@ -61,11 +61,11 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         self._permutations: EpochPermutations | None = None
 
     def follow(self, seed: int, draw: Callable[[int], EpochPermutations]) -> None:
-        """Use another shuffling algorithm, such as that of ``DistributedSampler``.
+        """Follow the shuffling order of another sampler, such as ``DistributedSampler``.
 
         Args:
             seed: the shuffling seed for a new job. A job that is past step 0 keeps its existing seed.
-            draw: takes the job's seed and returns the permutations of all epochs.
+            draw: a function that takes the job's seed and draws a random permutation for each epoch.
         """
         manager: Any = self.manager
         self._make_permutations = draw

@@ -150,8 +150,9 @@ class EpochPasses:
         if not self._has_training_manager:
             current.epoch, current.is_in_later_epoch = epoch, False
         elif manager.is_rehearsing():
-            # A joining replica withholds its gradients at first, because its peers may reach a later epoch
-            # while it warms up.
+            # While a joining replica runs its warm-up step, its peers may reach a later epoch. The replica's
+            # script would still be in the old epoch, and could compute gradients with that epoch's settings.
+            # To keep such gradients out of the average, the replica starts by withholding its gradients.
             manager.abstains = current.withholds_gradients = True
         elif current.is_in_later_epoch and manager.is_participating():
             manager.abstains = current.withholds_gradients = False
@@ -162,8 +163,8 @@ class EpochPasses:
             ):
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
             else:
-                # Move this pass to the job's epoch instead of ending it: a script that tracks the epoch
-                # itself expects every pass to commit at least one step.
+                # This script resumes from the job's progress, and expects every pass to commit at least one
+                # step. The current pass has committed none, so continue it with data from the job's epoch.
                 self._missed_epochs += epoch - current.epoch
                 current.epoch, current.is_in_later_epoch = epoch, False
         elif self._peers_may_have_finished(current) and manager.peer_has_finished():

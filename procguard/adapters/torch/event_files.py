@@ -1,6 +1,6 @@
 """Cleans up stray TensorBoard logs, for the Lightning and Transformers integrations.
 
-All replicas share one log directory, but a replica may start logging before it learns which one.
+All replicas share one log directory, but a replica may log elsewhere until it learns that directory's path.
 """
 
 from __future__ import annotations

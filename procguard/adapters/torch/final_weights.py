@@ -23,7 +23,8 @@ CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
 """Parameters of the heuristic that detects a checkpoint load after training.
 
 The first ``CALIBRATION_STEPS`` steps measure how much the training loop changes the weights outside
-``optimizer.step()``, for example by clamping. A change ``USUAL_CHANGE_FACTOR`` times larger counts as a load.
+``optimizer.step()``, for example by clamping. If the change after the last step exceeds that amount by a
+factor of ``USUAL_CHANGE_FACTOR``, the script is assumed to have loaded a checkpoint.
 """
 NONFINITE_SENTINEL = 1e30
 
@@ -38,7 +39,6 @@ class FinalWeights:
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
         self._names = {id(each): name for name, each in model.named_parameters()}
-        # Accelerate wraps each optimizer, so unwrap it.
         self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]
         self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]

@@ -231,8 +231,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def _rendezvous(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Wait for all ranks, then connect the backend through a store that is replicated over the ring."""
         place, store = quorum.place, dist.HashStore()
-        # Give the ring a longer timeout, so that the user sees the timeout error of ``configure`` or of the
-        # collective instead.
+        # The ring's timeout must exceed the timeouts of ``configure`` and of the collectives, so that the
+        # user sees one of those timeout errors rather than an internal error from the ring.
         await_ranks(self._ring, place, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
         store.set_timeout(timeout)
         connected = threading.Event()
@@ -245,7 +245,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
         self._connect_in_background(quorum, connect)
         sync_stores(self._ring, place, store, connected.is_set)
-        # Finish configuring only after ``sync_stores``, because it shares the ring with announcements.
+        # The ring carries both store entries and announcements. To keep the two from interleaving, allow
+        # collectives only after all store entries have been exchanged.
         quorum.finish(quorum.connect_task)
 
     def _connect_in_background(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
@@ -279,7 +280,8 @@ class ProcessGroupGloo(TorchProcessGroup):
     _stages_cuda = True
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        # Raise for a bad GLOO_SOCKET_IFNAME now. While connecting, it would only fail the step.
+        # Validate ``GLOO_SOCKET_IFNAME`` before connecting, so that a bad value raises an error in the user's
+        # script. If Gloo rejected the value later, the step would just fail and be retried.
         check_gloo_interfaces()
         super().configure(handles, rank, quorum_id, timeout)
 

@@ -26,11 +26,12 @@ def register_parts(
 ) -> tuple[Any, list[str]]:
     """Register the state dicts of the model and all optimizers.
 
-    Return ``(optimizer, keys)``, the state that checkpoints store by parameter name. ``optimizer`` is an
-    ``OptimizerList`` if there are several. ``keys`` are the names under which the model and these optimizers
-    were registered.
+    In a checkpoint, an optimizer's state is normally indexed by parameter name. If an optimizer shares
+    parameters with an earlier one, it is saved as a plain state dict and omitted from the result.
 
-    If two optimizers share parameters, the second is omitted from the result and saved as a plain state dict.
+    Returns:
+        The optimizer (an ``OptimizerList`` if there are several), and the keys under which the model and the
+        optimizers were registered.
     """
     manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()

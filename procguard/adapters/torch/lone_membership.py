@@ -29,8 +29,7 @@ class LoneMembership:
     """
 
     incarnation = Incarnation(0, 1)
-    # Without a lighthouse, quorums are not cached across steps (``can_reuse_quorum``), and there is no
-    # peer to fetch the initial state from (``can_observe``).
+    # Without a lighthouse, quorums are not cached across steps, and there is no peer to fetch state from.
     can_reuse_quorum = can_observe = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:

@@ -86,7 +86,8 @@ def _parameters(optimizer: Any) -> set[int]:
 class WrappedModel(Protocol):
     """The methods that ``Loop`` calls on ProcGuard's ``DistributedDataParallel`` wrapper.
 
-    - ``trained`` returns the parameters' ``requires_grad`` flags, and ``train_those`` sets them.
+    - ``trained`` returns which parameters are being trained, as one ``requires_grad`` flag per byte.
+    - ``train_those`` makes the flagged parameters trainable and freezes the others.
     - ``step_counted`` is a callback that runs after each committed step.
     """
 
@@ -121,7 +122,7 @@ class Loop:
     commits: int = 0
     """The number of steps committed since this process started. Only ``TrainingManager`` updates it."""
     script_tracks_progress: bool = False
-    """Whether the script has read or set the job's step or epoch, and so can resume its own loop."""
+    """Whether the script has accessed the job's step or epoch. If so, assume its loop resumes there."""
     is_in_iteration: bool = False
     """Whether the body of ``for step in manager.steps(...)`` is running. That iterator starts each step."""
     uses_managed_counter: bool = False

@@ -40,7 +40,7 @@ from procguard.system.threads import JobThread
 TORCH_TIMEOUT = timedelta(days=365)
 """Effectively disables PyTorch's timeout, because ProcGuard enforces its own."""
 LAUNCH_GRACE_S = 2.0
-"""How long an abort waits for a collective launch, which hangs only if a peer fails while NCCL connects."""
+"""How long an abort waits for another thread to finish launching a collective."""
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -153,7 +153,8 @@ class NcclBackend:
         with interpreter_exit.delay():
             torch.cuda.set_device(self._device)
             if self._communicator_lock.acquire(timeout=LAUNCH_GRACE_S):
-                # The abort itself needs no lock, because later launches see that the backend is closed.
+                # The abort takes the lock only to wait for a launch or poll that is in progress. No new one
+                # can start, because the backend is already marked as closed.
                 self._communicator_lock.release()
             try:
                 self._nccl.abort()

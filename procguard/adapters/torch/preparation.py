@@ -326,9 +326,7 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
         # restart count. Multi-node replicas cannot do this, because their nodes' restart counts may differ.
         if os.environ.get("GROUP_WORLD_SIZE") == "1":
             store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
-        timeout = (
-            3 * DEFAULT_TIMEOUT
-        )  # longer than the Manager's timeout, or a hung peer could crash this rank
+        timeout = 3 * DEFAULT_TIMEOUT  # the Manager must detect a hung peer before PyTorch's timeout expires
         dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
     actual = dist.get_rank(), dist.get_world_size()
     if rank not in (None, actual[0]) or ranks not in (None, actual[1]):
@@ -340,7 +338,7 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
 
 
 def broadcast_unsharded(model: nn.Module) -> None:
-    """Broadcast rank 0's unsharded parameters, as DDP does, and its buffers if nothing is sharded."""
+    """Broadcast the unsharded parameters from rank 0. If no parameter is sharded, broadcast buffers too."""
     is_sharded = any(is_dtensor(each) for each in model.parameters())
     for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
         if not is_dtensor(tensor):

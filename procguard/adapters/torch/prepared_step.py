@@ -65,8 +65,8 @@ class PreparedStep:
     def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
         """Handle one optimizer's ``step`` call. ``update`` applies its weight update.
 
-        The last optimizer to step triggers the commit. Earlier ones are backed up before they update, so that
-        they can be rolled back.
+        The last optimizer to step triggers the commit. The optimizers that step before it are backed up
+        first, so that their updates can be rolled back.
         """
         manager, index = self._manager, self.optimizers.index(optimizer)
         if self._updates.record_step(index):
@@ -89,7 +89,6 @@ class PreparedStep:
             self._commit(lambda: None)
 
     def roll_back(self) -> None:
-        """Undo the optimizer updates of the current, uncommitted step."""
         self._updates.end(committed=False)
 
     def _commit(self, last_update: Callable[[], None]) -> bool:

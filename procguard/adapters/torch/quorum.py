@@ -3,9 +3,9 @@
 A *quorum* is the set of replicas that currently train together. It *ends* on an abort, a timeout, a peer
 failure or a reconfiguration. A *task* is one pending collective, with a future for its result.
 
-A task's completion can race with the end of its quorum. Whichever thread removes the task from the quorum
-first completes the future, and only that thread may write to the caller's tensors. Unless ``in_place=True``,
-the backend works on copies, so an aborted collective can safely keep running.
+One thread may try to complete a task while another thread ends the quorum. Both threads try to claim the
+task, and one wins. Only the winner may set the future and write to the caller's tensors. Unless
+``in_place=True``, the backend works on copies, so an aborted collective can safely keep running.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Backend(Protocol):
 
 
 class TorchQuorum(GroupQuorum):
-    """A quorum whose tasks run on a PyTorch backend. ``place`` is this rank's position in the quorum."""
+    """A quorum whose tasks run on a PyTorch backend."""
 
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
         super().__init__(place, timeout_s, on_end)

@@ -29,7 +29,10 @@ POSITION, FLAGS = 0, 1
 
 
 class ReductionManager(Protocol):
-    """The Manager methods that gradient averaging uses."""
+    """The Manager methods that gradient averaging uses.
+
+    ``require_alike`` checks that all replicas are set up alike, by comparing their ``description`` strings.
+    """
 
     def require_alike(self, description: str) -> Callable[[], None]: ...
 
@@ -97,7 +100,10 @@ class Reduction:
         self._has_failed = False
         self.step = manager.steps_begun()
         self.is_non_participant = False
-        """If True, frozen parameters also receive gradients, because healing may unfreeze them."""
+        """Whether this replica contributes no gradients, for example while it loads a peer's state.
+
+        That state may unfreeze parameters, so such a replica also receives gradients for frozen parameters.
+        """
         self._quorum_id = 0
         self._order = order
         self._scale = self._replica_weight() / ranks
@@ -113,8 +119,8 @@ class Reduction:
         self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
 
-        The values that it reads may fail the step. Postponing it therefore requires a barrier before each
-        commit, so that no peer commits in the meantime.
+        The sync reads results that can still fail the step, so no peer may commit until the sync is done.
+        Postponing the sync therefore requires a barrier before each commit.
         """
         self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
         self._pending_readback: Readback | None = None
@@ -223,7 +229,6 @@ class Reduction:
         return check.are_finite(bool(self._scale) and not self.is_non_participant)
 
     def _handle_nonfinite(self) -> None:
-        """Handle non-finite gradients by failing the step or by replacing them with zeros."""
         if self._check is None:
             return
         are_finite = self._are_finite(self._check)
@@ -276,8 +281,8 @@ class Reduction:
             return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
         for number, bucket in enumerate(self._buckets):
-            # While a joining replica runs its warm-up step, no replica contributes gradients, so every
-            # parameter looks unused. Keep ``.grad`` anyway, because the training loop expects it.
+            # A joining replica runs its warm-up step alone and contributes no gradients, so every parameter
+            # looks unused. Keep ``.grad`` in that step, because the training loop expects gradients.
             if (
                 bucket.may_have_unused(contributed=not self.is_non_participant)
                 and not self._manager.is_rehearsing()

@@ -5,9 +5,9 @@ repeats the code at the top of the epoch, such as a learning rate decay. The che
 effects, so they must not apply twice.
 
 Before the first step, this module restores the weights, and reverts the training loop's changes to
-hyperparameters and to state that the script registered with the Manager. Reloading the whole checkpoint would
-also revert hyperparameters that the script deliberately changed after ``prepare``. A replica that heals from
-a peer does not need this module, because it simply loads the peer's state again.
+hyperparameters and to state that the script registered with the Manager. The module does not reload the whole
+checkpoint, because the script may have deliberately changed hyperparameters during its setup. A replica that
+heals from a peer does not need this module, because it simply loads the peer's state again.
 """
 
 from __future__ import annotations

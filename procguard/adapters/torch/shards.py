@@ -21,7 +21,7 @@ from procguard.client.checkpoint.stream import decode, encode
 from procguard.errors import UnsupportedState, UsageError
 
 BLOCK_SAMPLES = 32
-"""The default block size. A nonzero ``shuffle_buffer`` overrides it."""
+"""The block size without shuffling. With shuffling, each block holds ``shuffle_buffer`` samples."""
 PROBE_BLOCK_SIZE = 7
 PROBE_BLOCKS = 3
 

@@ -63,7 +63,7 @@ def compare(
 ) -> Difference:
     """Compare two states that were identical ``steps`` optimizer steps ago.
 
-    Each list in the result has the keys of non-tensor values first.
+    In each list of the result, the keys of non-tensor values come before the keys of tensors.
 
     Args:
         essential: dotted key prefixes of the state that must match. Differences elsewhere are not errors.

@@ -243,7 +243,7 @@ class StreamSource:
         self._readers.keep_only(used_shards)
 
     def _plan(self, lanes: int, size: int) -> StepPlan | None:
-        """Plan the step's reads. Returns None if this replica must first heal to learn the position."""
+        """Plan the step's reads. Returns None if this replica has yet to get the position from a peer."""
         step, position = self.sampler.committed()
         current = self._manager.current_step()
         if current != self._manager.state_dict()["step"]:
@@ -314,7 +314,8 @@ def exchange(
 ) -> dict[int, Update] | None:
     """All-gather the updates, keyed by lane, across all replicas. Returns None if the step has failed.
 
-    The collectives do not depend on the stream position, so a replica that has not yet healed can take part.
+    Each rank fills in its own lanes and leaves zeros in the others, so a ``MAX`` all-reduce acts as an
+    all-gather. A replica can take part even if it does not know the read position yet.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in local_updates.items():

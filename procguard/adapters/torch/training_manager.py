@@ -85,7 +85,7 @@ class TrainingManager(VerifyingManager):
         self._checkpoint_state: ManagerState | None = None
         """None before ``start_checkpoints`` and after the final checkpoint."""
         self._can_save_live_state = True
-        """False from a heal until the next commit, because this replica's ranks may be at different steps."""
+        """False from a heal until the next commit, because the heal may have succeeded on only some ranks."""
         self._is_checkpoint_writer = True
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
@@ -202,8 +202,8 @@ class TrainingManager(VerifyingManager):
         failed = {
             (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
         }
-        # A peer that has already finished chose the main process from the quorum of the last committed step.
-        # Choose from the same quorum, so that both replicas agree.
+        # If a peer has already finished training, it used the quorum of the last committed step to choose the
+        # main process. Use the same quorum here, so that both replicas agree.
         last = self._last_committed if self.must_end_with_peer else None
         members = self.members() if last is None else self._members_of(last)
         ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)

@@ -174,7 +174,8 @@ class ManagerState:
 def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:
     """Convert a sample count to a count of per-replica batches.
 
-    Rounds down, but rounds up if training would otherwise re-enter a finished epoch.
+    The result is normally rounded down. If ``samples`` is at or just past the end of an epoch, rounding down
+    could move the position back into that finished epoch. In that case, the result is rounded up.
     """
     shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
     return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

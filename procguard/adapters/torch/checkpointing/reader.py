@@ -185,7 +185,6 @@ def _destination_tensor(node: TensorNode, template: Any, parameter: Any) -> torc
         if is_dtensor(like) or parameter is not None:  # fused optimizers need matching strides
             return torch.empty_like(like, dtype=dtype, requires_grad=False)
     elif is_dtensor(like) and node.sharding is not None:
-        # Cheap: the DTensor module is already loaded
         from torch.distributed.tensor import Replicate, Shard, empty
 
         mesh = like.device_mesh

@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 
 class Candidate(NamedTuple):
-    """A snapshot or checkpoint. Field order is sort order, and the greatest candidate is tried first."""
+    """A snapshot or checkpoint. Candidates are compared as tuples and tried in descending order."""
 
     is_trusted: bool
     """False if the job has repeatedly resumed from this snapshot without completing a step."""

@@ -52,7 +52,7 @@ from procguard.system.threads import JobThread
 STALL_S = 30.0
 FINAL_STALL_S = 600.0
 OTHER_WRITER_TIMEOUT_S = 2.0
-"""Write the final checkpoint ourselves if the replica in charge of it stalls for this long."""
+"""One replica writes the final checkpoint. If it stalls for this long, the others write the checkpoint."""
 
 _log = logging.getLogger(__name__)
 
@@ -161,8 +161,9 @@ class Snapshotter:
         self._session = sessions[0]
         self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
         self._link = link if all(nodes) else None
-        # A replicated tensor is stored once per node. If snapshots do not survive restarts, that redundancy
-        # is useless, so treat all ranks as one node.
+        # Under ``procguard-run``, every node keeps its own copy of each replicated tensor, so that the node
+        # can resume from local memory. Without ``procguard-run``, snapshots are lost on restart, and one copy
+        # is enough for the whole replica. To get a single copy, treat all ranks as being on the same node.
         self._nodes = nodes if self._link else ("",) * ranks.size
         self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
         if self._link is None:
@@ -301,8 +302,8 @@ class Snapshotter:
         """Start the all-reduce in which the ranks decide whether to snapshot, checkpoint or stop.
 
         Args:
-            step: the step number, or None if this rank discarded the step. The ranks need not agree on this,
-                because the all-reduce runs either way.
+            step: the step number, or None if this rank discarded the step. A rank that discarded the step
+                still takes part in the all-reduce.
             is_writer: whether this replica is responsible for writing checkpoints.
         """
         self._num_votes += 1
@@ -392,8 +393,9 @@ class Snapshotter:
                 later.append((view, data))
             else:
                 now.append((view, data))
-        # Copy synchronously on a buffer's first use, because we may not know yet which tensors the forward
-        # pass modifies.
+        # A tensor cannot be copied in the background if the forward pass modifies it. Such tensors are not
+        # known until after the first snapshot. A new buffer may be receiving that first snapshot, so fill the
+        # buffer synchronously.
         if blocking or is_new:
             now, later = now + later, []
         Copy(now).run()

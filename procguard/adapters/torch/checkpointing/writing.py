@@ -143,7 +143,7 @@ class DiskStatus:
         self.error = problem
 
     def _await_publication(self, step: int) -> None:
-        # This Write only polls for publication, so keep is unused
+        # This ``Write`` only waits for the other ranks, so its ``keep`` argument has no effect.
         watch = Write(self._directory, step, keep=1)
         with suppress(OSError):
             watch.await_others(self._stall_s)
