@@ -45,7 +45,7 @@ Labels = npt.NDArray[np.int64]
 BATCH = 32
 HIDDEN = 48
 LEARNING_RATE = 0.2
-TEST_SHARE = 5
+TEST_STRIDE = 5
 """Every fifth image is held out for testing."""
 STOPPED_EARLY = SIGNAL_BASE + signal.SIGTERM
 """The exit code that makes a scheduler restart this replica."""
@@ -56,12 +56,12 @@ END_EVERY_STEPS = 50
 
 def train(manager: Manager, model: Model, steps: int, step_time_s: float, journal: Journal) -> None:
     data = Digits()
-    own_share = zlib.crc32(f"{manager.replica_id()}/{os.environ.get('RANK', '0')}".encode())
+    rank_seed = zlib.crc32(f"{manager.replica_id()}/{os.environ.get('RANK', '0')}".encode())
     asked_to_end: list[int] = []
     signal.signal(signal.SIGUSR1, lambda number, frame: asked_to_end.append(number))
     while manager.current_step() < steps and not manager.should_stop():
         manager.start_quorum()  # 1: request a quorum in the background
-        gradients = model.gradients(*data.batch(manager.current_step(), own_share))
+        gradients = model.gradients(*data.batch(manager.current_step(), rank_seed))
         time.sleep(step_time_s)
         last = np.array([float(len(asked_to_end))])  # averaged like a gradient: all replicas see it
         manager.allreduce([*gradients.values(), last]).wait()  # 2: aborts if a peer fails
@@ -82,14 +82,14 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
 class Digits:
     def __init__(self) -> None:
         pixels, digits = load_digits(return_X_y=True)
-        is_test = np.arange(len(digits)) % TEST_SHARE == 0
+        is_test = np.arange(len(digits)) % TEST_STRIDE == 0
         self.train: tuple[Array, Labels] = (pixels[~is_test] / 16, digits[~is_test])
         self.test: tuple[Array, Labels] = (pixels[is_test] / 16, digits[is_test])
 
-    def batch(self, step: int, share: int) -> tuple[Array, Labels]:
+    def batch(self, step: int, rank_seed: int) -> tuple[Array, Labels]:
         """Return a random batch that is determined by ``step`` and ``rank_seed``."""
         pixels, digits = self.train
-        chosen = np.random.default_rng((step, share)).choice(len(digits), BATCH, replace=False)
+        chosen = np.random.default_rng((step, rank_seed)).choice(len(digits), BATCH, replace=False)
         return pixels[chosen], digits[chosen]
 
 
@@ -155,7 +155,7 @@ class Journal:
         quorum = manager.state_dict()["committed_in"]
         self.write("step", step=manager.current_step(), committed=committed, quorum=quorum)
 
-    def told(self, notice: Notice) -> None:
+    def record_failure(self, notice: Notice) -> None:
         self.write("told", replica_id=notice.replica_id, cause=str(notice.cause), left=notice.left)
 
 
@@ -201,7 +201,7 @@ def main(
             timeout=timedelta(seconds=timeout),
             stop_signals=["SIGTERM"],
         )
-        manager.on_failure(diary.told)
+        manager.on_failure(diary.record_failure)
         train(manager, model, steps, step_time_ms / 1000, diary)
         manager.shutdown()  # 5: leave the job gracefully
         if manager.should_stop() and manager.current_step() < steps:

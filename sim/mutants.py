@@ -688,8 +688,8 @@ MUTANTS = (
     Mutant(
         "a replica is blamed for a collective that its peer broke",
         "client.step.recorder:classify_error",
-        "is_reported and not isinstance(error, CollectiveError)",
-        "not is_reported",
+        "from_training_loop and not isinstance(error, CollectiveError)",
+        "not from_training_loop",
         partial(_gray, GrayKind.ERROR),
     ),
     Mutant(

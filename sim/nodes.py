@@ -128,7 +128,7 @@ class SimNode:
     def finish(self) -> None:
         """Simulate the workers finishing successfully."""
         if self.state is NodeState.WORKING and self._session is not None and self.os_process.running:
-            self._session.finished(Finish.FOR_NOW, self._clock.now)
+            self._session.finished(Finish.PROVISIONAL, self._clock.now)
             self.state = NodeState.FINISHED
             self.finished_in.append(self.place)
             self.wake()

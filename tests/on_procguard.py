@@ -39,7 +39,7 @@ def lock_random_draws(request, monkeypatch):
 def reuse_quorums(request, monkeypatch):
     """Enable quorum reuse, except in the upscale tests, where a new replica must join immediately."""
     if "upscale" not in request.node.name:
-        monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.STANDING_LEASE_S", 45.0)
+        monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.QUORUM_CACHE_TTL_S", 45.0)
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:

@@ -17,7 +17,7 @@ LONG = timedelta(seconds=60)
 RULES = StepOptions(1, True, WorldSizeMode.DYNAMIC, False, LONG, LONG, 0, None)
 
 
-class World:
+class ReplicaSet:
     """A set of in-process replicas.
 
     Args:

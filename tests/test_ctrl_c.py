@@ -43,20 +43,22 @@ def test_pyproject_declares_the_procguard_and_procguard_lighthouse_console_scrip
     assert {"procguard", "procguard-lighthouse"} <= SCRIPTS.keys()
 
 
-def interrupted(start: str, imported: str, *arguments: str) -> tuple[int, str, str]:
+def interrupted(entry_point: str, interrupted_import: str, *arguments: str) -> tuple[int, str, str]:
     """Interrupt a command when it imports ``imported``, and return its exit status, stdout and stderr."""
-    program = f"wanted = {imported!r}\n{SIGINT_ON_IMPORT}\n{STARTS[start]}"
+    program = f"wanted = {interrupted_import!r}\n{SIGINT_ON_IMPORT}\n{STARTS[entry_point]}"
     command = [sys.executable, "-c", program, *arguments]
     result = subprocess.run(command, check=False, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
     return result.returncode, result.stdout, result.stderr
 
 
-@pytest.mark.parametrize("imported", ["option parser", "procguard.errors"])
-@pytest.mark.parametrize("start", STARTS)
-def test_ctrl_c_during_startup_imports_exits_with_130_and_prints_nothing(start: str, imported: str) -> None:
-    if imported == "option parser":
-        imported = "argparse" if start == "procguard-run" else "click"
-    assert interrupted(start, imported, "--version") == (130, "", "")
+@pytest.mark.parametrize("interrupted_import", ["option parser", "procguard.errors"])
+@pytest.mark.parametrize("entry_point", STARTS)
+def test_ctrl_c_during_startup_imports_exits_with_130_and_prints_nothing(
+    entry_point: str, interrupted_import: str
+) -> None:
+    if interrupted_import == "option parser":
+        interrupted_import = "argparse" if entry_point == "procguard-run" else "click"
+    assert interrupted(entry_point, interrupted_import, "--version") == (130, "", "")
 
 
 def test_ctrl_c_while_a_subcommand_is_imported_exits_with_130_and_prints_nothing() -> None:

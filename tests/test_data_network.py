@@ -22,7 +22,7 @@ import pytest
 
 from benchmarks.fleet import lighthouse
 from procguard.adapters.collective import RingProcessGroup
-from procguard.adapters.collective.links import GreetingReader, Kind, RingPlace, greet
+from procguard.adapters.collective.links import GreetingReader, Kind, RingConfig, greet
 from procguard.client import Manager
 from procguard.client.checkpoint.transport import HTTPTransport
 from procguard.client.membership.lighthouse_client import local_address_toward
@@ -85,7 +85,7 @@ def test_a_ring_rejects_an_incoming_connection_with_a_wrong_secret_and_still_for
             group.authenticate(b"secret")
         first = ranks.start(groups[0].configure, handles, 0, 1, LONG)
         with connect_to(handles[0]) as outsider:
-            greet(outsider, Kind.HELLO, RingPlace(1, 1, handles, secret))
+            greet(outsider, Kind.HELLO, RingConfig(1, 1, handles, secret))
             assert GreetingReader().read(outsider).kind == Kind.REFUSE
         groups[1].configure(handles, 1, 1, LONG)
         first.result(DEADLINE_S)
@@ -99,7 +99,7 @@ def test_configuring_a_ring_fails_if_the_peer_it_connects_to_lacks_the_secret():
         handles = (group.handle(), f"127.0.0.1:{server.getsockname()[1]}")
         configuring = ranks.start(group.configure, handles, 0, 1, LONG)
         with server.accept()[0] as connection:
-            greet(connection, Kind.WELCOME, RingPlace(1, 1, handles))
+            greet(connection, Kind.WELCOME, RingConfig(1, 1, handles))
             with pytest.raises(CollectiveError, match="authentication"):
                 configuring.result(DEADLINE_S)
 
@@ -142,7 +142,7 @@ def test_each_quorum_gets_a_new_secret_and_replicas_listen_only_on_their_own_add
             for work in [manager.allreduce(np.ones(1)) for manager in managers]:
                 work.wait()
             assert [manager.errored() for manager in managers] == [None, None]
-            secrets += {group._quorum.place.secret for group in groups}
+            secrets += {group._quorum.config.secret for group in groups}
             for manager in managers:
                 manager.report_error(RuntimeError("forces a new quorum"))
                 manager.should_commit()

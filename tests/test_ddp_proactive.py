@@ -57,10 +57,10 @@ class Job:
     It has two replicas, or three if the weights of two survivors are compared.
     """
 
-    def __init__(self, directory: Path, how: str, is_proactive: bool) -> None:
-        self.groups = 3 if (how, is_proactive) in WITH_TWO_SURVIVORS else 2
-        self.name = f"{how}-{'proactive' if is_proactive else 'waiting'}"
-        self.how, self.is_proactive = how, is_proactive
+    def __init__(self, directory: Path, fault: str, is_proactive: bool) -> None:
+        self.groups = 3 if (fault, is_proactive) in WITH_TWO_SURVIVORS else 2
+        self.name = f"{fault}-{'proactive' if is_proactive else 'waiting'}"
+        self.fault, self.is_proactive = fault, is_proactive
         self.victim, *self.survivors = [
             Trainer(directory, f"{self.name}-{group}") for group in range(self.groups)
         ]
@@ -76,7 +76,7 @@ class Job:
                 "REPLICA_GROUP_ID": str(group),
                 "NUM_REPLICA_GROUPS": str(self.groups),
             }
-            options = [f"--how={self.how}", f"--at-step={AT_STEP}", f"--steps={STEPS}", "--step-time-ms=20"]
+            options = [f"--how={self.fault}", f"--at-step={AT_STEP}", f"--steps={STEPS}", "--step-time-ms=20"]
             limits = [f"--timeout={TIMEOUT_S}", f"--progress-timeout={TIMEOUT_S}"]
             forkserver.start(trainer, [*options, *limits, f"--journal={trainer.journal}"], environ)
 
@@ -98,7 +98,7 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[str, b
     Yield the jobs, keyed by fault and ``is_proactive``, after their survivors have exited.
     """
     directory = tmp_path_factory.mktemp("ddp")
-    jobs = {(how, flag): Job(directory, how, flag) for how in FAULTS for flag in (True, False)}
+    jobs = {(fault, flag): Job(directory, fault, flag) for fault in FAULTS for flag in (True, False)}
     with ExitStack() as stack:
         timeout_flag = f"--thread-heartbeat-timeout-ms={TIMEOUT_S * 1000:.0f}"
         port = f"--port={free_ports()}"
@@ -133,14 +133,14 @@ def _has_tag(process: psutil.Process, mark: str) -> bool:
 
 
 @pytest.mark.parametrize("is_proactive", [True, False], ids=["proactive", "waiting"])
-@pytest.mark.parametrize("how", FAULTS)
+@pytest.mark.parametrize("fault", FAULTS)
 def test_survivors_train_to_the_last_step_after_replica_0_fails_or_leaves(
-    jobs: dict[tuple[str, bool], Job], how: str, is_proactive: bool
+    jobs: dict[tuple[str, bool], Job], fault: str, is_proactive: bool
 ) -> None:
     """Their loss must decrease. In the jobs that have two survivors, both must end with equal weights."""
-    job = jobs[how, is_proactive]
+    job = jobs[fault, is_proactive]
     (ending,) = job.victim.events("ending")
-    assert ending["step"] == AT_STEP and ending["how"] == how
+    assert ending["step"] == AT_STEP and ending["how"] == fault
     weights = set()
     for survivor in job.survivors:
         assert survivor.code == 0, job.tail()
@@ -162,16 +162,16 @@ def test_survivors_train_to_the_last_step_after_replica_0_fails_or_leaves(
 CAUSES = {"leave": "left", "kill": "SIGKILL", "stop": "stopped", "wedge": "no progress"}
 
 
-@pytest.mark.parametrize("how", FAULTS)
+@pytest.mark.parametrize("fault", FAULTS)
 def test_with_proactive_recovery_survivors_are_notified_of_why_replica_0_is_gone(
-    jobs: dict[tuple[str, bool], Job], how: str
+    jobs: dict[tuple[str, bool], Job], fault: str
 ) -> None:
-    job = jobs[how, True]
+    job = jobs[fault, True]
     for survivor in job.survivors:
         notifications = survivor.events("told")
-        assert notifications[0]["replica_id"] == "0" and CAUSES[how] in notifications[0]["cause"]
-        assert notifications[0]["left"] == (how == "leave")
-        kind = "departure" if how == "leave" else "failure"
+        assert notifications[0]["replica_id"] == "0" and CAUSES[fault] in notifications[0]["cause"]
+        assert notifications[0]["left"] == (fault == "leave")
+        kind = "departure" if fault == "leave" else "failure"
         assert f"Peer {kind} received: replica 0" in survivor.log.read_text()
 
 

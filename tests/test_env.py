@@ -279,7 +279,7 @@ def test_an_invalid_duration_is_rejected(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "accepted"),
+    ("name", "text", "accepted_range"),
     [
         ("PROCGUARD_QUORUM_RETRIES", "-1", "of 0 or more"),
         ("PROCGUARD_QUORUM_RETRIES", "1.5", "of 0 or more"),
@@ -289,8 +289,8 @@ def test_an_invalid_duration_is_rejected(text: str) -> None:
         ("WORLD_SIZE", "many", "of 1 or more"),
     ],
 )
-def test_an_invalid_integer_is_rejected(name: str, text: str, accepted: str) -> None:
-    assert error_for(**{name: text}) == f"{name}: {text!r} is not an integer {accepted}"
+def test_an_invalid_integer_is_rejected(name: str, text: str, accepted_range: str) -> None:
+    assert error_for(**{name: text}) == f"{name}: {text!r} is not an integer {accepted_range}"
 
 
 def test_a_very_long_invalid_value_is_truncated_in_the_error_message() -> None:

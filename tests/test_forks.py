@@ -99,15 +99,15 @@ die()
         assert "killed by SIGKILL" in cause(lighthouse)
 
 
-@pytest.mark.parametrize("listener", ["survives", "is killed too", "is disabled"])
+@pytest.mark.parametrize("listener_state", ["survives", "is killed too", "is disabled"])
 def test_a_crash_is_detected_without_a_heartbeat_timeout_while_a_forked_child_survives(
-    lighthouse: Lighthouse, listener: str
+    lighthouse: Lighthouse, listener_state: str
 ) -> None:
     """The trainer is killed right after startup. Its listener survives, is killed too, or is disabled."""
     program = f"""
-manager = make_manager(proactive_recovery={listener != "is disabled"})
+manager = make_manager(proactive_recovery={listener_state != "is disabled"})
 fork()
-if {listener == "is killed too"}:
+if {listener_state == "is killed too"}:
     [os.kill(pid, signal.SIGKILL) for pid in manager.listening_pids()]
 die()
 """

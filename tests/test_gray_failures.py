@@ -31,17 +31,17 @@ QUARANTINE_FLAGS = "--quarantine-backoff-ms=100 --quarantine-probes=1"
 
 
 @pytest.fixture(scope="module")
-def address():
+def lighthouse_address():
     """Yield the address of a lighthouse that the tests of this module share."""
-    with lighthouse(*FLAGS.split(), *QUARANTINE_FLAGS.split()) as address:
-        yield address
+    with lighthouse(*FLAGS.split(), *QUARANTINE_FLAGS.split()) as lighthouse_address:
+        yield lighthouse_address
 
 
 class Job:
     """Replicas that train in threads, with the averaged gradients and the error of each."""
 
-    def __init__(self, address, job_id, stack):
-        self._address, self._job_id, self._stack = address, job_id, stack
+    def __init__(self, lighthouse_address, job_id, stack):
+        self._address, self._job_id, self._stack = lighthouse_address, job_id, stack
         self.averages, self.errors, self.managers = {}, {}, {}
 
     def start(self, name, gradient, state=None, **options):
@@ -88,9 +88,9 @@ class Job:
 
 
 @pytest.fixture
-def job(address, request):
+def job(lighthouse_address, request):
     with ExitStack() as stack:
-        yield Job(address, request.node.name, stack)
+        yield Job(lighthouse_address, request.node.name, stack)
 
 
 def test_a_replica_with_nan_gradients_is_excluded_from_the_average_and_then_quarantined(job):
@@ -156,6 +156,6 @@ def test_the_reachability_check_reports_only_addresses_that_do_not_accept_connec
         assert unreachable([good, bad, "not an address"]) == (bad,)
 
 
-def test_the_manager_rejects_an_unknown_value_for_its_on_nonfinite_option(address):
+def test_the_manager_rejects_an_unknown_value_for_its_on_nonfinite_option(lighthouse_address):
     with pytest.raises(UsageError, match=r"on_nonfinite.*'skip'"):
-        Manager(RingProcessGroup(), None, None, 1, lighthouse_addr=address, on_nonfinite="skip")
+        Manager(RingProcessGroup(), None, None, 1, lighthouse_addr=lighthouse_address, on_nonfinite="skip")

@@ -181,8 +181,8 @@ class Outcome(NamedTuple):
 class Replicas:
     """Replicas by name, each starting at a given step."""
 
-    def __init__(self, **rules: Any) -> None:
-        self._options = STEP_OPTIONS._replace(**rules)
+    def __init__(self, **step_options: Any) -> None:
+        self._options = STEP_OPTIONS._replace(**step_options)
         self._stack = ExitStack()
         self._pool = self._stack.enter_context(ThreadPoolExecutor(8))
         self.lighthouse = FakeLighthouse()
@@ -249,8 +249,8 @@ def make_job() -> Iterator[Callable[..., Replicas]]:
     """Yield a factory that takes overrides of the step options, and each replica's initial step by name."""
     with ExitStack() as stack:
 
-        def make(rules: dict[str, Any] | None = None, **steps: int) -> Replicas:
-            job = Replicas(**(rules or {}))
+        def make(step_options: dict[str, Any] | None = None, **steps: int) -> Replicas:
+            job = Replicas(**(step_options or {}))
             stack.callback(job.close)
             for name, step in steps.items():
                 job.add(name, step)
@@ -260,7 +260,7 @@ def make_job() -> Iterator[Callable[..., Replicas]]:
 
 
 @pytest.mark.parametrize(
-    ("fault", "timeout", "expected"),
+    ("fault", "timeout", "expected_log_pattern"),
     [
         (Proxy.cut, LONG, r"reset|ended in the middle"),
         (Proxy.change_a_byte, LONG, r"checksum of buffer 0 does not match"),
@@ -273,7 +273,7 @@ def test_a_failed_state_transfer_is_retried_from_another_source_in_the_next_step
     caplog: pytest.LogCaptureFixture,
     fault: Fault,
     timeout: timedelta,
-    expected: str,
+    expected_log_pattern: str,
 ) -> None:
     """A proxy resets, corrupts or stalls the first transfer.
 
@@ -290,7 +290,7 @@ def test_a_failed_state_transfer_is_retried_from_another_source_in_the_next_step
     (message,) = [
         record.getMessage() for record in caplog.records if "Healing from a failed" in record.message
     ]
-    assert re.search(expected, message), message
+    assert re.search(expected_log_pattern, message), message
     assert job.loads == 0
     assert job.are_at_step(6, "a", "b")
     assert job.are_at_step(0, "c")
@@ -300,18 +300,18 @@ def test_a_failed_state_transfer_is_retried_from_another_source_in_the_next_step
 
 
 @pytest.mark.parametrize(
-    ("sources", "healed_from"),
+    ("sources", "expected_source_indices"),
     [(("a",), [0, 0]), (("a", "b"), [0, 1])],
     ids=["one source", "two sources"],
 )
 def test_two_replicas_heal_in_the_same_step_from_different_sources_if_available(
-    make_job: Callable[..., Replicas], sources: tuple[str, ...], healed_from: list[int]
+    make_job: Callable[..., Replicas], sources: tuple[str, ...], expected_source_indices: list[int]
 ) -> None:
     job = make_job(**dict.fromkeys(sources, 5), y=0, z=2)
     outcomes = job.step(*sources, "y", "z")
     assert [outcome.committed for outcome in outcomes.values()] == [True] * len(outcomes)
     assert [outcome.gradient for outcome in outcomes.values()] == [1.0] * len(outcomes)
-    assert [outcomes[name].source for name in ("y", "z")] == healed_from
+    assert [outcomes[name].source for name in ("y", "z")] == expected_source_indices
     assert job.are_at_step(6, *outcomes)
     assert job.step(*outcomes) == dict.fromkeys(outcomes, Outcome(True, 1.0, None))
 
@@ -320,7 +320,7 @@ SPARES = {"world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
 
 
 @pytest.mark.parametrize(
-    ("rules", "ranks"),
+    ("step_options", "expected_participating_ranks"),
     [
         pytest.param({}, [0, 1, None], id="async"),
         pytest.param({"use_async_quorum": False}, [0, 1, 2], id="sync"),
@@ -331,17 +331,19 @@ SPARES = {"world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
     ],
 )
 def test_healing_and_spare_replicas_are_left_out_of_the_gradient_average_as_configured(
-    make_job: Callable[..., Replicas], rules: dict[str, Any], ranks: list[int | None]
+    make_job: Callable[..., Replicas],
+    step_options: dict[str, Any],
+    expected_participating_ranks: list[int | None],
 ) -> None:
     """One of three replicas heals. All three must agree on the number of contributors and commit the step.
 
     The healing replica contributes gradients only with ``use_async_quorum=False``. With
     ``FIXED_WITH_SPARES``, only ``min_replica_size`` replicas contribute, and the rest are spares.
     """
-    job = make_job(rules, a=5, b=5, c=0)
+    job = make_job(step_options, a=5, b=5, c=0)
     outcomes = job.step("a", "b", "c")
-    assert [replica.participating_rank() for replica in job.replicas.values()] == ranks
-    contributing = [rank for rank in ranks if rank is not None]
+    assert [replica.participating_rank() for replica in job.replicas.values()] == expected_participating_ranks
+    contributing = [rank for rank in expected_participating_ranks if rank is not None]
     assert {replica.num_participants() for replica in job.replicas.values()} == {len(contributing)}
     assert {(outcome.committed, outcome.gradient) for outcome in outcomes.values()} == {(True, 1.0)}
     assert job.are_at_step(6, "a", "b", "c")

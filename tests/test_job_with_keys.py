@@ -42,7 +42,7 @@ def job(keys: Keys, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
 
 
 @pytest.fixture
-def duo(job: Job, keys: Keys) -> list[Trainer]:
+def trainers(job: Job, keys: Keys) -> list[Trainer]:
     """Return the job's two trainers, after starting any that is not running."""
     return job.ensure_training("a", "b", PROCGUARD_KEYS=str(keys.directory))
 
@@ -54,11 +54,11 @@ def procguard(job: Job, *arguments: str, **environ: str) -> Result:
 
 
 def test_no_key_secret_appears_in_logs_status_or_process_environments(
-    job: Job, duo: list[Trainer], keys: Keys
+    job: Job, trainers: list[Trainer], keys: Keys
 ) -> None:
     secrets = keys.secrets()
     assert len(secrets) == 4
-    seen = [job.snapshot(), *(trainer.log for trainer in duo), *job.lighthouse.seen]
+    seen = [job.snapshot(), *(trainer.log for trainer in trainers), *job.lighthouse.seen]
     for pid in job.processes():
         process = psutil.Process(pid)
         seen += [process.cmdline(), process.environ()]
@@ -67,9 +67,9 @@ def test_no_key_secret_appears_in_logs_status_or_process_environments(
 
 
 def test_a_job_with_keys_keeps_training_when_a_trainer_is_killed_and_replaced(
-    job: Job, duo: list[Trainer], keys: Keys
+    job: Job, trainers: list[Trainer], keys: Keys
 ) -> None:
-    survivor, victim = duo
+    survivor, victim = trainers
     victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, [survivor]) == {"killed by SIGKILL"}
     job.await_training(survivor)
@@ -77,19 +77,19 @@ def test_a_job_with_keys_keeps_training_when_a_trainer_is_killed_and_replaced(
     job.check()
 
 
-def test_a_job_with_keys_survives_a_lighthouse_restart(job: Job, duo: list[Trainer], keys: Keys) -> None:
-    incarnations = [trainer.incarnation for trainer in duo]
+def test_a_job_with_keys_survives_a_lighthouse_restart(job: Job, trainers: list[Trainer], keys: Keys) -> None:
+    incarnations = [trainer.incarnation for trainer in trainers]
     job.kill_lighthouse()
     job.start_lighthouse()
     job.lighthouse.keys = keys.member()
-    job.await_registered(*duo)
-    job.await_training(*duo)
-    assert [trainer.incarnation for trainer in duo] == incarnations
+    job.await_registered(*trainers)
+    job.await_training(*trainers)
+    assert [trainer.incarnation for trainer in trainers] == incarnations
     job.check()
 
 
-def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys: Keys) -> None:
-    survivor, victim = duo
+def test_only_an_operator_can_evict_a_replica(job: Job, trainers: list[Trainer], keys: Keys) -> None:
+    survivor, victim = trainers
     key_of_a, key_of_op = str(keys.path("a")), str(keys.directory)
     rejected = procguard(job, "kill", "b", PROCGUARD_KEYS=key_of_a)
     assert rejected.exit_code == 1
@@ -119,10 +119,10 @@ def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys
 
 
 def test_only_an_operator_can_drain_a_replica_and_its_peer_loses_no_step(
-    job: Job, duo: list[Trainer], keys: Keys
+    job: Job, trainers: list[Trainer], keys: Keys
 ) -> None:
     """A drained replica finishes its step and exits gracefully, so its peer commits every step."""
-    survivor, leaver = duo
+    survivor, leaver = trainers
     rejected = procguard(job, "drain", "b", PROCGUARD_KEYS=str(keys.path("a")))
     assert rejected.exit_code == 1
     assert "is not an operator. procguard drain requires an operator key" in rejected.stderr
@@ -142,7 +142,7 @@ def test_only_an_operator_can_drain_a_replica_and_its_peer_loses_no_step(
 
 
 def test_a_key_added_during_training_admits_a_replica_and_revoking_it_evicts_the_replica(
-    job: Job, duo: list[Trainer], keys: Keys
+    job: Job, trainers: list[Trainer], keys: Keys
 ) -> None:
     """The other replicas are notified of the eviction and keep training.
 
@@ -150,12 +150,12 @@ def test_a_key_added_during_training_admits_a_replica_and_revoking_it_evicts_the
     """
     path = add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     joiner = job.start("c", PROCGUARD_KEYS=str(path))
-    job.await_training(*duo, joiner)
+    job.await_training(*trainers, joiner)
     job.until(lambda: joiner.is_watched, "the new trainer has a listener")
     joiner.faulted_incarnations.append(joiner.incarnation)
     revoke_key(keys.directory, "c")
-    job.await_notifications(joiner, duo)
-    job.await_training(*duo)
+    job.await_notifications(joiner, trainers)
+    job.await_training(*trainers)
     assert job.members()["c"].state is MemberState.FAILED
     joiner.close()
     for pid in joiner.last["listeners"]:
@@ -168,13 +168,13 @@ def test_the_status_command_fails_without_a_key_and_suggests_setting_procguard_k
     assert "set PROCGUARD_KEYS" in shown.stderr
 
 
-@pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.parametrize("trainer_has_key", [False, True])
 def test_a_trainer_cannot_connect_if_only_it_or_only_the_lighthouse_has_keys(
-    keys: Keys, tmp_path: Path, has_key: bool
+    keys: Keys, tmp_path: Path, trainer_has_key: bool
 ) -> None:
     """The trainer exits with an error that advises setting or unsetting ``PROCGUARD_KEYS``."""
-    flags = [] if has_key else [f"--keys={keys.directory}"]
-    environ = {"PROCGUARD_KEYS": str(keys.directory)} if has_key else {}
+    flags = [] if trainer_has_key else [f"--keys={keys.directory}"]
+    environ = {"PROCGUARD_KEYS": str(keys.directory)} if trainer_has_key else {}
     with Lighthouse("--port=0", f"--state-dir={tmp_path}", *flags).listening() as lighthouse:
         environ |= {
             "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}",
@@ -187,7 +187,7 @@ def test_a_trainer_cannot_connect_if_only_it_or_only_the_lighthouse_has_keys(
         assert errors.startswith(
             "procguard.errors.LighthouseUnreachable: no lighthouse answered at 127.0.0.1:"
         )
-        assert ("unset PROCGUARD_KEYS" if has_key else "set PROCGUARD_KEYS to") in errors
+        assert ("unset PROCGUARD_KEYS" if trainer_has_key else "set PROCGUARD_KEYS to") in errors
         lighthouse.error_line("PROCGUARD_KEYS")
 
 

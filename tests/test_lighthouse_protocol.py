@@ -35,13 +35,13 @@ NAMES = ("a", "b", "c")
 
 
 @pytest.fixture
-def cluster() -> VirtualCluster:
+def empty_cluster() -> VirtualCluster:
     """Return a cluster with no trainers."""
     return VirtualCluster()
 
 
 @pytest.fixture
-def trio() -> VirtualCluster:
+def cluster() -> VirtualCluster:
     """Return a cluster with three trainers in a quorum."""
     cluster = VirtualCluster()
     cluster.add(*NAMES)
@@ -61,13 +61,13 @@ def only_notification(cluster: VirtualCluster, replica_id: str, *survivors: str)
 # --- Normal operation ---
 
 
-def test_trainers_join_form_a_quorum_and_send_heartbeats(trio: VirtualCluster) -> None:
-    assert [trio.member(name).state for name in NAMES] == [MemberState.ALIVE] * 3
-    assert all(trainer.listener and trainer.listener.is_ready for trainer in trio.trainers.values())
-    trio.advance(30.0)
-    trio.assert_no_failures()
-    assert max(trio.member(name).ranks[0].beat_age_s for name in NAMES) <= 0.1
-    assert all(trainer.wire.reconnects == 0 for trainer in trio.trainers.values())
+def test_trainers_join_form_a_quorum_and_send_heartbeats(cluster: VirtualCluster) -> None:
+    assert [cluster.member(name).state for name in NAMES] == [MemberState.ALIVE] * 3
+    assert all(trainer.listener and trainer.listener.is_ready for trainer in cluster.trainers.values())
+    cluster.advance(30.0)
+    cluster.assert_no_failures()
+    assert max(cluster.member(name).ranks[0].beat_age_s for name in NAMES) <= 0.1
+    assert all(trainer.wire.reconnects == 0 for trainer in cluster.trainers.values())
 
 
 def test_a_withdrawn_quorum_request_does_not_count_toward_min_replicas() -> None:
@@ -84,29 +84,29 @@ def test_a_withdrawn_quorum_request_does_not_count_toward_min_replicas() -> None
 
 
 def test_the_quorum_id_stays_the_same_across_steps_while_the_members_do_not_change(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    first = trio["a"].installed
+    first = cluster["a"].installed
     for _ in range(5):
         for name in NAMES:
-            trio[name].commit()
-        formed = trio.quorum(*NAMES)
+            cluster[name].commit()
+        formed = cluster.quorum(*NAMES)
         assert first is not None
         assert formed.quorum_id == first.quorum_id
     assert {p.step for p in formed.participants} == {5}
-    trio.advance(0.1)
-    assert trio.member("a").step == 5
+    cluster.advance(0.1)
+    assert cluster.member("a").step == 5
 
 
 def test_a_new_replica_does_not_delay_the_quorum_and_is_included_once_it_requests_one(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    trio.add("d")
-    trio.quorum(*NAMES)
-    trio["d"].ask()
-    trio.advance(0.1)
-    assert trio["d"].installed is None, "it joins at its peers' next step"
-    trio.quorum(*NAMES, among=(*NAMES, "d"))
+    cluster.add("d")
+    cluster.quorum(*NAMES)
+    cluster["d"].ask()
+    cluster.advance(0.1)
+    assert cluster["d"].installed is None, "it joins at its peers' next step"
+    cluster.quorum(*NAMES, among=(*NAMES, "d"))
 
 
 def test_no_quorum_forms_until_min_replicas_have_requested_one() -> None:
@@ -122,220 +122,221 @@ def test_no_quorum_forms_until_min_replicas_have_requested_one() -> None:
 
 
 def test_a_replica_that_requests_a_quorum_too_late_is_left_out_but_joins_the_next_one(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
     """After the join timeout, its peers form a quorum without it, and its collective is aborted."""
-    trio["a"].ask()
-    trio["b"].ask()
-    trio.advance(SETTINGS.join_timeout_s - 1)
-    assert trio["c"].pg.aborted == []
-    trio.await_quorum("a", "b")
-    assert len(trio["c"].pg.aborted) == 1, "its collective is aborted, because its peers have moved on"
-    trio["c"].ask()
-    trio.settle()
-    trio.quorum("a", "b", among=NAMES)
-    trio.assert_no_failures()
+    cluster["a"].ask()
+    cluster["b"].ask()
+    cluster.advance(SETTINGS.join_timeout_s - 1)
+    assert cluster["c"].pg.aborted == []
+    cluster.await_quorum("a", "b")
+    assert len(cluster["c"].pg.aborted) == 1, "its collective is aborted, because its peers have moved on"
+    cluster["c"].ask()
+    cluster.settle()
+    cluster.quorum("a", "b", among=NAMES)
+    cluster.assert_no_failures()
 
 
 def test_with_proactive_recovery_disabled_a_trainer_is_not_notified_of_a_peer_crash(
-    cluster: VirtualCluster,
+    empty_cluster: VirtualCluster,
 ) -> None:
     """The lighthouse still detects the crash, and the survivor's listener stays connected."""
-    cluster.add("a", "b", proactive=False)
-    cluster.quorum("a", "b")
-    cluster["b"].crash()
-    cluster.advance(30.0)
-    assert cluster.member("b").state is MemberState.FAILED
-    assert cluster["a"].notifications == []
-    assert cluster["a"].listener is not None
-    assert cluster["a"].listener.wire.reconnects == 0
-    cluster.quorum("a")
+    empty_cluster.add("a", "b", proactive=False)
+    empty_cluster.quorum("a", "b")
+    empty_cluster["b"].crash()
+    empty_cluster.advance(30.0)
+    assert empty_cluster.member("b").state is MemberState.FAILED
+    assert empty_cluster["a"].notifications == []
+    assert empty_cluster["a"].listener is not None
+    assert empty_cluster["a"].listener.wire.reconnects == 0
+    empty_cluster.quorum("a")
 
 
 # --- Trainer exits ---
 
 
-def test_a_crash_is_reported_immediately_and_the_survivors_continue(trio: VirtualCluster) -> None:
-    before = trio["a"].installed
+def test_a_crash_is_reported_immediately_and_the_survivors_continue(cluster: VirtualCluster) -> None:
+    before = cluster["a"].installed
     assert before is not None
-    trio["c"].crash()
-    trio.settle()
-    assert only_notification(trio, "c", "a", "b").cause == KILLED
-    assert trio["a"].pg.aborted == trio["b"].pg.aborted == [before.quorum_id.packed]
-    del trio.trainers["c"]
-    assert trio.quorum("a", "b").quorum_id > before.quorum_id
+    cluster["c"].crash()
+    cluster.settle()
+    assert only_notification(cluster, "c", "a", "b").cause == KILLED
+    assert cluster["a"].pg.aborted == cluster["b"].pg.aborted == [before.quorum_id.packed]
+    del cluster.trainers["c"]
+    assert cluster.quorum("a", "b").quorum_id > before.quorum_id
 
 
-def test_a_failure_notification_includes_the_uncaught_exception(trio: VirtualCluster) -> None:
-    listener = trio["c"].listener
+def test_a_failure_notification_includes_the_uncaught_exception(cluster: VirtualCluster) -> None:
+    listener = cluster["c"].listener
     assert listener is not None
     listener.send(UncaughtError("ValueError: no such shape"))
-    trio["c"].crash(Cause(CauseKind.PROCESS_EXIT, exit_code=1))
-    trio.settle()
+    cluster["c"].crash(Cause(CauseKind.PROCESS_EXIT, exit_code=1))
+    cluster.settle()
     assert (
-        str(only_notification(trio, "c", "a", "b").cause) == "exited with code 1 (ValueError: no such shape)"
+        str(only_notification(cluster, "c", "a", "b").cause)
+        == "exited with code 1 (ValueError: no such shape)"
     )
 
 
 def test_a_host_failure_is_reported_to_peers_only_after_the_disconnect_grace_period(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
     """The trainer and its listener die together, so the lighthouse sees only their connections close."""
-    trio["c"].lose_host()
-    trio.advance(0.29)
-    assert trio["a"].notifications == []
-    trio.advance(0.1)
-    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.CONNECTION_LOST
+    cluster["c"].lose_host()
+    cluster.advance(0.29)
+    assert cluster["a"].notifications == []
+    cluster.advance(0.1)
+    assert only_notification(cluster, "c", "a", "b").cause.kind is CauseKind.CONNECTION_LOST
 
 
 def test_a_trainer_whose_heartbeats_are_dropped_is_reported_after_the_heartbeat_timeout(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    listener = trio["c"].listener
+    listener = cluster["c"].listener
     assert listener is not None
     listener.wire.is_blackholed = True
-    trio.advance(1.2)
-    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.HEARTBEAT_TIMEOUT
+    cluster.advance(1.2)
+    assert only_notification(cluster, "c", "a", "b").cause.kind is CauseKind.HEARTBEAT_TIMEOUT
 
 
-def test_a_crash_unblocks_peers_that_wait_for_a_quorum(trio: VirtualCluster) -> None:
-    trio["a"].ask()
-    trio["b"].ask()
-    trio.advance(1.0)
-    trio["c"].crash()
-    trio.settle()
-    trio.await_quorum("a", "b")
+def test_a_crash_unblocks_peers_that_wait_for_a_quorum(cluster: VirtualCluster) -> None:
+    cluster["a"].ask()
+    cluster["b"].ask()
+    cluster.advance(1.0)
+    cluster["c"].crash()
+    cluster.settle()
+    cluster.await_quorum("a", "b")
 
 
 def test_a_trainer_discards_a_late_quorum_reply_that_includes_a_peer_known_to_have_crashed(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
     """The crash notification arrives before the reply. The survivors then form a new quorum."""
-    trio["a"].wire.dropped_types = (QuorumFormed,)
+    cluster["a"].wire.dropped_types = (QuorumFormed,)
     for name in NAMES:
-        trio[name].ask()
-    trio.settle()
-    trio["c"].crash()
-    trio.settle()
-    trio["a"].wire.dropped_types = ()
-    del trio.trainers["c"]
-    assert trio["a"].notifications == trio["b"].notifications != []
-    trio["b"].ask()
-    trio.await_quorum("a", "b")
-    assert trio["a"].pg.aborted == [], "the outdated quorum was never installed"
+        cluster[name].ask()
+    cluster.settle()
+    cluster["c"].crash()
+    cluster.settle()
+    cluster["a"].wire.dropped_types = ()
+    del cluster.trainers["c"]
+    assert cluster["a"].notifications == cluster["b"].notifications != []
+    cluster["b"].ask()
+    cluster.await_quorum("a", "b")
+    assert cluster["a"].pg.aborted == [], "the outdated quorum was never installed"
 
 
-def test_a_replacement_reuses_the_replica_id_with_a_new_incarnation(trio: VirtualCluster) -> None:
-    trio["c"].crash()
-    trio.settle()
-    trio.add("c")
-    trio.quorum(*NAMES)
-    assert trio["c"].incarnation > trio["a"].incarnation
-    trio.advance(5.0)
-    only_notification(trio, "c", "a", "b")
+def test_a_replacement_reuses_the_replica_id_with_a_new_incarnation(cluster: VirtualCluster) -> None:
+    cluster["c"].crash()
+    cluster.settle()
+    cluster.add("c")
+    cluster.quorum(*NAMES)
+    assert cluster["c"].incarnation > cluster["a"].incarnation
+    cluster.advance(5.0)
+    only_notification(cluster, "c", "a", "b")
 
 
 def test_a_second_trainer_with_the_same_replica_id_is_rejected_until_the_first_one_crashes(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    holder = trio["c"]
-    twin = Trainer(trio, "c")
-    trio.trainers["twin"] = twin
+    holder = cluster["c"]
+    twin = Trainer(cluster, "c")
+    cluster.trainers["twin"] = twin
     twin.join()
-    trio.advance(1.0)
+    cluster.advance(1.0)
     assert twin.requests.rejection is not None
     assert twin.requests.rejection.reason is Rejection.ID_IN_USE
     holder.crash()
-    trio.advance(1.0)
+    cluster.advance(1.0)
     assert twin.requests.done
     assert twin.incarnation > holder.incarnation
 
 
-def test_a_departure_is_reported_and_does_not_block_the_next_quorum(trio: VirtualCluster) -> None:
+def test_a_departure_is_reported_and_does_not_block_the_next_quorum(cluster: VirtualCluster) -> None:
     for name in NAMES:
-        trio[name].commit()
-    trio["c"].leave()
-    trio.settle()
-    notice = only_notification(trio, "c", "a", "b")
+        cluster[name].commit()
+    cluster["c"].leave()
+    cluster.settle()
+    notice = only_notification(cluster, "c", "a", "b")
     assert notice.left
     assert notice.step == 1
-    trio.quorum("a", "b")
-    trio.advance(5.0)
-    assert trio["a"].pg.aborted == [], "the next quorum formed within the grace period"
+    cluster.quorum("a", "b")
+    cluster.advance(5.0)
+    assert cluster["a"].pg.aborted == [], "the next quorum formed within the grace period"
 
 
-def test_exit_code_0_counts_as_a_departure(trio: VirtualCluster) -> None:
-    trio["c"].crash(Cause(CauseKind.PROCESS_EXIT, exit_code=0))
-    trio.settle()
-    assert only_notification(trio, "c", "a", "b").left
+def test_exit_code_0_counts_as_a_departure(cluster: VirtualCluster) -> None:
+    cluster["c"].crash(Cause(CauseKind.PROCESS_EXIT, exit_code=0))
+    cluster.settle()
+    assert only_notification(cluster, "c", "a", "b").left
 
 
-def test_a_departure_after_finishing_the_step_aborts_no_collective(trio: VirtualCluster) -> None:
-    trio["c"].commit()
-    trio["c"].leave()
-    trio.advance(1.0)
-    assert only_notification(trio, "c", "a", "b").step == 1
-    assert trio["a"].pg.aborted == []
+def test_a_departure_after_finishing_the_step_aborts_no_collective(cluster: VirtualCluster) -> None:
+    cluster["c"].commit()
+    cluster["c"].leave()
+    cluster.advance(1.0)
+    assert only_notification(cluster, "c", "a", "b").step == 1
+    assert cluster["a"].pg.aborted == []
 
 
 def test_a_departure_mid_step_aborts_the_collective_of_a_peer_only_after_a_grace_period(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    trio["c"].leave()
-    trio.advance(0.29)
-    assert trio["a"].pg.aborted == []
-    trio.advance(0.1)
-    assert len(trio["a"].pg.aborted) == 1
+    cluster["c"].leave()
+    cluster.advance(0.29)
+    assert cluster["a"].pg.aborted == []
+    cluster.advance(0.1)
+    assert len(cluster["a"].pg.aborted) == 1
 
 
 # --- Suspended trainers ---
 
 
-def test_a_suspended_trainer_is_evicted_and_rejoins_when_resumed(trio: VirtualCluster) -> None:
-    first = trio["c"].incarnation
-    trio["c"].suspend()
-    trio.advance(1.3)
-    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.STOPPED
-    assert len(trio["c"].pg.aborted) == 1, "its own collective is aborted too"
-    trio.quorum("a", "b")
-    trio["c"].resume()
-    trio.advance(1.0)
-    assert trio.member("c").state is MemberState.FAILED, "heartbeats must not revive it"
-    trio["c"].ask()
-    trio.settle()
-    trio.quorum("a", "b", among=NAMES)
-    assert trio["c"].incarnation > first
-    assert trio["c"].notifications == []
-    trio.advance(5.0)
-    trio.quorum(*NAMES)
+def test_a_suspended_trainer_is_evicted_and_rejoins_when_resumed(cluster: VirtualCluster) -> None:
+    first = cluster["c"].incarnation
+    cluster["c"].suspend()
+    cluster.advance(1.3)
+    assert only_notification(cluster, "c", "a", "b").cause.kind is CauseKind.STOPPED
+    assert len(cluster["c"].pg.aborted) == 1, "its own collective is aborted too"
+    cluster.quorum("a", "b")
+    cluster["c"].resume()
+    cluster.advance(1.0)
+    assert cluster.member("c").state is MemberState.FAILED, "heartbeats must not revive it"
+    cluster["c"].ask()
+    cluster.settle()
+    cluster.quorum("a", "b", among=NAMES)
+    assert cluster["c"].incarnation > first
+    assert cluster["c"].notifications == []
+    cluster.advance(5.0)
+    cluster.quorum(*NAMES)
 
 
-def test_a_briefly_suspended_trainer_is_not_evicted(trio: VirtualCluster) -> None:
-    trio["c"].suspend()
-    trio.advance(0.8)
-    trio["c"].resume()
-    trio.advance(5.0)
-    trio.assert_no_failures()
-    trio.quorum(*NAMES)
+def test_a_briefly_suspended_trainer_is_not_evicted(cluster: VirtualCluster) -> None:
+    cluster["c"].suspend()
+    cluster.advance(0.8)
+    cluster["c"].resume()
+    cluster.advance(5.0)
+    cluster.assert_no_failures()
+    cluster.quorum(*NAMES)
 
 
 def test_an_evicted_trainer_rejoins_with_a_new_incarnation_after_a_lighthouse_restart(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
     """The restarted lighthouse must not reuse the old incarnation, which no longer sends heartbeats."""
-    first = trio["c"].incarnation
-    trio["c"].suspend()
-    trio.advance(1.3)
-    trio.quorum("a", "b")
-    trio.restart_lighthouse()
-    trio.advance(0.5)
-    trio["c"].resume()
-    trio["c"].ask()
-    trio.settle()
-    trio.quorum("a", "b", among=NAMES)
-    assert trio["c"].incarnation > first
-    trio.advance(5.0)
-    assert trio.member("c").state is MemberState.ALIVE
+    first = cluster["c"].incarnation
+    cluster["c"].suspend()
+    cluster.advance(1.3)
+    cluster.quorum("a", "b")
+    cluster.restart_lighthouse()
+    cluster.advance(0.5)
+    cluster["c"].resume()
+    cluster["c"].ask()
+    cluster.settle()
+    cluster.quorum("a", "b", among=NAMES)
+    assert cluster["c"].incarnation > first
+    cluster.advance(5.0)
+    assert cluster.member("c").state is MemberState.ALIVE
 
 
 # --- Progress timeouts ---
@@ -448,201 +449,201 @@ def test_no_trainer_is_evicted_for_lack_of_progress_while_the_lighthouse_itself_
 
 
 def test_a_crash_in_one_job_does_not_affect_another_job_with_the_same_replica_ids(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
     """The two jobs share a lighthouse, and one job ID is a prefix of the other."""
     theirs = ("train2:a", "train2:b")
-    trio.add(*theirs, min_replicas=2)
-    trio.quorum(*theirs)
-    ours = trio.quorum(*NAMES)
-    assert {ours.job_id, trio.await_quorum(*theirs).job_id} == {"train", "train2"}
+    cluster.add(*theirs, min_replicas=2)
+    cluster.quorum(*theirs)
+    ours = cluster.quorum(*NAMES)
+    assert {ours.job_id, cluster.await_quorum(*theirs).job_id} == {"train", "train2"}
 
-    trio["train2:b"].crash()
-    trio.advance(5.0)
-    trio.trainers.pop("train2:b")
-    assert only_notification(trio, "b", "train2:a").incarnation > trio["b"].incarnation
-    assert [trio[name].notifications for name in NAMES] == [[], [], []]
-    assert (trio.job("train").seq, trio.job("train2").seq) == (0, 1)
-    assert [m.state for m in trio.job("train2").members] == [MemberState.ALIVE, MemberState.FAILED]
-    assert [m.state for m in trio.job("train").members] == [MemberState.ALIVE] * 3
+    cluster["train2:b"].crash()
+    cluster.advance(5.0)
+    cluster.trainers.pop("train2:b")
+    assert only_notification(cluster, "b", "train2:a").incarnation > cluster["b"].incarnation
+    assert [cluster[name].notifications for name in NAMES] == [[], [], []]
+    assert (cluster.job("train").seq, cluster.job("train2").seq) == (0, 1)
+    assert [m.state for m in cluster.job("train2").members] == [MemberState.ALIVE, MemberState.FAILED]
+    assert [m.state for m in cluster.job("train").members] == [MemberState.ALIVE] * 3
 
-    trio["train2:a"].ask()
-    trio.advance(5.0)
-    waiting = trio["train2:a"].requests.waiting
+    cluster["train2:a"].ask()
+    cluster.advance(5.0)
+    waiting = cluster["train2:a"].requests.waiting
     assert waiting is not None
     assert waiting.reason is Reason.TOO_FEW_REPLICAS, "each job has its own min_replicas"
-    assert trio.quorum(*NAMES).quorum_id == ours.quorum_id
+    assert cluster.quorum(*NAMES).quorum_id == ours.quorum_id
 
-    trio["a"].crash()
-    trio.settle()
-    trio.trainers.pop("a")
-    only_notification(trio, "a", "b", "c")
-    assert len(trio["train2:a"].notifications) == 1
-    assert len(trio["train2:a"].pg.aborted) == 1, "only the crash in its own job aborted it"
-    trio.quorum("b", "c")
+    cluster["a"].crash()
+    cluster.settle()
+    cluster.trainers.pop("a")
+    only_notification(cluster, "a", "b", "c")
+    assert len(cluster["train2:a"].notifications) == 1
+    assert len(cluster["train2:a"].pg.aborted) == 1, "only the crash in its own job aborted it"
+    cluster.quorum("b", "c")
 
 
 def test_two_jobs_keep_separate_quorums_and_notifications_after_a_lighthouse_restart(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
     theirs = ("train2:a", "train2:b", "train2:c")
-    trio.add(*theirs)
-    trio.quorum(*theirs)
-    incarnations = {name: trainer.incarnation for name, trainer in trio.trainers.items()}
-    trio.restart_lighthouse()
-    trio.advance(5.0)
-    assert trio.quorum(*NAMES).quorum_id != trio.quorum(*theirs).quorum_id
-    trio.assert_no_failures()
-    assert {name: trainer.incarnation for name, trainer in trio.trainers.items()} == incarnations
-    trio["train2:c"].crash()
-    trio.settle()
-    only_notification(trio, "c", "train2:a", "train2:b")
-    assert [trio[name].notifications for name in NAMES] == [[], [], []]
+    cluster.add(*theirs)
+    cluster.quorum(*theirs)
+    incarnations = {name: trainer.incarnation for name, trainer in cluster.trainers.items()}
+    cluster.restart_lighthouse()
+    cluster.advance(5.0)
+    assert cluster.quorum(*NAMES).quorum_id != cluster.quorum(*theirs).quorum_id
+    cluster.assert_no_failures()
+    assert {name: trainer.incarnation for name, trainer in cluster.trainers.items()} == incarnations
+    cluster["train2:c"].crash()
+    cluster.settle()
+    only_notification(cluster, "c", "train2:a", "train2:b")
+    assert [cluster[name].notifications for name in NAMES] == [[], [], []]
 
 
 # --- Message loss ---
 
 
 def test_a_lost_failure_notification_is_delivered_after_the_next_periodic_broadcast(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
     """The lighthouse periodically broadcasts its latest sequence number, so a listener can detect a gap."""
-    listener = trio["a"].listener
+    listener = cluster["a"].listener
     assert listener is not None
     listener.wire.dropped_types = (NoticeBatch,)
-    trio["c"].crash()
-    trio.settle()
-    assert trio["a"].notifications == []
-    assert len(trio["b"].notifications) == 1
+    cluster["c"].crash()
+    cluster.settle()
+    assert cluster["a"].notifications == []
+    assert len(cluster["b"].notifications) == 1
     listener.wire.dropped_types = ()
-    trio.advance(0.6)
-    only_notification(trio, "c", "a", "b")
+    cluster.advance(0.6)
+    only_notification(cluster, "c", "a", "b")
 
 
 def test_a_lost_failure_notification_is_delivered_when_a_later_one_reveals_the_gap(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    trio.add("d")
-    listener = trio["a"].listener
+    cluster.add("d")
+    listener = cluster["a"].listener
     assert listener is not None
     listener.wire.dropped_types = (NoticeBatch,)
-    trio["c"].crash()
-    trio.settle()
+    cluster["c"].crash()
+    cluster.settle()
     listener.wire.dropped_types = ()
-    trio["d"].crash()
-    trio.settle()
-    assert sorted(notice.replica_id for notice in trio["a"].notifications) == ["c", "d"]
-    trio.advance(5.0)
-    assert len(trio["a"].notifications) == 2
+    cluster["d"].crash()
+    cluster.settle()
+    assert sorted(notice.replica_id for notice in cluster["a"].notifications) == ["c", "d"]
+    cluster.advance(5.0)
+    assert len(cluster["a"].notifications) == 2
 
 
-def test_a_lost_quorum_reply_is_resent(trio: VirtualCluster) -> None:
-    trio["a"].wire.dropped_types = (QuorumFormed,)
+def test_a_lost_quorum_reply_is_resent(cluster: VirtualCluster) -> None:
+    cluster["a"].wire.dropped_types = (QuorumFormed,)
     for name in NAMES:
-        trio[name].ask()
-    trio.advance(0.01)
-    trio["a"].wire.dropped_types = ()
-    trio.await_quorum(*NAMES)
+        cluster[name].ask()
+    cluster.advance(0.01)
+    cluster["a"].wire.dropped_types = ()
+    cluster.await_quorum(*NAMES)
 
 
-def test_a_quorum_reply_lost_in_a_disconnect_is_requested_again(trio: VirtualCluster) -> None:
-    trio["b"].ask()
-    trio["c"].ask()
-    trio.settle()
-    trio["a"].ask()
-    assert trio.service is not None
-    trio.service.run_once()  # the lighthouse has now sent the quorum reply, which has not arrived yet
-    trio.network.cut(trio["a"].wire.end)
-    trio.network.mend(trio["a"].wire.end)
-    trio.await_quorum(*NAMES)
+def test_a_quorum_reply_lost_in_a_disconnect_is_requested_again(cluster: VirtualCluster) -> None:
+    cluster["b"].ask()
+    cluster["c"].ask()
+    cluster.settle()
+    cluster["a"].ask()
+    assert cluster.service is not None
+    cluster.service.run_once()  # the lighthouse has now sent the quorum reply, which has not arrived yet
+    cluster.network.cut(cluster["a"].wire.end)
+    cluster.network.mend(cluster["a"].wire.end)
+    cluster.await_quorum(*NAMES)
 
 
 def test_a_trainer_reconnects_and_gets_its_quorum_if_its_connection_silently_drops_messages(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    trio["a"].wire.is_blackholed = True
-    trio.quorum(*NAMES)
-    assert trio["a"].wire.reconnects == 1
+    cluster["a"].wire.is_blackholed = True
+    cluster.quorum(*NAMES)
+    assert cluster["a"].wire.reconnects == 1
 
 
-def test_a_brief_disconnect_from_the_lighthouse_evicts_no_trainer(trio: VirtualCluster) -> None:
+def test_a_brief_disconnect_from_the_lighthouse_evicts_no_trainer(cluster: VirtualCluster) -> None:
     for _ in range(5):
-        for wire in trio.wires():
-            trio.network.cut(wire.end)
-        trio.advance(0.2)
-        assert {trio.member(name).state for name in NAMES} == {MemberState.SUSPECT}
-        for wire in trio.wires():
-            trio.network.mend(wire.end)
-        trio.advance(0.5)
-    trio.assert_no_failures()
-    trio.quorum(*NAMES)
+        for wire in cluster.wires():
+            cluster.network.cut(wire.end)
+        cluster.advance(0.2)
+        assert {cluster.member(name).state for name in NAMES} == {MemberState.SUSPECT}
+        for wire in cluster.wires():
+            cluster.network.mend(wire.end)
+        cluster.advance(0.5)
+    cluster.assert_no_failures()
+    cluster.quorum(*NAMES)
 
 
-@pytest.mark.parametrize("connection", [0, 1], ids=["trainer", "listener"])
+@pytest.mark.parametrize("connection_index", [0, 1], ids=["trainer", "listener"])
 def test_a_trainer_that_is_briefly_disconnected_during_a_peer_crash_is_still_notified(
-    trio: VirtualCluster, connection: int
+    cluster: VirtualCluster, connection_index: int
 ) -> None:
     """Either the trainer's own connection to the lighthouse is interrupted, or its listener's."""
-    line = list(trio.wires())[connection].end
-    trio.network.cut(line)
-    trio["c"].crash()
-    trio.advance(0.2)
-    trio.network.mend(line)
-    del trio.trainers["c"]
-    trio.quorum("a", "b")
-    trio.advance(1.0)
-    only_notification(trio, "c", "a", "b")
+    line = list(cluster.wires())[connection_index].end
+    cluster.network.cut(line)
+    cluster["c"].crash()
+    cluster.advance(0.2)
+    cluster.network.mend(line)
+    del cluster.trainers["c"]
+    cluster.quorum("a", "b")
+    cluster.advance(1.0)
+    only_notification(cluster, "c", "a", "b")
 
 
 def test_a_trainer_is_evicted_during_a_long_network_partition_and_rejoins_afterward(
-    trio: VirtualCluster,
+    cluster: VirtualCluster,
 ) -> None:
-    first = trio["c"].incarnation
-    assert trio["c"].listener is not None
-    ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
+    first = cluster["c"].incarnation
+    assert cluster["c"].listener is not None
+    ends = [cluster["c"].wire.end, cluster["c"].listener.wire.end]
     for end in ends:
-        trio.network.cut(end)
-    trio.advance(0.5)
-    only_notification(trio, "c", "a", "b")
-    trio.quorum("a", "b")
+        cluster.network.cut(end)
+    cluster.advance(0.5)
+    only_notification(cluster, "c", "a", "b")
+    cluster.quorum("a", "b")
     for end in ends:
-        trio.network.mend(end)
-    trio.advance(0.5)
-    assert len(trio["c"].pg.aborted) == 1, "it has learned of its eviction"
-    trio["c"].ask()
-    trio.settle()
-    trio.quorum("a", "b", among=NAMES)
-    assert trio["c"].incarnation > first
-    trio.advance(5.0)
-    assert len(trio["a"].notifications) == 1
+        cluster.network.mend(end)
+    cluster.advance(0.5)
+    assert len(cluster["c"].pg.aborted) == 1, "it has learned of its eviction"
+    cluster["c"].ask()
+    cluster.settle()
+    cluster.quorum("a", "b", among=NAMES)
+    assert cluster["c"].incarnation > first
+    cluster.advance(5.0)
+    assert len(cluster["a"].notifications) == 1
 
 
 # --- Listener replacement ---
 
 
-def test_a_trainer_keeps_its_incarnation_when_its_listener_is_replaced(trio: VirtualCluster) -> None:
-    trio["c"].start_listener()
-    trio.advance(5.0)
-    trio.assert_no_failures()
-    assert trio.member("c").incarnation == trio["c"].incarnation
-    trio["a"].crash()
-    trio.settle()
-    assert len(trio["c"].notifications) == 1
-    trio["c"].crash()
-    trio.settle()
-    assert len(trio["b"].notifications) == 2
+def test_a_trainer_keeps_its_incarnation_when_its_listener_is_replaced(cluster: VirtualCluster) -> None:
+    cluster["c"].start_listener()
+    cluster.advance(5.0)
+    cluster.assert_no_failures()
+    assert cluster.member("c").incarnation == cluster["c"].incarnation
+    cluster["a"].crash()
+    cluster.settle()
+    assert len(cluster["c"].notifications) == 1
+    cluster["c"].crash()
+    cluster.settle()
+    assert len(cluster["b"].notifications) == 2
 
 
-def test_a_new_listener_delivers_the_notifications_that_the_old_one_missed(trio: VirtualCluster) -> None:
-    listener = trio["b"].listener
+def test_a_new_listener_delivers_the_notifications_that_the_old_one_missed(cluster: VirtualCluster) -> None:
+    listener = cluster["b"].listener
     assert listener is not None
     listener.wire.is_blackholed = True
-    trio["c"].crash()
-    trio.settle()
-    assert trio["b"].notifications == []
-    trio["b"].start_listener()
-    trio.settle()
-    only_notification(trio, "c", "a", "b")
+    cluster["c"].crash()
+    cluster.settle()
+    assert cluster["b"].notifications == []
+    cluster["b"].start_listener()
+    cluster.settle()
+    only_notification(cluster, "c", "a", "b")
 
 
 # --- Lighthouse restarts ---
@@ -652,89 +653,93 @@ def test_a_new_listener_delivers_the_notifications_that_the_old_one_missed(trio:
     "epoch", [None, EPOCH + 500, EPOCH - 500], ids=["state", "no state", "clock went back"]
 )
 def test_a_lighthouse_restart_evicts_no_member_and_a_new_quorum_forms(
-    trio: VirtualCluster, epoch: int | None
+    cluster: VirtualCluster, epoch: int | None
 ) -> None:
     """The lighthouse restarts with its saved state, or without it and with a higher or lower ``epoch``.
 
     The epoch is a counter that identifies each start of the lighthouse.
     """
-    incarnations = [trio[name].incarnation for name in NAMES]
-    before = trio["a"].installed
-    trio.restart_lighthouse(epoch)
-    trio.advance(0.3)
-    formed = trio.quorum(*NAMES)
+    incarnations = [cluster[name].incarnation for name in NAMES]
+    before = cluster["a"].installed
+    cluster.restart_lighthouse(epoch)
+    cluster.advance(0.3)
+    formed = cluster.quorum(*NAMES)
     assert before is not None
     assert formed.quorum_id > before.quorum_id
-    assert [trio[name].incarnation for name in NAMES] == incarnations
-    trio.advance(10.0)
-    trio.assert_no_failures()
-    assert trio.core.epoch > EPOCH
-    trio["c"].crash()
-    trio.settle()
-    only_notification(trio, "c", "a", "b")
+    assert [cluster[name].incarnation for name in NAMES] == incarnations
+    cluster.advance(10.0)
+    cluster.assert_no_failures()
+    assert cluster.core.epoch > EPOCH
+    cluster["c"].crash()
+    cluster.settle()
+    only_notification(cluster, "c", "a", "b")
 
 
-@pytest.mark.parametrize("down_s", [0.0, 0.2, 3.0, 30.0])
-def test_pending_quorum_requests_survive_a_lighthouse_outage(trio: VirtualCluster, down_s: float) -> None:
-    trio["a"].ask()
-    trio["b"].ask()
-    trio.advance(0.1)
-    trio.kill_lighthouse()
-    trio.advance(down_s)
-    trio.start_lighthouse(EPOCH + 1, restarted=True)
-    trio["c"].ask()
-    trio.await_quorum(*NAMES)
-    trio.advance(5.0)
-    trio.assert_no_failures()
+@pytest.mark.parametrize("outage_s", [0.0, 0.2, 3.0, 30.0])
+def test_pending_quorum_requests_survive_a_lighthouse_outage(
+    cluster: VirtualCluster, outage_s: float
+) -> None:
+    cluster["a"].ask()
+    cluster["b"].ask()
+    cluster.advance(0.1)
+    cluster.kill_lighthouse()
+    cluster.advance(outage_s)
+    cluster.start_lighthouse(EPOCH + 1, restarted=True)
+    cluster["c"].ask()
+    cluster.await_quorum(*NAMES)
+    cluster.advance(5.0)
+    cluster.assert_no_failures()
 
 
-def test_a_crash_during_a_lighthouse_outage_is_reported_afterward(trio: VirtualCluster) -> None:
-    trio.kill_lighthouse()
-    trio["c"].crash()
-    trio.advance(1.0)
-    trio.start_lighthouse(EPOCH + 1, restarted=True)
-    trio.advance(2.5)
-    assert only_notification(trio, "c", "a", "b").cause in (KILLED, Cause(CauseKind.LOST_IN_RESTART))
-    trio.quorum("a", "b")
+def test_a_crash_during_a_lighthouse_outage_is_reported_afterward(cluster: VirtualCluster) -> None:
+    cluster.kill_lighthouse()
+    cluster["c"].crash()
+    cluster.advance(1.0)
+    cluster.start_lighthouse(EPOCH + 1, restarted=True)
+    cluster.advance(2.5)
+    assert only_notification(cluster, "c", "a", "b").cause in (KILLED, Cause(CauseKind.LOST_IN_RESTART))
+    cluster.quorum("a", "b")
 
 
-def test_a_host_lost_during_a_lighthouse_outage_is_eventually_evicted(trio: VirtualCluster) -> None:
-    trio.kill_lighthouse()
-    trio["c"].lose_host()
-    trio.advance(1.0)
-    trio.start_lighthouse(EPOCH + 1, restarted=True)
-    trio["a"].ask()
-    trio["b"].ask()
-    trio.advance(2.5)
-    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.LOST_IN_RESTART
-    trio.await_quorum("a", "b")
+def test_a_host_lost_during_a_lighthouse_outage_is_eventually_evicted(cluster: VirtualCluster) -> None:
+    cluster.kill_lighthouse()
+    cluster["c"].lose_host()
+    cluster.advance(1.0)
+    cluster.start_lighthouse(EPOCH + 1, restarted=True)
+    cluster["a"].ask()
+    cluster["b"].ask()
+    cluster.advance(2.5)
+    assert only_notification(cluster, "c", "a", "b").cause.kind is CauseKind.LOST_IN_RESTART
+    cluster.await_quorum("a", "b")
 
 
-def test_peers_accept_an_evicted_trainer_that_a_restarted_lighthouse_readmits(trio: VirtualCluster) -> None:
+def test_peers_accept_an_evicted_trainer_that_a_restarted_lighthouse_readmits(
+    cluster: VirtualCluster,
+) -> None:
     """The trainer is evicted during a network partition, does not learn of it, and keeps its incarnation.
 
     Its peers form a quorum with it again, and still abort their collective when it later crashes.
     """
-    assert trio["c"].listener is not None
-    ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
+    assert cluster["c"].listener is not None
+    ends = [cluster["c"].wire.end, cluster["c"].listener.wire.end]
     for end in ends:
-        trio.network.cut(end)
-    trio.advance(0.5)
-    only_notification(trio, "c", "a", "b")
-    trio.restart_lighthouse()
+        cluster.network.cut(end)
+    cluster.advance(0.5)
+    only_notification(cluster, "c", "a", "b")
+    cluster.restart_lighthouse()
     for end in ends:
-        trio.network.mend(end)
-    trio.advance(0.5)
-    assert len(trio["c"].incarnations) == 1
-    formed = trio.quorum(*NAMES)
-    trio["c"].crash()
-    trio.settle()
-    assert trio["a"].pg.aborted[-1] == formed.quorum_id.packed, "its later crash still aborts the quorum"
+        cluster.network.mend(end)
+    cluster.advance(0.5)
+    assert len(cluster["c"].incarnations) == 1
+    formed = cluster.quorum(*NAMES)
+    cluster["c"].crash()
+    cluster.settle()
+    assert cluster["a"].pg.aborted[-1] == formed.quorum_id.packed, "its later crash still aborts the quorum"
 
 
-@pytest.mark.parametrize("connection", [0, 1], ids=["trainer", "listener"])
+@pytest.mark.parametrize("connection_index", [0, 1], ids=["trainer", "listener"])
 def test_a_quorum_forms_after_only_one_member_saw_a_lighthouse_with_a_higher_epoch(
-    trio: VirtualCluster, connection: int
+    cluster: VirtualCluster, connection_index: int
 ) -> None:
     """The epoch is a counter that identifies each start of the lighthouse.
 
@@ -742,46 +747,46 @@ def test_a_quorum_forms_after_only_one_member_saw_a_lighthouse_with_a_higher_epo
     lighthouse starts with a lower epoch. It must increase its epoch and form a quorum of all members,
     evicting none.
     """
-    for other in set(trio.wires()) - {list(trio.wires())[connection]}:
-        trio.network.cut(other.end)
-    trio.restart_lighthouse(EPOCH + 600)
-    trio["a"].ask()
-    trio.advance(0.2)
-    trio.restart_lighthouse(EPOCH - 600)
-    for wire in trio.wires():
-        trio.network.mend(wire.end)
-    trio["b"].ask()
-    trio["c"].ask()
-    trio.await_quorum(*NAMES)
-    trio.advance(5.0)
-    trio.assert_no_failures()
-    assert trio.core.epoch > EPOCH + 600
-    trio["c"].crash()
-    trio.settle()
-    only_notification(trio, "c", "a", "b")
+    for other in set(cluster.wires()) - {list(cluster.wires())[connection_index]}:
+        cluster.network.cut(other.end)
+    cluster.restart_lighthouse(EPOCH + 600)
+    cluster["a"].ask()
+    cluster.advance(0.2)
+    cluster.restart_lighthouse(EPOCH - 600)
+    for wire in cluster.wires():
+        cluster.network.mend(wire.end)
+    cluster["b"].ask()
+    cluster["c"].ask()
+    cluster.await_quorum(*NAMES)
+    cluster.advance(5.0)
+    cluster.assert_no_failures()
+    assert cluster.core.epoch > EPOCH + 600
+    cluster["c"].crash()
+    cluster.settle()
+    only_notification(cluster, "c", "a", "b")
 
 
-def test_a_lighthouse_hang_evicts_no_member(trio: VirtualCluster) -> None:
-    before = trio["a"].installed
-    trio["a"].ask()
-    trio.hang_lighthouse(5.0)
-    assert trio["a"].wire.reconnects > 0
-    trio["b"].ask()
-    trio["c"].ask()
-    formed = trio.await_quorum(*NAMES)
+def test_a_lighthouse_hang_evicts_no_member(cluster: VirtualCluster) -> None:
+    before = cluster["a"].installed
+    cluster["a"].ask()
+    cluster.hang_lighthouse(5.0)
+    assert cluster["a"].wire.reconnects > 0
+    cluster["b"].ask()
+    cluster["c"].ask()
+    formed = cluster.await_quorum(*NAMES)
     assert before is not None
     assert formed.quorum_id == before.quorum_id
-    trio.advance(5.0)
-    trio.assert_no_failures()
+    cluster.advance(5.0)
+    cluster.assert_no_failures()
 
 
-def test_repeated_lighthouse_restarts_evict_no_member(trio: VirtualCluster) -> None:
+def test_repeated_lighthouse_restarts_evict_no_member(cluster: VirtualCluster) -> None:
     for _ in range(3):
-        trio.restart_lighthouse()
-        trio.advance(0.2)
-        trio.quorum(*NAMES)
-    trio.advance(5.0)
-    trio.assert_no_failures()
+        cluster.restart_lighthouse()
+        cluster.advance(0.2)
+        cluster.quorum(*NAMES)
+    cluster.advance(5.0)
+    cluster.assert_no_failures()
 
 
 # --- Random faults ---

@@ -96,7 +96,7 @@ def job(shared_job: SharedJob) -> Iterator[Job]:
 
 
 @pytest.fixture
-def trio(job: Job) -> list[Trainer]:
+def trainers(job: Job) -> list[Trainer]:
     """Return the three trainers of the shared job."""
     return job.ensure_training(*REPLICAS)
 
@@ -104,8 +104,8 @@ def trio(job: Job) -> list[Trainer]:
 # --- Trainer exits ---
 
 
-def test_a_trainer_killed_mid_step_is_reported_and_replaced(job: Job, trio: list[Trainer]) -> None:
-    *survivors, victim = trio
+def test_a_trainer_killed_mid_step_is_reported_and_replaced(job: Job, trainers: list[Trainer]) -> None:
+    *survivors, victim = trainers
     victim.hang()
     victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
@@ -130,23 +130,25 @@ EXITS = {
 
 
 def test_each_kind_of_trainer_exit_is_reported_to_the_survivors_with_its_cause(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
     victim_ids = [f"victim-{number}" for number in range(len(EXITS))]
-    victims = job.ensure_training(*REPLICAS, *victim_ids)[len(trio) :]
+    victims = job.ensure_training(*REPLICAS, *victim_ids)[len(trainers) :]
     for victim, (code, cause) in zip(victims, EXITS.items(), strict=True):
         victim.fail_with(code)
-        assert job.await_notifications(victim, trio) == {cause}, code
-    job.await_training(*trio)
+        assert job.await_notifications(victim, trainers) == {cause}, code
+    job.await_training(*trainers)
     victims[-1].close()  # the trainer that called exec() is still running
 
 
-def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(job: Job, trio: list[Trainer]) -> None:
+def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(
+    job: Job, trainers: list[Trainer]
+) -> None:
     """The listener ignores SIGINT and other job-wide signals, so it survives to report the trainer's exit."""
-    *survivors, victim = trio
+    *survivors, victim = trainers
     (listener,) = victim.last["listeners"]
-    for number in SENT_TO_ALL:
-        os.kill(listener, number)
+    for signum in SENT_TO_ALL:
+        os.kill(listener, signum)
     victim.faulted_incarnations.append(victim.incarnation)
     os.killpg(victim.pid, signal.SIGINT)
     assert job.await_notifications(victim, survivors) == {"left after receiving SIGINT"}
@@ -154,31 +156,33 @@ def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(job: Job, tr
 
 
 def test_replacement_trainers_train_together_after_all_trainers_are_killed(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
-    for victim in trio:
+    for victim in trainers:
         victim.inject_signal(signal.SIGKILL)
-    replacements = [job.start(victim.replica_id) for victim in trio]
+    replacements = [job.start(victim.replica_id) for victim in trainers]
     job.await_training(*replacements)
 
 
 # --- Lighthouse failures ---
 
 
-@pytest.mark.parametrize("empty", [False, True], ids=["same state", "empty state"])
-def test_trainers_survive_a_lighthouse_restart(job: Job, trio: list[Trainer], empty: bool) -> None:
-    before = [trainer.incarnation for trainer in trio]
+@pytest.mark.parametrize("empty_state_dir", [False, True], ids=["same state", "empty state"])
+def test_trainers_survive_a_lighthouse_restart(
+    job: Job, trainers: list[Trainer], empty_state_dir: bool
+) -> None:
+    before = [trainer.incarnation for trainer in trainers]
     job.kill_lighthouse()
-    job.start_lighthouse(empty=empty)
-    job.await_registered(*trio)
-    job.await_training(*trio)
-    assert [trainer.incarnation for trainer in trio] == before
+    job.start_lighthouse(empty=empty_state_dir)
+    job.await_registered(*trainers)
+    job.await_training(*trainers)
+    assert [trainer.incarnation for trainer in trainers] == before
 
 
 def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
-    *survivors, victim = trio
+    *survivors, victim = trainers
     job.kill_lighthouse()
     victim.inject_signal(signal.SIGKILL)
     victim.exit_code()
@@ -190,8 +194,10 @@ def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
     job.await_training(*survivors)
 
 
-def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(job: Job, trio: list[Trainer]) -> None:
-    *survivors, victim = trio
+def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(
+    job: Job, trainers: list[Trainer]
+) -> None:
+    *survivors, victim = trainers
     job.kill_lighthouse()
     victim.inject_signal(signal.SIGKILL)
     replacement = job.start(victim.replica_id)
@@ -201,44 +207,45 @@ def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(job: Job,
 
 
 def test_trainers_are_not_evicted_when_the_lighthouse_is_suspended_and_later_resumed(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
-    before = [trainer.incarnation for trainer in trio]
-    lines = [trainer.log.count("No response from the lighthouse for") for trainer in trio]
+    before = [trainer.incarnation for trainer in trainers]
+    lines = [trainer.log.count("No response from the lighthouse for") for trainer in trainers]
     job.lighthouse.send(signal.SIGSTOP)
     job.until(
         lambda: all(
-            t.log.count("No response from the lighthouse for") > n for t, n in zip(trio, lines, strict=True)
+            t.log.count("No response from the lighthouse for") > n
+            for t, n in zip(trainers, lines, strict=True)
         ),
         "all have logged the outage",
     )
     job.lighthouse.send(signal.SIGCONT)
-    job.await_training(*trio)
-    assert [trainer.incarnation for trainer in trio] == before
+    job.await_training(*trainers)
+    assert [trainer.incarnation for trainer in trainers] == before
 
 
 # --- Listener failures ---
 
 
 def test_a_killed_listener_is_replaced_and_the_new_listener_reports_exits(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
-    *survivors, victim = trio
+    *survivors, victim = trainers
     incarnation, (listener,) = victim.incarnation, victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
     job.until(
         lambda: victim.last["listeners"] not in ([], [listener]) and victim.is_watched,
         "a new listener is running",
     )
-    job.await_training(*trio)
+    job.await_training(*trainers)
     assert victim.incarnation == incarnation
     victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
     job.await_training(*survivors)
 
 
-def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trio: list[Trainer]) -> None:
-    victim = trio[-1]
+def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trainers: list[Trainer]) -> None:
+    victim = trainers[-1]
     (listener,) = victim.last["listeners"]
     before = victim.incarnation
     victim.faulted_incarnations.append(before)
@@ -247,11 +254,11 @@ def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trio
         lambda: victim.incarnation != before and victim.last["listeners"] not in ([], [listener]),
         "the trainer has rejoined with a new listener",
     )
-    job.await_training(*trio)
+    job.await_training(*trainers)
 
 
-def test_a_trainer_killed_together_with_its_listener_is_reported(job: Job, trio: list[Trainer]) -> None:
-    *survivors, victim = trio
+def test_a_trainer_killed_together_with_its_listener_is_reported(job: Job, trainers: list[Trainer]) -> None:
+    *survivors, victim = trainers
     (listener,) = victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
     victim.inject_signal(signal.SIGKILL)
@@ -262,17 +269,17 @@ def test_a_trainer_killed_together_with_its_listener_is_reported(job: Job, trio:
 # --- Suspended trainers ---
 
 
-@pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGTSTP], ids=["SIGSTOP", "Ctrl-Z"])
+@pytest.mark.parametrize("signum", [signal.SIGSTOP, signal.SIGTSTP], ids=["SIGSTOP", "Ctrl-Z"])
 def test_a_suspended_trainer_is_reported_as_failed_and_rejoins_when_resumed(
-    job: Job, trio: list[Trainer], number: signal.Signals
+    job: Job, trainers: list[Trainer], signum: signal.Signals
 ) -> None:
-    *survivors, victim = trio
-    victim.inject_signal(number)
+    *survivors, victim = trainers
+    victim.inject_signal(signum)
     assert job.await_notifications(victim, survivors) == {"process stopped (SIGSTOP)"}
     job.await_training(*survivors)
     healed = len(victim.events_of("healed"))
     os.killpg(victim.pid, signal.SIGCONT)
-    job.await_training(*trio)
+    job.await_training(*trainers)
     assert victim.incarnation not in victim.faulted_incarnations
     assert len(victim.events_of("healed")) > healed
 
@@ -294,15 +301,15 @@ def test_a_trainer_suspended_for_less_than_the_heartbeat_timeout_is_not_evicted(
 # --- Progress timeouts ---
 
 
-@pytest.mark.parametrize("code", ["spin()", "hold_the_gil()"])
+@pytest.mark.parametrize("hang_code", ["spin()", "hold_the_gil()"])
 def test_a_trainer_that_hangs_past_the_progress_timeout_is_evicted_and_rejoins_when_it_resumes(
-    tmp_path: Path, code: str
+    tmp_path: Path, hang_code: str
 ) -> None:
     """The trainer hangs in a busy loop or while holding the GIL."""
     with Job(tmp_path) as job:
         both = survivor, victim = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         victim.faulted_incarnations.append(victim.incarnation)
-        victim.hang(code)
+        victim.hang(hang_code)
         assert job.await_notifications(victim, [survivor]) == {"no progress (none for 2 s in compute)"}
         job.await_training(survivor)
         assert job.members()["1"].state is MemberState.FAILED, "heartbeats must not revive it"
@@ -315,18 +322,18 @@ def test_a_trainer_that_hangs_past_the_progress_timeout_is_evicted_and_rejoins_w
 
 
 @pytest.mark.parametrize(
-    "code",
+    "hang_code",
     ["spin(manager.report_progress)", "with manager.pause_progress('an evaluation'): spin()"],
     ids=["report_progress", "pause_progress"],
 )
 def test_a_step_may_exceed_the_progress_timeout_if_it_reports_progress_or_pauses_the_timeout(
-    tmp_path: Path, code: str
+    tmp_path: Path, hang_code: str
 ) -> None:
     """The step calls ``Manager.report_progress`` or runs inside ``Manager.pause_progress``."""
     with Job(tmp_path) as job:
         both = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         before = [trainer.incarnation for trainer in both]
-        both[1].hang(code)
+        both[1].hang(hang_code)
         begun_at_s = job.snapshot().uptime_s
         job.until(lambda: job.snapshot().uptime_s > begun_at_s + 3, "three seconds have passed")
         os.kill(both[1].pid, signal.SIGUSR1)
@@ -346,39 +353,42 @@ def pause_mid_transfer(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Tr
 
     Return the three original trainers, the one among them that sends the state, and the new trainer.
     """
-    trio = job.ensure_training(*REPLICAS, **BALLAST)
-    for trainer in trio:
+    trainers = job.ensure_training(*REPLICAS, **BALLAST)
+    for trainer in trainers:
         trainer.run_code(f"pause_first_transfer({str(mark)!r})")
-    job.until(lambda: all(trainer.events_of("pause_armed") for trainer in trio), "all have armed the pause")
+    job.until(
+        lambda: all(trainer.events_of("pause_armed") for trainer in trainers), "all have armed the pause"
+    )
     joiner = job.start("joiner", **BALLAST)
     job.until(
-        lambda: any(trainer.events_of("transfer_paused") for trainer in trio), "one has paused its transfer"
+        lambda: any(trainer.events_of("transfer_paused") for trainer in trainers),
+        "one has paused its transfer",
     )
-    (source,) = [trainer for trainer in trio if trainer.events_of("transfer_paused")]
-    return trio, source, joiner
+    (source,) = [trainer for trainer in trainers if trainer.events_of("transfer_paused")]
+    return trainers, source, joiner
 
 
 @pytest.mark.parametrize(
-    ("number", "cause"),
+    ("signum", "cause"),
     [(signal.SIGKILL, "killed by SIGKILL"), (signal.SIGSTOP, "process stopped (SIGSTOP)")],
     ids=["SIGKILL", "SIGSTOP"],
 )
 def test_a_joining_trainer_heals_from_another_peer_if_its_source_fails_mid_transfer(
-    tmp_path: Path, number: signal.Signals, cause: str
+    tmp_path: Path, signum: signal.Signals, cause: str
 ) -> None:
     """The source, which is the peer that sends the training state, is killed or suspended."""
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
-        trio, source, joiner = pause_mid_transfer(job, mark)
-        survivors = [trainer for trainer in trio if trainer is not source]
-        source.inject_signal(number)
+        trainers, source, joiner = pause_mid_transfer(job, mark)
+        survivors = [trainer for trainer in trainers if trainer is not source]
+        source.inject_signal(signum)
         assert job.await_notifications(source, survivors) == {cause}
         job.await_training(*survivors, joiner)
         assert len(joiner.events_of("healed")) == 1, "it heals once, from another source"
         mark.with_suffix(".go").touch()
-        if number is signal.SIGSTOP:
+        if signum is signal.SIGSTOP:
             os.killpg(source.pid, signal.SIGCONT)
-            job.await_training(*trio, joiner)
+            job.await_training(*trainers, joiner)
         job.check()
 
 
@@ -387,13 +397,13 @@ def test_peers_keep_training_when_a_joining_trainer_is_killed_during_its_state_t
 ) -> None:
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
-        trio, _, joiner = pause_mid_transfer(job, mark)
+        trainers, _, joiner = pause_mid_transfer(job, mark)
         job.until(lambda: job.is_watched(joiner), "the joining trainer has a listener")
         joiner.faulted_incarnations.append(str(job.members()["joiner"].incarnation))
         joiner.process.kill()
         mark.with_suffix(".go").touch()
-        assert job.await_notifications(joiner, trio) == {"killed by SIGKILL"}
-        job.await_training(*trio)
+        assert job.await_notifications(joiner, trainers) == {"killed by SIGKILL"}
+        job.await_training(*trainers)
         job.check()
 
 
@@ -427,24 +437,24 @@ def test_killing_a_trainer_does_not_affect_another_job_with_the_same_replica_ids
 
 
 def test_the_exit_of_a_forked_data_loader_worker_is_not_reported_as_a_trainer_failure(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
     """The worker also gets a ``UsageError`` when it tries to use the Manager that it inherited."""
-    before = [trainer.incarnation for trainer in trio]
-    parent = trio[-1]
+    before = [trainer.incarnation for trainer in trainers]
+    parent = trainers[-1]
     parent.run_code("emit('reaped', status=os.waitpid(fork(manager, keep_running=False), 0)[1])")
     job.until(lambda: parent.events_of("reaped", status=0), "the child has exited")
     errors = parent.events_of("usage_error")
     assert len(errors) == 3
     assert all(f"belongs to process {parent.pid}" in error["text"] for error in errors)
-    job.await_training(*trio)
-    assert [trainer.incarnation for trainer in trio] == before
+    job.await_training(*trainers)
+    assert [trainer.incarnation for trainer in trainers] == before
 
 
 def test_a_killed_trainer_is_reported_even_though_its_child_processes_keep_running(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
-    *survivors, victim = trio
+    *survivors, victim = trainers
     earlier = len(victim.events_of("child"))
     victim.run_code("fork(manager, keep_running=True)")
     victim.run_code(
@@ -456,7 +466,7 @@ def test_a_killed_trainer_is_reported_even_though_its_child_processes_keep_runni
         "import subprocess\nemit('child', pid=subprocess.Popen(['sleep', '1000'], close_fds=False).pid)"
     )
     job.until(lambda: len(victim.events_of("child")) == earlier + 3, "the trainer has three children")
-    job.await_training(*trio)
+    job.await_training(*trainers)
     victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
     children = [psutil.Process(event["pid"]) for event in victim.events_of("child")[earlier:]]
@@ -497,10 +507,10 @@ def http_server() -> Iterator[int]:
 
 
 def test_a_misconfigured_trainer_exits_with_a_single_error_that_names_the_problem(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
     """The cases are an invalid boolean, a missing or wrong lighthouse address, and a duplicate replica ID."""
-    holder = trio[0]
+    holder = trainers[0]
     with http_server() as http, closed_port() as closed:
         cases = [
             (
@@ -545,7 +555,7 @@ def test_a_misconfigured_trainer_exits_with_a_single_error_that_names_the_proble
             assert message in error
             assert error.startswith("procguard.errors.")
             assert trainer.log.count("Traceback") == 1
-    job.await_training(*trio)
+    job.await_training(*trainers)
 
 
 # --- Invalid traffic ---
@@ -586,10 +596,10 @@ FRAMES = {
 
 
 def test_invalid_traffic_sent_to_the_lighthouse_ports_does_not_affect_training(
-    job: Job, trio: list[Trainer]
+    job: Job, trainers: list[Trainer]
 ) -> None:
-    before = [trainer.incarnation for trainer in trio]
-    steps = [len(trainer.events_of("step", committed=False)) for trainer in trio]
+    before = [trainer.incarnation for trainer in trainers]
+    steps = [len(trainer.events_of("step", committed=False)) for trainer in trainers]
     with ExitStack() as noise:
         for port in (job.port, job.port + 1):
             for payload in (*FOREIGN_TRAFFIC.values(), *[b""] * IDLE_CONNECTIONS):
@@ -603,10 +613,10 @@ def test_invalid_traffic_sent_to_the_lighthouse_ports_does_not_affect_training(
             dealer.send(frame)
         job.lighthouse.error_line("an HTTP or gRPC client")
         job.lighthouse.error_line("Dropped an invalid frame:")
-        job.await_training(*trio)
+        job.await_training(*trainers)
     assert job.members().keys() >= set(REPLICAS)
-    assert [trainer.incarnation for trainer in trio] == before
-    assert [len(trainer.events_of("step", committed=False)) for trainer in trio] == steps
+    assert [trainer.incarnation for trainer in trainers] == before
+    assert [len(trainer.events_of("step", committed=False)) for trainer in trainers] == steps
 
 
 def test_a_late_heartbeat_or_reconnect_does_not_revive_a_replica_that_was_marked_as_failed(job: Job) -> None:

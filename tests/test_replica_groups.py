@@ -45,7 +45,7 @@ class Agent:
         for rank in range(RANKS):
             self.job.await_training(*[self.groups[name][rank] for name in names])
 
-    def is_watched(self) -> None:
+    def await_listeners(self) -> None:
         """Wait until every rank has a listener process."""
         trainers = [trainer for group in self.groups.values() for trainer in group]
         self.job.until(lambda: all(trainer.is_watched for trainer in trainers), "all ranks have a listener")
@@ -58,12 +58,12 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         agent = Agent(job)
         agent.start("0", "1")
         agent.await_training("0", "1")
-        agent.is_watched()
+        agent.await_listeners()
         yield agent
 
 
 @pytest.mark.parametrize(
-    ("rank", "number", "how"),
+    ("rank", "signum", "expected_cause"),
     [
         (1, signal.SIGKILL, "killed by SIGKILL"),
         (0, signal.SIGKILL, "killed by SIGKILL"),
@@ -71,20 +71,20 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     ],
 )
 def test_when_one_rank_is_killed_its_whole_group_exits_and_rejoins_after_a_restart(
-    agent: Agent, rank: int, number: int, how: str
+    agent: Agent, rank: int, signum: int, expected_cause: str
 ) -> None:
     """The other group is notified of which rank exited and why, and keeps training."""
     job, survivors, group = agent.job, agent.groups["0"], agent.groups["1"]
     victim, other = group[rank], group[1 - rank]
     victim.hang()
-    victim.inject_signal(number)
-    assert job.await_notifications(victim, survivors) == {f"{how} (rank {rank})"}
+    victim.inject_signal(signum)
+    assert job.await_notifications(victim, survivors) == {f"{expected_cause} (rank {rank})"}
     assert other.exit_code() == LOST_PEERS
-    assert f"ReplicaGroupLost: replica group 1 has failed ({how} (rank {rank}))" in other.log
+    assert f"ReplicaGroupLost: replica group 1 has failed ({expected_cause} (rank {rank}))" in other.log
     agent.await_training("0")
     agent.start("1")
     agent.await_training("0", "1")
-    agent.is_watched()
+    agent.await_listeners()
     assert (
         agent.groups["1"][0].incarnation == agent.groups["1"][1].incarnation != victim.faulted_incarnations[0]
     )
@@ -131,7 +131,7 @@ def test_a_group_with_a_suspended_rank_is_evicted_and_rejoins_when_the_rank_resu
     agent.await_training("0")
     victim.process.send_signal(signal.SIGCONT)
     agent.await_training("0", "1")
-    agent.is_watched()
+    agent.await_listeners()
     job.check()
 
 

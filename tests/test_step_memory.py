@@ -20,7 +20,7 @@ import pytest
 from procguard.adapters.collective import RingProcessGroup
 from procguard.client.checkpoint.transport import HTTPTransport
 from procguard.client.step.replica import Replica
-from tests.replicas import LONG, World
+from tests.replicas import LONG, ReplicaSet
 
 SIZE = 1_000
 
@@ -52,7 +52,7 @@ class Tensors:
 
 
 @pytest.fixture(params=["numpy", "torch"])
-def library(request: pytest.FixtureRequest) -> Any:
+def array_library(request: pytest.FixtureRequest) -> Any:
     """Return the array type and process group class for NumPy or for PyTorch."""
     if request.param == "numpy":
         return Arrays()
@@ -61,113 +61,122 @@ def library(request: pytest.FixtureRequest) -> Any:
 
 
 @pytest.fixture
-def world(library: Any) -> Iterator[World]:
-    world = World([library.group(LONG) for _ in range(2)], lambda: HTTPTransport(LONG))
-    yield world
-    world.close()
+def replica_set(array_library: Any) -> Iterator[ReplicaSet]:
+    replica_set = ReplicaSet([array_library.group(LONG) for _ in range(2)], lambda: HTTPTransport(LONG))
+    yield replica_set
+    replica_set.close()
 
 
-Step = Callable[[Any, World, int, Replica], None]
+Step = Callable[[Any, ReplicaSet, int, Replica], None]
 
 
-def commits(library: Any, world: World, rank: int, replica: Replica) -> None:
-    works = [replica.allreduce(library.full(rank)), replica.allreduce([library.full(1), library.full(2)])]
+def commits(array_library: Any, replica_set: ReplicaSet, rank: int, replica: Replica) -> None:
+    works = [
+        replica.allreduce(array_library.full(rank)),
+        replica.allreduce([array_library.full(1), array_library.full(2)]),
+    ]
     works[0].wait()
     assert works[0].get_future() is not None
     assert replica.should_commit()
 
 
-def in_place(library: Any, world: World, rank: int, replica: Replica) -> None:
-    mine = library.full(rank)
+def in_place(array_library: Any, replica_set: ReplicaSet, rank: int, replica: Replica) -> None:
+    mine = array_library.full(rank)
     replica.allreduce(mine, "sum", on_lost=lambda: mine.fill(0))
     assert replica.should_commit()
 
 
-def loses_its_peer(library: Any, world: World, rank: int, replica: Replica) -> None:
+def loses_its_peer(array_library: Any, replica_set: ReplicaSet, rank: int, replica: Replica) -> None:
     replica.wait_quorum()
-    world.together.wait(LONG.total_seconds())
+    replica_set.together.wait(LONG.total_seconds())
     if rank == 0:
-        mine, lost = library.full(rank), []
+        mine, lost = array_library.full(rank), []
         work = replica.allreduce(mine, on_lost=lambda: lost.append(mine))
-        world.groups[0].abort(world.groups[0]._quorum.place.quorum_id)
+        replica_set.groups[0].abort(replica_set.groups[0]._quorum.config.quorum_id)
         work.wait()
         assert lost and replica.errored() is not None
     replica.should_commit()
 
 
-def times_out(library: Any, world: World, rank: int, replica: Replica) -> None:
+def times_out(array_library: Any, replica_set: ReplicaSet, rank: int, replica: Replica) -> None:
     if rank == 0:
-        replica.allreduce(library.full(rank)).wait(timedelta(milliseconds=1))
+        replica.allreduce(array_library.full(rank)).wait(timedelta(milliseconds=1))
     replica.report_error(RuntimeError("an error in the training loop"))
     assert not replica.should_commit()
 
 
-def never_commits(library: Any, world: World, rank: int, replica: Replica) -> None:
-    replica.allreduce(library.full(rank))
+def never_commits(array_library: Any, replica_set: ReplicaSet, rank: int, replica: Replica) -> None:
+    replica.allreduce(array_library.full(rank))
 
 
-def wraps_futures(library: Any, world: World, rank: int, replica: Replica) -> None:
+def wraps_futures(array_library: Any, replica_set: ReplicaSet, rank: int, replica: Replica) -> None:
     good: Future[Any] = Future()
-    wrapped = replica.wrap_future(good, library.full(0))
-    good.set_result(library.full(1))
+    wrapped = replica.wrap_future(good, array_library.full(0))
+    good.set_result(array_library.full(1))
     assert float(wrapped.result()[0]) == 1
     bad: Future[Any] = Future()
-    replica.wrap_future(bad, library.full(0))
+    replica.wrap_future(bad, array_library.full(0))
     bad.set_exception(ValueError("an error in user code"))
-    replica.wrap_future(Future(), library.full(0), timedelta(milliseconds=1)).result()
+    replica.wrap_future(Future(), array_library.full(0), timedelta(milliseconds=1)).result()
     assert not replica.should_commit()
 
 
-@pytest.mark.parametrize("step", [commits, in_place, loses_its_peer, times_out, never_commits, wraps_futures])
+@pytest.mark.parametrize(
+    "step_body", [commits, in_place, loses_its_peer, times_out, never_commits, wraps_futures]
+)
 def test_no_gradient_buffer_is_left_in_a_reference_cycle_after_a_step(
-    library: Any, world: World, step: Step
+    array_library: Any, replica_set: ReplicaSet, step_body: Step
 ) -> None:
     """The step is committed, aborted, timed out or abandoned, or uses ``wrap_future``."""
 
     def run(rank: int, replica: Replica) -> None:
         replica.start_quorum()
-        step(library, world, rank, replica)
+        step_body(array_library, replica_set, rank, replica)
 
-    def steps(count: int) -> None:
+    def run_steps(count: int) -> None:
         for _ in range(count):
-            world.gather()
-            world.run_on_all(run)
+            replica_set.gather()
+            replica_set.run_on_all(run)
 
-    assert_leaves_nothing(library, steps)
+    assert_leaves_nothing(array_library, run_steps)
 
 
-def test_state_loaded_from_a_peer_is_not_left_in_a_reference_cycle(library: Any, world: World) -> None:
+def test_state_loaded_from_a_peer_is_not_left_in_a_reference_cycle(
+    array_library: Any, replica_set: ReplicaSet
+) -> None:
     """One replica falls behind and heals, which means that it loads the other replica's state."""
-    world.states[0]["weights"] = library.full(7)
+    replica_set.states[0]["weights"] = array_library.full(7)
 
-    def steps(count: int) -> None:
+    def run_steps(count: int) -> None:
         for _ in range(count):
-            world.gather(0)
-            world.replicas[0].start_quorum()
-            assert world.replicas[0].should_commit()
-            world.states[1].clear()
-            world.gather()
-            world.run_on_all(heal)
-            assert float(world.states[1]["weights"][0]) == 7
+            replica_set.gather(0)
+            replica_set.replicas[0].start_quorum()
+            assert replica_set.replicas[0].should_commit()
+            replica_set.states[1].clear()
+            replica_set.gather()
+            replica_set.run_on_all(heal)
+            assert float(replica_set.states[1]["weights"][0]) == 7
 
     def heal(rank: int, replica: Replica) -> None:
         replica.start_quorum()
-        replica.allreduce(library.full(rank)).wait()
+        replica.allreduce(array_library.full(rank)).wait()
         replica.should_commit()
 
-    assert_leaves_nothing(library, steps)
+    assert_leaves_nothing(array_library, run_steps)
 
 
-def assert_leaves_nothing(library: Any, steps: Callable[[int], None]) -> None:
+def assert_leaves_nothing(array_library: Any, run_steps: Callable[[int], None]) -> None:
     """Assert that running the steps leaves no array or tensor in a reference cycle."""
-    steps(2)  # warm up, to exclude one-time allocations
+    run_steps(2)  # warm up, to exclude one-time allocations
     gc.collect()
     gc.disable()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
-        steps(2)
+        run_steps(2)
         gc.collect()
-        held = [each for each in (*gc.garbage, *gc.get_referents(*gc.garbage)) if type(each) is library.kind]
+        held = [
+            each for each in (*gc.garbage, *gc.get_referents(*gc.garbage)) if type(each) is array_library.kind
+        ]
         names = {type(each).__qualname__ for each in gc.garbage}
     finally:
         gc.set_debug(0)
@@ -196,23 +205,25 @@ def allocated_bytes() -> int:
     return int(found.uordblks + found.hblkhd)
 
 
-@pytest.mark.parametrize("steps", [5, pytest.param(50, marks=pytest.mark.chaos)])
-def test_memory_does_not_grow_with_the_number_of_steps(library: Any, world: World, steps: int) -> None:
+@pytest.mark.parametrize("num_steps", [5, pytest.param(50, marks=pytest.mark.chaos)])
+def test_memory_does_not_grow_with_the_number_of_steps(
+    array_library: Any, replica_set: ReplicaSet, num_steps: int
+) -> None:
     """A reference cycle would leak each replica's 4 MiB gradient buffer in every step."""
 
     def run(rank: int, replica: Replica) -> None:
-        for _ in range(steps):
+        for _ in range(num_steps):
             replica.start_quorum()
-            replica.allreduce(library.full(rank, 1 << 20)).wait()
+            replica.allreduce(array_library.full(rank, 1 << 20)).wait()
             assert replica.should_commit()
 
     def train() -> int:
-        world.run_on_all(run)
+        replica_set.run_on_all(run)
         return allocated_bytes() >> 20
 
     gc.disable()
     try:
-        world.gather(steps=10 * steps)
+        replica_set.gather(steps=10 * num_steps)
         before_mib = train()
         assert max(train() for _ in range(9)) - before_mib < 64, "steps leave memory behind"
     finally:

@@ -35,7 +35,7 @@ def stop(directory: Path, scope: str, seed: int) -> None:
         agent = Agent(job, STOP_SIGNALS="SIGTERM", STOP_SCOPE=scope)
         agent.start("0", "1")
         agent.await_training("0", "1")
-        agent.is_watched()
+        agent.await_listeners()
         group = agent.groups[random_.choice("01")]
         (others,) = (each for each in agent.groups.values() if each is not group)
         for trainer in [*group, *others] if scope == "job" else group:

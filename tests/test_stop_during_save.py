@@ -29,10 +29,10 @@ def step(manager):
     return manager.should_commit()
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("is_drained", [False, True])
+@pytest.mark.parametrize("ranks_per_replica", [1, 2])
+@pytest.mark.parametrize("via_drain_command", [False, True])
 def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer(
-    monkeypatch, tmp_path, is_drained, ranks
+    monkeypatch, tmp_path, via_drain_command, ranks_per_replica
 ):
     """The stop comes from ``Manager.request_stop`` or from an operator's drain (graceful removal) command.
 
@@ -47,21 +47,24 @@ def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer
         lighthouse.listening()
         options = {"lighthouse_addr": lighthouse.address, "timeout": timedelta(seconds=2 * DEADLINE_S)}
 
-        def join(name, rank):
-            place = {"replica_id": name, "rank": rank, "world_size": ranks}
+        def make_manager(name, rank):
+            place = {"replica_id": name, "rank": rank, "world_size": ranks_per_replica}
             return Manager(RingProcessGroup(), lambda state: None, dict, 1, **place, **options)
 
-        def steps(group):
+        def run_step_on(group):
             return pool.map(step, group, timeout=DEADLINE_S)
 
-        saver, stopper = (list(pool.map(join, [name] * ranks, range(ranks))) for name in "ab")
+        saver, stopper = (
+            list(pool.map(make_manager, [name] * ranks_per_replica, range(ranks_per_replica)))
+            for name in "ab"
+        )
         try:
             while not all(each._round and each._round.can_reuse for each in saver + stopper):
-                list(steps(saver + stopper))
+                list(run_step_on(saver + stopper))
             saved = stopper[0].current_step()
             # Only the stopping replica starts the next step. Its peer stays idle, as if saving a checkpoint.
-            waiting = steps(stopper)
-            if is_drained:
+            waiting = run_step_on(stopper)
+            if via_drain_command:
                 drain = Drain("default", "b", stopper[0]._membership.incarnation, StopScope.GROUP, "")
                 send_command(find(lighthouse.address), drain, DEADLINE_S)
             else:
@@ -71,7 +74,7 @@ def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer
                     time.sleep(0.01)
                 for each in stopper:
                     each.request_stop()
-            assert list(waiting) == list(steps(stopper)) == [False] * ranks
+            assert list(waiting) == list(run_step_on(stopper)) == [False] * ranks_per_replica
             for each in stopper:
                 assert (each.should_stop(), each.current_step(), each.participating_rank()) == (
                     True,
@@ -80,7 +83,7 @@ def test_a_stopping_replica_abandons_its_step_instead_of_waiting_for_a_busy_peer
                 )
 
             # The peer must be able to train alone, even though the stopped replica has not shut down yet.
-            assert any(list(steps(saver)) == [True] * ranks for _ in range(2))
+            assert any(list(run_step_on(saver)) == [True] * ranks_per_replica for _ in range(2))
             for each in saver:
                 assert (each.current_step(), each.num_participants()) == (saved + 1, 1)
         finally:

@@ -235,7 +235,7 @@ def broken_rules(
     communication: CommunicationConfig | None,
     recovery: RecoveryConfig | None,
     state: StateConfig | None,
-    also_there: Collection[str] = (),
+    invalid_worker_ids: Collection[str] = (),
     streams: Collection[str] = (),
 ) -> Iterator[Broken]:
     """Yield the conflicts between settings. Pass None for a section that failed validation.
@@ -259,7 +259,7 @@ def broken_rules(
     index_by_id: dict[str, int] = {}
     for index, worker in workers:
         index_by_id.setdefault(worker.worker_id, index)
-    yield from _unknown_dependencies(workers, list(dict.fromkeys([*index_by_id, *also_there])))
+    yield from _unknown_dependencies(workers, list(dict.fromkeys([*index_by_id, *invalid_worker_ids])))
     yield from _dependency_cycles(workers, index_by_id)
     yield from _inconsistent_restart_delays(workers)
 

@@ -82,7 +82,7 @@ class ConfigLoader:
         self.warnings: list[Problem] = []
         self.path = Path(path)
         self._environ = environ
-        self._look_at_machine = look_at_machine
+        self._checks_local_files = look_at_machine
         self._file = YamlFile(self.path, {}, None)
         self._problems: list[Problem] = []
 
@@ -118,11 +118,11 @@ class ConfigLoader:
             sections.get("communication"),
             sections.get("recovery"),
             sections.get("state"),
-            also_there=invalid_ids,
+            invalid_worker_ids=invalid_ids,
             streams={w.log_file for _, w in workers if w.log_file and is_stream(w.log_file)},
         )
         self._problems += [make_problem(*rule, self._file.locate) for rule in broken]
-        if self._look_at_machine:
+        if self._checks_local_files:
             self._check_machine(workers, sections)
         if self._problems:
             return None, sorted(self._problems, key=_line_number)
@@ -271,7 +271,7 @@ class ConfigLoader:
         except ValueError as error:
             self._add_problem(key_path, file, str(error))
             return file, {}
-        variables, errors = read_env_file(Path(path)) if self._look_at_machine else ({}, [])
+        variables, errors = read_env_file(Path(path)) if self._checks_local_files else ({}, [])
         for explanation in errors:
             self._add_problem(key_path, path, explanation)
         return path, variables

@@ -63,7 +63,7 @@ NAMES_SHOWN_MAX = 5
 CHECK_INTERVAL_S = 5.0
 """How often the main loop checks the state file's lock, free disk space, and whether the terminal is open."""
 REMOTE_DIRECTORY = "remote"
-JOBS_CLOSE_S = 10.0
+THREAD_JOIN_TIMEOUT_S = 10.0
 """How long shutdown waits for the background thread, which may be in a communication adapter call.
 
 This is longer than the adapter's default timeout.
@@ -346,7 +346,7 @@ class ProcGuard:
                 parts.callback(self.process_manager.close)
                 parts.callback(self.failure_handler.stop_local_workers)
                 parts.callback(self.remote_workers.launchers.close)
-                parts.callback(self._jobs.close, JOBS_CLOSE_S, cancel=True)
+                parts.callback(self._jobs.close, THREAD_JOIN_TIMEOUT_S, cancel=True)
                 parts.callback(self.failure_handler.close)
                 parts.callback(self.process_monitor.stop)
         self._logging_is_set_up = False
@@ -420,7 +420,7 @@ class ProcGuard:
             _log.info("Adopted from an earlier guard: %s", ", ".join(adopted))
         # If the previous guard was killed during shutdown, finish stopping its workers. Do this before
         # opening the communication adapter, which can block for as long as its server is unreachable.
-        desired.finish_end()
+        desired.finish_interrupted_shutdown()
         self._events.open_adapter(self._get_config().communication.adapter_type, self._worker_configs)
         # Notify systemd now that the guard is ready. Starting the workers can involve a long recovery, which
         # could exceed systemd's startup timeout.

@@ -39,11 +39,13 @@ class Survivors:
         for worker_id in [worker_id for worker_id, record in records.items() if record.boot_id != boot]:
             book.remove(worker_id)
             del records[worker_id]
-        intents = {workers[name].key for name, one in records.items() if one.pid is None and name in workers}
+        keys_without_pid = {
+            workers[name].key for name, one in records.items() if one.pid is None and name in workers
+        }
         deadline = time.monotonic() + PID_SEARCH_TIMEOUT_S
         while True:
             self._carriers = orphans.find_by_token({worker.key for worker in workers.values()})
-            if intents <= self._carriers.keys() or time.monotonic() >= deadline:
+            if keys_without_pid <= self._carriers.keys() or time.monotonic() >= deadline:
                 break
             time.sleep(PID_SEARCH_INTERVAL_S)
 

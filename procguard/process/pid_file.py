@@ -53,7 +53,7 @@ class PidFile:
             if content.strip() == str(pid).encode():
                 self._path.unlink()
 
-    def withdraw(self) -> None:
+    def remove_temp_file(self) -> None:
         """Remove the temporary file from ``prepare`` if the worker failed to start."""
         with contextlib.suppress(OSError):
             self._temp_path.unlink()

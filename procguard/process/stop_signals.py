@@ -17,7 +17,7 @@ _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 
 @contextlib.contextmanager
 def stop_signals(
-    told: Callable[[int], None],
+    callback: Callable[[int], None],
     numbers: Collection[int] = _DEFAULT_SIGNALS,
     *,
     although_ignored: Collection[int] = (),
@@ -38,7 +38,7 @@ def stop_signals(
 
     def dispatch() -> None:
         while number := received.get():
-            told(number)
+            callback(number)
 
     dispatcher = threading.Thread(target=dispatch, name="procguard-signals", daemon=True)
     dispatcher.start()

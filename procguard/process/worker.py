@@ -377,7 +377,7 @@ class Worker:
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
             if pid_file:
                 pid_file.prepare()
-                undo.callback(pid_file.withdraw)
+                undo.callback(pid_file.remove_temp_file)
             undo.callback(self._release_log_files)
             stdout, stderr = opened.enter_context(self._opened_log_files())
             self._forward_output()

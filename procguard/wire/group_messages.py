@@ -54,7 +54,7 @@ class RankRequest(NamedTuple):
     participant: Participant
     last: CommitDecision | None
     """The last commit decision that the rank received. A restarted group server recovers it from here."""
-    goes_on: StandingId | None
+    cached_quorum: StandingId | None
     """The ID of the quorum that the rank can reuse for this step, or None if it needs a new quorum."""
 
 

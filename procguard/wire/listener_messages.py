@@ -93,7 +93,7 @@ class ExcludedFromQuorum(NamedTuple):
     quorum_id: QuorumId
 
 
-class RegroupPublished(NamedTuple):
+class NewQuorumRequired(NamedTuple):
     """From the listener: the trainer must request a new quorum (*regroup*), now or at a given step."""
 
     regroup: Regroup
@@ -125,7 +125,7 @@ FromListener = (
     | PeerNotices
     | IncarnationEnded
     | ExcludedFromQuorum
-    | RegroupPublished
+    | NewQuorumRequired
     | LighthouseContact
     | LighthouseUnavailable
     | LogLine
@@ -148,7 +148,7 @@ LINK: Codec[LinkMessage] = Codec(
         34: IncarnationEnded,
         35: ExcludedFromQuorum,
         36: LogLine,
-        37: RegroupPublished,
+        37: NewQuorumRequired,
         38: LighthouseContact,
         39: LighthouseUnavailable,
         40: Diagnose,

@@ -91,9 +91,9 @@ class Finish(IntEnum):
 
     NOT_YET = 0
     """The workers have not started, are still running, or have failed."""
-    FOR_NOW = 1
+    PROVISIONAL = 1
     """The workers have succeeded, but will be restarted if the round is canceled, e.g. by another node."""
-    FOR_GOOD = 2
+    FINAL = 2
     """The workers have succeeded, and will not restart."""
 
 

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.replicas import LONG, World
+from tests.replicas import LONG, ReplicaSet
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def replica_set() -> Iterator[ReplicaSet]:
     """Yield two replicas that communicate over Gloo. Requires PyTorch."""
     from procguard.adapters.torch import ProcessGroupGloo
 
-    world = World([ProcessGroupGloo(LONG) for _ in range(2)])
-    yield world
-    world.close()
+    replica_set = ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)])
+    yield replica_set
+    replica_set.close()

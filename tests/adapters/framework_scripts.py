@@ -28,9 +28,9 @@ KILL_AT = 9
 """The step in which a replica is killed: the second step of the third epoch."""
 
 
-def batch_size(ported):
+def batch_size(use_procguard):
     """Return the batch size per rank. With ProcGuard, the ranks of two replicas share each step's samples."""
-    if not ported:
+    if not use_procguard:
         return STEP_SIZE
     os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=os.environ["WORLD_SIZE"])
     return STEP_SIZE // 2 // int(os.environ["WORLD_SIZE"])
@@ -61,18 +61,22 @@ def pace(owner):
         time.sleep(1.0)
 
 
-def options_of(ported):
+def options_of(use_procguard):
     """Return the ProcGuard options for a recipe.
 
     If the argument is ``"fixed"``, the global batch size is fixed, and the surviving replica trains alone
     after the kill. The restarted replica then runs a warm-up step before it joins the quorum.
     """
-    if ported and os.environ["REPLICA_GROUP_ID"] == "0":
+    if use_procguard and os.environ["REPLICA_GROUP_ID"] == "0":
         Path("started again" if Path("killed").exists() else "started").touch()
-    return {"global_batch_size": STEP_SIZE} if ported == "fixed" else {"min_replica_size": 2, "replicas": 2}
+    return (
+        {"global_batch_size": STEP_SIZE}
+        if use_procguard == "fixed"
+        else {"min_replica_size": 2, "replicas": 2}
+    )
 
 
-def lightning_recipe(ported):
+def lightning_recipe(use_procguard):
     layer, data = regression()
 
     class Module(lightning.LightningModule):
@@ -102,10 +106,10 @@ def lightning_recipe(ported):
             decay = torch.optim.lr_scheduler.LinearLR(sgd, 1.0, 0.0, self.total)
             return [sgd], [{"scheduler": decay, "interval": "step"}]
 
-    module, size = Module(), batch_size(ported)
+    module, size = Module(), batch_size(use_procguard)
     best = ModelCheckpoint(filename="{epoch}-{loss:.3f}", monitor="loss")
     trainer = lightning.Trainer(
-        strategy=ProcGuardStrategy(**options_of(ported)) if ported else "auto",
+        strategy=ProcGuardStrategy(**options_of(use_procguard)) if use_procguard else "auto",
         accelerator="cpu",
         devices=STEP_SIZE // size // 2 or 1,
         max_epochs=EPOCHS,
@@ -142,7 +146,7 @@ class Warmup(transformers.TrainerCallback):
         self.steps = state["steps"]
 
 
-def transformers_recipe(ported):
+def transformers_recipe(use_procguard):
     layer, data = regression()
 
     class Model(torch.nn.Module):
@@ -161,7 +165,7 @@ def transformers_recipe(ported):
             output = self.layer(inputs)
             return {"loss": (output - labels).square().mean() + self.penalty * output.square().mean()}
 
-    size = batch_size(ported)
+    size = batch_size(use_procguard)
     arguments = transformers.TrainingArguments(
         "logs",
         num_train_epochs=EPOCHS,
@@ -175,7 +179,7 @@ def transformers_recipe(ported):
         disable_tqdm=True,
     )
     model, warmup = Model(), Warmup()
-    kind, options = (ProcGuardTrainer, options_of(ported)) if ported else (None, {})
+    kind, options = (ProcGuardTrainer, options_of(use_procguard)) if use_procguard else (None, {})
     trainer = (kind or transformers.Trainer)(
         model,
         arguments,
@@ -189,16 +193,16 @@ def transformers_recipe(ported):
     return {"weights": flat(model), "totals": totals, "loss": loss}
 
 
-def accelerate_recipe(ported):
-    (model, data), size = regression(), batch_size(ported)
+def accelerate_recipe(use_procguard):
+    (model, data), size = regression(), batch_size(use_procguard)
     accelerator = (
-        Accelerator(cpu=True, replicas=2, min_replica_size=2) if ported else accelerate.Accelerator()
+        Accelerator(cpu=True, replicas=2, min_replica_size=2) if use_procguard else accelerate.Accelerator()
     )
     sgd, loader = torch.optim.SGD(model.parameters(), 0.1), DataLoader(data, size)
     decay = torch.optim.lr_scheduler.LinearLR(sgd, 1.0, 0.0, EPOCHS * len(loader))
     model, optimizer, loader, scheduler = accelerator.prepare(model, sgd, loader, decay)
     steps, stopped_at = 0, None
-    for epoch in loader.epochs(EPOCHS) if ported else range(EPOCHS):
+    for epoch in loader.epochs(EPOCHS) if use_procguard else range(EPOCHS):
         losses = []
         for inputs, labels in loader:
             kill_writer_once(steps)
@@ -207,7 +211,7 @@ def accelerate_recipe(ported):
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
-            steps = accelerator.manager.current_step() if ported else steps + 1
+            steps = accelerator.manager.current_step() if use_procguard else steps + 1
             if steps == 14 and os.environ.get("REPLICA_GROUP_ID", "1") == "1" and accelerator.is_last_process:
                 accelerator.set_trigger()
             if accelerator.check_trigger():
@@ -217,7 +221,7 @@ def accelerate_recipe(ported):
         if stopped_at:
             break
     result = {"weights": flat(model), "stopped_at": stopped_at, "rate": scheduler.get_last_lr()[0]}
-    if ported:
+    if use_procguard:
         accelerator.state.destroy_process_group = lambda: None  # the caller still needs the process group
     accelerator.end_training()
     return result

@@ -106,7 +106,7 @@ def test_transformers_does_not_call_on_epoch_end_when_stopped_mid_epoch(tmp_path
     assert ended == [5, 10]
 
 
-def decaying_with_lightning(directory, stop_at, ported):
+def decaying_with_lightning(directory, stop_at, use_procguard):
     """Train with a per-epoch learning rate decay and EMA weight averaging, and return the weights."""
     layer, data = framework_scripts.regression()
 
@@ -125,7 +125,7 @@ def decaying_with_lightning(directory, stop_at, ported):
     module = Module()
     module.layer = layer
     lightning.Trainer(
-        strategy=ProcGuardStrategy(checkpoint_dir=directory) if ported else "auto",
+        strategy=ProcGuardStrategy(checkpoint_dir=directory) if use_procguard else "auto",
         accelerator="cpu",
         max_epochs=4,
         callbacks=[lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.9)],
@@ -134,7 +134,7 @@ def decaying_with_lightning(directory, stop_at, ported):
     return framework_scripts.flat(module)
 
 
-def decaying_with_transformers(directory, stop_at, ported):
+def decaying_with_transformers(directory, stop_at, use_procguard):
     """Train with a per-epoch momentum decay.
 
     Return the mean loss, a callback's step count and the weights.
@@ -150,7 +150,7 @@ def decaying_with_transformers(directory, stop_at, ported):
     model, warmup = Model(), framework_scripts.Warmup()
     model.layer = layer
     quiet = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "save_strategy": "no"}
-    trainer = (ProcGuardTrainer if ported else transformers.Trainer)(
+    trainer = (ProcGuardTrainer if use_procguard else transformers.Trainer)(
         model,
         transformers.TrainingArguments(
             directory, max_steps=16, train_sampling_strategy="sequential", **quiet
@@ -158,7 +158,7 @@ def decaying_with_transformers(directory, stop_at, ported):
         train_dataset=[{"inputs": inputs, "labels": labels} for inputs, labels in data],
         optimizers=(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), None),
         callbacks=[warmup],
-        **({"checkpoint_dir": directory / "checkpoints"} if ported else {}),
+        **({"checkpoint_dir": directory / "checkpoints"} if use_procguard else {}),
     )
     return [trainer.train().training_loss, warmup.steps, *framework_scripts.flat(model)]
 
@@ -174,8 +174,10 @@ def test_a_stopped_and_resumed_run_with_epoch_start_hooks_matches_an_uninterrupt
     the weights (Lightning) and the mean training loss (Transformers) must also carry over.
     """
     with pytest.raises(SystemExit):
-        train(tmp_path, stop_at, ported=True)
-    assert train(tmp_path, None, ported=True) == pytest.approx(train(tmp_path, None, ported=False))
+        train(tmp_path, stop_at, use_procguard=True)
+    assert train(tmp_path, None, use_procguard=True) == pytest.approx(
+        train(tmp_path, None, use_procguard=False)
+    )
 
 
 def test_the_job_is_not_marked_finished_when_lightnings_sigterm_handler_stops_training(tmp_path, monkeypatch):

@@ -43,15 +43,17 @@ def compare(cluster, tmp_path, monkeypatch):
     """
     job = Job(*cluster, tmp_path)
 
-    def compare(recipe, ranks, ported=True):
-        victim, survivor = (job.start(recipe, replica, ranks, ported=ported) for replica in (0, 1))
+    def compare(recipe, ranks, use_procguard=True):
+        victim, survivor = (
+            job.start(recipe, replica, ranks, use_procguard=use_procguard) for replica in (0, 1)
+        )
         (tmp_path / "plain").mkdir()
         monkeypatch.chdir(tmp_path / "plain")
-        plain = getattr(framework_scripts, recipe)(ported=False)
+        plain = getattr(framework_scripts, recipe)(use_procguard=False)
         job.wait(victim[:1])
         assert victim[0].code == -9, job.logs()
         job.kill(victim)
-        results = job.results(survivor + job.start(recipe, 0, ranks, ported=ported))
+        results = job.results(survivor + job.start(recipe, 0, ranks, use_procguard=use_procguard))
         for result in results:
             assert result["weights"] == pytest.approx(plain["weights"], abs=1e-5)
         return plain, results
@@ -104,7 +106,7 @@ def test_step_and_epoch_hooks_still_apply_after_a_restarted_replicas_warm_up_ste
     The script's hooks change hyperparameters at the start of each step and epoch. They must also run for the
     first real step, so that the replicas do not diverge and the results match the baseline.
     """
-    plain, results = compare(recipe, ranks=1, ported="fixed")
+    plain, results = compare(recipe, ranks=1, use_procguard="fixed")
     assert all(each.get("loss") == pytest.approx(plain.get("loss")) for each in results)
     assert not any("diverged" in log.read_text() for log in tmp_path.glob("*.log"))
 

@@ -14,19 +14,19 @@ from tests.client.fakes import DEADLINE_S
 
 
 @pytest.mark.parametrize(
-    ("adapter", "absent"),
+    ("adapter", "missing_modules"),
     [("lightning", "lightning"), ("accelerate", "accelerate"), ("transformers", "accelerate transformers")],
 )
 def test_importing_an_adapter_without_its_framework_fails_with_an_install_hint(
-    adapter: str, absent: str
+    adapter: str, missing_modules: str
 ) -> None:
     """A subprocess blocks the framework's modules in ``sys.modules``, as if they were not installed."""
-    hide = f"sys.modules.update(dict.fromkeys({absent.split()}))"
+    hide = f"sys.modules.update(dict.fromkeys({missing_modules.split()}))"
     assert "which is not installed" in import_error(adapter, hide)
 
 
 @pytest.mark.parametrize(
-    ("adapter", "version", "made_for"),
+    ("adapter", "version", "supported_versions"),
     [
         ("lightning", "2.5.6", "Lightning >=2.6,<3"),
         ("lightning", "3.0.0", "Lightning >=2.6,<3"),
@@ -36,7 +36,7 @@ def test_importing_an_adapter_without_its_framework_fails_with_an_install_hint(
     ],
 )
 def test_importing_an_adapter_with_an_unsupported_framework_version_names_both_versions(
-    adapter: str, version: str, made_for: str
+    adapter: str, version: str, supported_versions: str
 ) -> None:
     """The import error states the supported version range and the installed version.
 
@@ -44,7 +44,7 @@ def test_importing_an_adapter_with_an_unsupported_framework_version_names_both_v
     """
     names = [adapter, "accelerate"]
     other = f"sys.modules.update(dict.fromkeys({names}, types.SimpleNamespace(__version__={version!r})))"
-    assert f"{made_for}, but {version} is installed" in import_error(adapter, other)
+    assert f"{supported_versions}, but {version} is installed" in import_error(adapter, other)
 
 
 def import_error(adapter: str, prepare: str) -> str:

@@ -174,13 +174,13 @@ def test_a_signal_during_a_restart_ends_the_run_without_restarting() -> None:
     assert outcome_of(effects_of(core, WorkersStopped())).ending is OutcomeKind.SIGNALED
 
 
-@pytest.mark.parametrize("late", [Joined(round_of()), NotJoined("closed")])
-def test_a_signal_during_rendezvous_ends_the_run_immediately(late: Event) -> None:
+@pytest.mark.parametrize("late_event", [Joined(round_of()), NotJoined("closed")])
+def test_a_signal_during_rendezvous_ends_the_run_immediately(late_event: Event) -> None:
     """A rendezvous result that arrives after the signal is ignored."""
     core = AgentCore()
     effects_of(core, Ready())
     assert outcome_of(effects_of(core, Signaled(signal.SIGTERM))).signal == signal.SIGTERM
-    assert effects_of(core, late) == []
+    assert effects_of(core, late_event) == []
 
 
 def test_a_worker_that_cannot_be_started_ends_the_run_without_a_restart() -> None:

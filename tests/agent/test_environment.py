@@ -33,13 +33,15 @@ def test_omp_num_threads_defaults_to_1_only_if_unset() -> None:
     assert "OMP_NUM_THREADS" not in environment(OMP_NUM_THREADS="8")
 
 
-@pytest.mark.parametrize(("listed", "seen"), [({}, "1"), ({"CUDA_VISIBLE_DEVICES": "4, 6"}, "6")])
+@pytest.mark.parametrize(
+    ("inherited_env", "expected_device"), [({}, "1"), ({"CUDA_VISIBLE_DEVICES": "4, 6"}, "6")]
+)
 def test_virtual_local_rank_gives_each_worker_local_rank_0_and_only_its_own_gpu(
-    listed: dict[str, str], seen: str
+    inherited_env: dict[str, str], expected_device: str
 ) -> None:
     """``--virtual-local-rank`` picks the worker's GPU from the inherited ``CUDA_VISIBLE_DEVICES``, if set."""
-    found = environment(virtual=True, **listed)
-    assert (found["LOCAL_RANK"], found["CUDA_VISIBLE_DEVICES"], found["RANK"]) == ("0", seen, "4")
+    found = environment(virtual=True, **inherited_env)
+    assert (found["LOCAL_RANK"], found["CUDA_VISIBLE_DEVICES"], found["RANK"]) == ("0", expected_device, "4")
 
 
 def test_virtual_local_rank_raises_a_usage_error_if_there_are_fewer_visible_gpus_than_workers() -> None:

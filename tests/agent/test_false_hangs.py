@@ -127,14 +127,14 @@ def test_an_idle_node_does_not_time_out_while_another_node_is_paused_or_making_p
     now, notes = 0.0, {}
     watches = [StepWatch(20.0, 0, lambda: now) for _ in range(2)]
 
-    def share_as(name):
-        def share(topic, note):
+    def make_exchange_for_node(name):
+        def exchange_idle_times(topic, note):
             notes[name] = note
             return [each for each in notes.values() if each]
 
-        return share
+        return exchange_idle_times
 
-    nodes = [IdleTimeExchange(watch, share_as(name)) for name, watch in enumerate(watches)]
+    nodes = [IdleTimeExchange(watch, make_exchange_for_node(name)) for name, watch in enumerate(watches)]
     for watch, node in zip(watches, nodes, strict=True):
         watch.on_report(Report(1, step=1))
         node.exchange(1)

@@ -37,7 +37,7 @@ while not os.path.exists("end"):
 
 
 @pytest.fixture(scope="module")
-def address() -> Iterator[str]:
+def lighthouse_address() -> Iterator[str]:
     with Lighthouse("--port=0") as lighthouse:
         yield lighthouse.listening().address
 
@@ -85,8 +85,12 @@ def wait_until_spare(agent: subprocess.Popen[str]) -> subprocess.Popen[str]:
 
 
 @pytest.fixture
-def job(run: Run, tmp_path: Path, address: str) -> Job:
-    options = (f"--rdzv-endpoint={address}", f"--rdzv-id={tmp_path.name}", "--rdzv-conf=last_call_timeout=1")
+def job(run: Run, tmp_path: Path, lighthouse_address: str) -> Job:
+    options = (
+        f"--rdzv-endpoint={lighthouse_address}",
+        f"--rdzv-id={tmp_path.name}",
+        "--rdzv-conf=last_call_timeout=1",
+    )
     return Job(run, tmp_path, *options)
 
 
@@ -145,14 +149,14 @@ def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_no
         wait_until_spare(spare)
     first.kill()
 
-    def started() -> set[str]:
+    def started_spares() -> set[str]:
         return {name for name in spares if (job._directory / name).exists()}
 
-    until(lambda: len(started()) == 1, "a spare starts")
-    (unfit,) = started()
+    until(lambda: len(started_spares()) == 1, "a spare starts")
+    (unfit,) = started_spares()
     job.touch(f"{unfit}.unfit")
-    until(lambda: len(started()) == 2, "a second spare starts")
-    terminated = spares.pop((set(spares) - started()).pop())
+    until(lambda: len(started_spares()) == 2, "a second spare starts")
+    terminated = spares.pop((set(spares) - started_spares()).pop())
     terminated.send_signal(signal.SIGTERM)
     terminated.communicate()
     assert terminated.returncode == 128 + signal.SIGTERM, "a spare also exits on SIGTERM"
@@ -215,18 +219,24 @@ def test_two_concurrent_jobs_with_consecutive_master_ports_both_succeed(run: Run
     assert [agent.wait(60) for agent in agents] == [0] * 4
 
 
-def test_using_a_separate_lighthouse_without_a_rendezvous_id_is_a_usage_error(run: Run, address: str) -> None:
-    agent = run(PROGRAM, f"--rdzv-endpoint={address}", "--nnodes=2")
+def test_using_a_separate_lighthouse_without_a_rendezvous_id_is_a_usage_error(
+    run: Run, lighthouse_address: str
+) -> None:
+    agent = run(PROGRAM, f"--rdzv-endpoint={lighthouse_address}", "--nnodes=2")
     _, errors = agent.communicate()
     assert agent.returncode == 2
     assert "--rdzv-id" in errors
 
 
 def test_an_agent_exits_with_the_retry_code_if_no_peer_joins_or_the_lighthouse_is_unreachable(
-    run: Run, address: str
+    run: Run, lighthouse_address: str
 ) -> None:
     alone = run(
-        PROGRAM, f"--rdzv-endpoint={address}", "--rdzv-id=alone", "--nnodes=2", "--rdzv-conf=join_timeout=1"
+        PROGRAM,
+        f"--rdzv-endpoint={lighthouse_address}",
+        "--rdzv-id=alone",
+        "--nnodes=2",
+        "--rdzv-conf=join_timeout=1",
     )
     assert "'alone' timed out" in alone.communicate()[1]
     assert alone.returncode == 200

@@ -233,15 +233,15 @@ def test_fewer_gpus_than_workers_with_virtual_local_rank_is_a_usage_error(run: R
     assert errors.startswith("procguard-run: --virtual-local-rank: no device for local rank 1")
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_sigint_or_sigterm_to_the_agent_reaches_a_script_wrapped_in_bash_exactly_once(
-    run: Run, number: int
+    run: Run, signum: int
 ) -> None:
     program = (
-        f"import signal; wanted = [{number:d}]; signal.pthread_sigmask(signal.SIG_BLOCK, wanted)\n"
+        f"import signal; wanted = [{signum:d}]; signal.pthread_sigmask(signal.SIG_BLOCK, wanted)\n"
         "print('ready', flush=True); signal.sigwait(wanted); print('saved', signal.sigtimedwait(wanted, 0.3))"
     )
     agent = run(program, "--no-python", "bash", "-c", '"$0" "$1"; exit', sys.executable)
     assert agent.stdout.readline() == "ready\n"
-    agent.send_signal(number)
+    agent.send_signal(signum)
     assert agent.communicate()[0] == "saved None\n"

@@ -104,9 +104,12 @@ def test_the_auto_timeout_causes_a_restart_only_after_enough_steps_were_observed
 
 
 @pytest.mark.parametrize(
-    ("timeout", "has_manager", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
+    ("timeout", "has_manager", "expects_restart"),
+    [(60.0, False, True), (None, False, False), (60.0, True, False)],
 )
-def test_a_script_without_step_reports_is_restarted_when_its_collectives_stop(timeout, has_manager, restarts):
+def test_a_script_without_step_reports_is_restarted_when_its_collectives_stop(
+    timeout, has_manager, expects_restart
+):
     """This applies only if the progress timeout is set explicitly and the script has no Manager."""
     worker = WatchedWorker(timeout)
     worker.watch.on_report(Report(100, collectives=True))
@@ -116,7 +119,7 @@ def test_a_script_without_step_reports_is_restarted_when_its_collectives_stop(ti
         assert worker.after(5.0) is None
         worker.watch.on_report(Report(100, collectives=True))
     assert worker.after(50.0).is_early
-    assert bool(worker.after(10.0).no_restart_reason) is not restarts
+    assert bool(worker.after(10.0).no_restart_reason) is not expects_restart
 
 
 def test_collectives_do_not_reset_the_progress_timeout_once_steps_are_reported():
@@ -152,9 +155,9 @@ def test_a_timeout_before_the_first_step_causes_a_warning_but_no_restart():
     assert not late.expects_progress
 
 
-@pytest.mark.parametrize(("next_ranks", "restarts"), [([0], True), ([5], False)])
+@pytest.mark.parametrize(("next_ranks", "expects_restart"), [([0], True), ([5], False)])
 def test_the_timeout_of_the_first_step_after_a_restart_is_extended_by_twice_the_startup_time(
-    next_ranks, restarts
+    next_ranks, expects_restart
 ):
     """The startup time is how long the previous attempt took to report its first step.
 
@@ -164,9 +167,9 @@ def test_the_timeout_of_the_first_step_after_a_restart_is_extended_by_twice_the_
     worker.steps(1, 100.0)
     worker.watch.begin_round(1, RANKS, next_ranks)
     assert worker.after(8.0).is_early
-    if restarts:
+    if expects_restart:
         assert worker.after(201.0) is None
-    assert bool(worker.after(2.0).no_restart_reason) is not restarts
+    assert bool(worker.after(2.0).no_restart_reason) is not expects_restart
 
 
 def test_the_auto_timeout_scales_with_slow_steps_and_is_suspended_during_a_pause() -> None:
@@ -195,22 +198,22 @@ def test_after_a_hang_the_auto_timeout_is_doubled_until_training_passes_the_step
         worker.watch.on_report(Report(100, step=step))
 
 
-@pytest.mark.parametrize(("letter", "is_hung"), [("S", False), ("T", True), ("X", True)])
+@pytest.mark.parametrize(("process_state", "is_hung"), [("S", False), ("T", True), ("X", True)])
 def test_a_paused_progress_timeout_resumes_if_the_process_that_paused_it_is_suspended_or_exits(
-    letter, is_hung
+    process_state, is_hung
 ):
     worker = WatchedWorker(10.0)
     worker.steps(1, 0.1)
     worker.watch.on_report(Report(200, paused=1))
     alerts = []
     for _ in range(30):
-        worker.watch.poll({100: "S", 200: letter}.get)
+        worker.watch.poll({100: "S", 200: process_state}.get)
         alerts.append(worker.after(0.5))
     assert any(late and not late.is_early for late in alerts) is is_hung
 
 
 @pytest.mark.parametrize(
-    ("timeout", "manager", "is_left_behind", "restarts_after"),
+    ("timeout", "manager_timeout_s", "is_left_behind", "restart_time_s"),
     [
         (None, 600.0, True, 600),
         (900.0, 600.0, True, 900),
@@ -219,7 +222,7 @@ def test_a_paused_progress_timeout_resumes_if_the_process_that_paused_it_is_susp
     ],
 )
 def test_a_replica_that_hangs_after_its_peers_continued_without_it_is_restarted_after_a_timeout(
-    timeout, manager, is_left_behind, restarts_after
+    timeout, manager_timeout_s, is_left_behind, restart_time_s
 ):
     """A replica whose peers continue training without it is said to be left behind.
 
@@ -228,26 +231,26 @@ def test_a_replica_that_hangs_after_its_peers_continued_without_it_is_restarted_
     timeout is 0.
     """
     worker = WatchedWorker(timeout)
-    worker.watch.on_report(Report(100, step=5, manager=manager))
+    worker.watch.on_report(Report(100, step=5, manager=manager_timeout_s))
     if is_left_behind:
         worker.watch.on_report(Report(7, is_left_behind=True))
         assert "left behind" in worker.after(15.0).why
     alerts = [(worker.after(5.0), worker.now) for _ in range(200)]
     restarts = [at for late, at in alerts if late and not (late.is_early or late.no_restart_reason)]
-    assert restarts == ([restarts_after] if restarts_after else [])
+    assert restarts == ([restart_time_s] if restart_time_s else [])
 
 
-@pytest.mark.parametrize("has_returned", [False, True])
-def test_a_replica_dropped_while_loading_state_from_a_peer_is_restarted_unless_it_rejoins(has_returned):
+@pytest.mark.parametrize("has_rejoined", [False, True])
+def test_a_replica_dropped_while_loading_state_from_a_peer_is_restarted_unless_it_rejoins(has_rejoined):
     """Loading state normally pauses the timeout, but not after the peers have dropped the replica."""
     worker = WatchedWorker(None)
     healing = Report(100, paused=1, is_healing=True, is_state=True, manager=600.0)
     worker.watch.on_report(healing)
     worker.watch.on_report(Report(7, is_left_behind=True))
-    if has_returned:
+    if has_rejoined:
         worker.watch.on_report(Report(100, waiting=1, is_state=True, manager=600.0))
     alerts = [worker.watch.on_report(healing) or worker.after(5.0) for _ in range(130)]
-    assert any(late and not (late.is_early or late.no_restart_reason) for late in alerts) is not has_returned
+    assert any(late and not (late.is_early or late.no_restart_reason) for late in alerts) is not has_rejoined
 
 
 @pytest.mark.parametrize("line", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
@@ -333,27 +336,29 @@ time.sleep(1000)
     assert "FAILED after 1 restart" in errors
 
 
-@pytest.mark.parametrize(("last_steps", "stalled"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
+@pytest.mark.parametrize(("last_steps", "stalled_restarts"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
 def test_with_rollbacks_allowed_a_restart_is_stalled_unless_it_passes_the_previous_attempt(
-    last_steps, stalled
+    last_steps, stalled_restarts
 ):
     """The job may have loaded an older checkpoint, so it need not exceed its highest step so far."""
     steps = Steps(allow_rollback=True)
     for attempt, step in enumerate(last_steps):
         steps.report(1, step)
         count = steps.end_round(attempt + 1, {1: 0})
-    assert count == stalled
+    assert count == stalled_restarts
 
 
-@pytest.mark.parametrize(("waiting", "is_hung"), [([1, 2], False), ([1], True)])
-def test_a_replica_without_progress_is_reported_as_hung_unless_all_its_ranks_wait_for_peers(waiting, is_hung):
+@pytest.mark.parametrize(("waiting_pids", "is_hung"), [([1, 2], False), ([1], True)])
+def test_a_replica_without_progress_is_reported_as_hung_unless_all_its_ranks_wait_for_peers(
+    waiting_pids, is_hung
+):
     now, alerts = 100.0, []
     watch = StepWatch(8.0, 3, lambda: now)
     for pid in (1, 2):
         watch.on_report(Report(pid, 15, manager=0.0))
     for _ in range(30):
         now += 1.0
-        for pid in waiting:
+        for pid in waiting_pids:
             watch.on_report(parse(b'{"pid":%d,"waiting":1}' % pid))
         alerts.append(watch.check())
     assert any(late and not late.is_early for late in alerts) is is_hung

@@ -86,9 +86,9 @@ def test_with_torch_rendezvous_a_worker_failure_restarts_all_nodes_if_allowed_or
 ):
     script = f"id=$TORCHELASTIC_RESTART_COUNT-$RANK-$WORLD_SIZE; touch {tmp_path}/$id; [ $id != 0-2-3 ]"
 
-    def run(handler, size):
+    def run(handler, local_world_size):
         spec = agent.WorkerSpec(
-            "w", size, handler, entrypoint="sh", args=("-c", script), max_restarts=max_restarts
+            "w", local_world_size, handler, entrypoint="sh", args=("-c", script), max_restarts=max_restarts
         )
         return agent.LocalElasticAgent(spec, agent.DefaultLogsSpecs(os.devnull)).run().is_failed()
 

@@ -94,7 +94,7 @@ LINES = [
 
 
 @pytest.fixture(scope="module")
-def server():
+def fork_server():
     """Yield a process that imports both launchers once and forks one for each request."""
     command = [sys.executable, Path(__file__).parent / "scripts" / "fork_launchers.py"]
     environment = {**os.environ, "PYTHONPATH": str(REPOSITORY)}
@@ -104,7 +104,7 @@ def server():
         yield process
 
 
-def observe(server, launcher, line, directory):
+def observe(fork_server, launcher, line, directory):
     """Run a command line. Return its stdout, its log files and the number of distinct master endpoints."""
     directory.mkdir()
     (directory / "train.py").write_text(WORKER)
@@ -114,8 +114,8 @@ def observe(server, launcher, line, directory):
         [f"PORT={port}", *shlex.split(line.format(port=port, rank=rank, python=sys.executable))]
         for rank in range(count)
     ]
-    print(json.dumps([launcher, str(directory), nodes]), file=server.stdin, flush=True)
-    codes = json.loads(server.stdout.readline())
+    print(json.dumps([launcher, str(directory), nodes]), file=fork_server.stdin, flush=True)
+    codes = json.loads(fork_server.stdout.readline())
 
     def read(pattern):
         return sorted(text for path in directory.glob(pattern) for text in path.read_text().splitlines())
@@ -130,7 +130,9 @@ def observe(server, launcher, line, directory):
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_a_command_line_gives_the_same_worker_environment_and_logs_as_under_torchrun(server, line, tmp_path):
+def test_a_command_line_gives_the_same_worker_environment_and_logs_as_under_torchrun(
+    fork_server, line, tmp_path
+):
     """Both launchers must succeed or both must fail, with the same worker arguments and output."""
-    expected = observe(server, "torchrun", line, tmp_path / "torchrun")
-    assert observe(server, "procguard-run", line, tmp_path / "procguard") == expected
+    expected = observe(fork_server, "torchrun", line, tmp_path / "torchrun")
+    assert observe(fork_server, "procguard-run", line, tmp_path / "procguard") == expected

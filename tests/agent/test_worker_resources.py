@@ -50,26 +50,26 @@ if rank == 1:
 
 
 @pytest.fixture
-def segment():
+def shm_path():
     """Yield the path of a shared memory segment that does not exist yet, and remove it afterward."""
     path = Path("/dev/shm", f"procguard_test_{secrets.token_hex(8)}")
     yield path
     path.unlink(missing_ok=True)
 
 
-def test_a_restarted_worker_can_recreate_the_shared_memory_of_a_killed_worker(run, segment):
-    job = run(SEGMENT, "--max-restarts=2", arguments=(segment.name, "crash"))
+def test_a_restarted_worker_can_recreate_the_shared_memory_of_a_killed_worker(run, shm_path):
+    job = run(SEGMENT, "--max-restarts=2", arguments=(shm_path.name, "crash"))
     assert job.communicate(timeout=60)[0].count("created") == 3
-    assert not segment.exists()
+    assert not shm_path.exists()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_shared_memory_is_removed_when_the_launcher_kills_its_workers_or_is_killed(run, segment, number):
-    job = run(SEGMENT, "--shutdown-timeout=0.2", arguments=(segment.name, "wait"))
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
+def test_shared_memory_is_removed_when_the_launcher_kills_its_workers_or_is_killed(run, shm_path, signum):
+    job = run(SEGMENT, "--shutdown-timeout=0.2", arguments=(shm_path.name, "wait"))
     assert job.stdout.readline() == "created\n"
-    job.send_signal(number)
+    job.send_signal(signum)
     job.communicate(timeout=60)
-    until(lambda: not segment.exists(), "the segment is removed")
+    until(lambda: not shm_path.exists(), "the segment is removed")
 
 
 def test_shared_memory_files_of_torch_tensors_are_removed_after_their_worker_is_killed(run):

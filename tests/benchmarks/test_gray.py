@@ -14,11 +14,13 @@ pytest.importorskip("torch", reason="PyTorch is not installed")
 pytestmark = pytest.mark.chaos
 
 
-@pytest.mark.parametrize(("backend", "ranks", "victim"), [("ring", 2, 0), ("gloo", 2, 3)])
+@pytest.mark.parametrize(("backend", "ranks", "faulty_replica"), [("ring", 2, 0), ("gloo", 2, 3)])
 def test_the_job_recovers_with_correct_weights_when_one_replica_reports_errors_or_produces_nans(
-    backend, ranks, victim
+    backend, ranks, faulty_replica
 ):
-    flags = f"--case=error --case=nan --no-torchft --backend={backend} --ranks={ranks} --victim={victim}"
+    flags = (
+        f"--case=error --case=nan --no-torchft --backend={backend} --ranks={ranks} --victim={faulty_replica}"
+    )
     report = report_of("gray", *flags.split())
     assert not any(case["cut_off"] for case in report["cases"])
     assert all(target["met"] for target in report["targets"] if "trials" in target["name"])

@@ -13,10 +13,10 @@ from benchmarks.report import Case, Report, Target, quantile
 
 
 @pytest.mark.parametrize(
-    ("share", "value"), [(0.0, 1), (0.01, 1), (0.5, 2), (0.51, 3), (0.75, 3), (0.99, 4), (1.0, 4)]
+    ("fraction", "value"), [(0.0, 1), (0.01, 1), (0.5, 2), (0.51, 3), (0.75, 3), (0.99, 4), (1.0, 4)]
 )
-def test_a_quantile_is_one_of_the_samples_and_is_not_interpolated(share: float, value: int) -> None:
-    assert quantile([4, 2, 3, 1], share) == value
+def test_a_quantile_is_one_of_the_samples_and_is_not_interpolated(fraction: float, value: int) -> None:
+    assert quantile([4, 2, 3, 1], fraction) == value
 
 
 def test_a_case_records_the_sample_count_minimum_maximum_and_unit() -> None:

@@ -17,8 +17,8 @@ class Clock:
         self.now += seconds
 
 
-@pytest.mark.parametrize(("overlap", "expected"), [(False, [60, 120]), (True, [60, 61])])
-def test_trials_run_concurrently_only_if_overlap_is_set(monkeypatch, overlap, expected) -> None:
+@pytest.mark.parametrize(("overlap", "expected_finish_times"), [(False, [60, 120]), (True, [60, 61])])
+def test_trials_run_concurrently_only_if_overlap_is_set(monkeypatch, overlap, expected_finish_times) -> None:
     """Two 60 s trials finish after 60 s and 120 s in sequence, but after about 60 s with ``overlap``."""
     clock, finished = Clock(), []
     monkeypatch.setattr(trials, "time", clock)
@@ -30,4 +30,4 @@ def test_trials_run_concurrently_only_if_overlap_is_set(monkeypatch, overlap, ex
         finished.append(round(clock.now))
 
     trials.run_trials([trial(), trial()], overlap=overlap)
-    assert finished == expected
+    assert finished == expected_finish_times

@@ -44,7 +44,7 @@ def digest(module: nn.Module) -> str:
     return hashlib.sha256(weights).hexdigest()[:16]
 
 
-class Counting(Dataset[Any]):
+class ArithmeticSequences(Dataset[Any]):
     """Arithmetic sequences, modulo the vocabulary size."""
 
     def __len__(self) -> int:
@@ -81,7 +81,9 @@ def report_commit(manager: Any, module: nn.Module, loss: Callable[[Any], Any]) -
     state, facts = manager.state_dict(), {}
     batches = state["batches_committed"]
     if batches % LOSS_EVERY_BATCHES < manager.num_participants():
-        everything = torch.stack([row["input_ids"] for row in map(Counting().__getitem__, range(SAMPLES))])
+        everything = torch.stack(
+            [row["input_ids"] for row in map(ArithmeticSequences().__getitem__, range(SAMPLES))]
+        )
         module.eval()
         with torch.no_grad():
             facts["loss"] = loss(everything).item()
@@ -127,7 +129,10 @@ def with_plain_loop() -> None:
         manager.load_state_dict(saved["manager"])
     wrapped, optimizer = DistributedDataParallel(manager, model), Optimizer(manager, adamw, schedule)
     loader = ElasticLoader(
-        manager, DataLoader(Counting(), BATCH, shuffle=True, num_workers=1), seed=SEED, batches_per_step=PARTS
+        manager,
+        DataLoader(ArithmeticSequences(), BATCH, shuffle=True, num_workers=1),
+        seed=SEED,
+        batches_per_step=PARTS,
     )
     emit("begin", step=manager.current_step(), weights=digest(model))
     while manager.current_step() < STEPS and not manager.should_stop():
@@ -195,7 +200,9 @@ def with_lightning() -> None:
         enable_model_summary=False,
         callbacks=[saving],
     )
-    trainer.fit(Module(), DataLoader(Counting(), BATCH, shuffle=True, num_workers=1), ckpt_path=RESUME)
+    trainer.fit(
+        Module(), DataLoader(ArithmeticSequences(), BATCH, shuffle=True, num_workers=1), ckpt_path=RESUME
+    )
 
 
 def with_transformers() -> None:
@@ -235,7 +242,9 @@ def with_transformers() -> None:
     )
     model = GPT2LMHeadModel(GPT2Config(**size, bos_token_id=0, eos_token_id=0))
     stopping = {"stop_signals": ["SIGTERM"]}
-    trainer = Trainer(model, arguments, train_dataset=Counting(), callbacks=[Reporter()], manager=stopping)
+    trainer = Trainer(
+        model, arguments, train_dataset=ArithmeticSequences(), callbacks=[Reporter()], manager=stopping
+    )
     trainer.train(resume_from_checkpoint=RESUME)
 
 

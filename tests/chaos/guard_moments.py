@@ -68,7 +68,7 @@ class SlowAdapter(MockCommunicationAdapter):
         return True
 
 
-class Rules(NamedTuple):
+class RecoveryOptions(NamedTuple):
     """The recovery options."""
 
     stop_all: bool
@@ -78,7 +78,7 @@ class Rules(NamedTuple):
         return f"--{'' if self.stop_all else 'no-'}stop-all --{'' if self.reassign else 'no-'}reassign"
 
 
-ALL_RULES = [Rules(stop_all, reassign) for stop_all in (True, False) for reassign in (True, False)]
+ALL_RULES = [RecoveryOptions(stop_all, reassign) for stop_all in (True, False) for reassign in (True, False)]
 
 
 class Schedule(NamedTuple):
@@ -98,7 +98,7 @@ def schedule_of(seed: int, chain_s: float, moments: int = 50) -> Schedule:
     return Schedule(tuple(victims), (first, *more))
 
 
-def make_guard(directory: Path, rules: Rules) -> Guard:
+def make_guard(directory: Path, rules: RecoveryOptions) -> Guard:
     workers = [
         worker(
             name,
@@ -114,7 +114,7 @@ def make_guard(directory: Path, rules: Rules) -> Guard:
     return Guard(directory, workers, recovery=recovery, communication=adapter)
 
 
-def recovery_duration(directory: Path, rules: Rules) -> float:
+def recovery_duration(directory: Path, rules: RecoveryOptions) -> float:
     """Measure the seconds from a worker kill to the end of the recovery on this machine."""
     with make_guard(directory, rules) as guard:
         guard.start()
@@ -126,7 +126,7 @@ def recovery_duration(directory: Path, rules: Rules) -> float:
         return time.monotonic() - began
 
 
-def run_schedule(directory: Path, rules: Rules, schedule: Schedule) -> None:
+def run_schedule(directory: Path, rules: RecoveryOptions, schedule: Schedule) -> None:
     """Run the schedule, and raise ``AssertionError`` if an invariant is violated."""
     with make_guard(directory, rules) as guard:
         guard.start()
@@ -169,12 +169,12 @@ def _describe_duplicate(journal: list[list[object]], guard: Guard) -> str:
     )
 
 
-def command_of(seed: int, chain_s: float, rules: Rules) -> str:
+def command_of(seed: int, chain_s: float, rules: RecoveryOptions) -> str:
     """Return the command that reproduces this run."""
     return f"python -m tests.chaos.guard_moments --seed {seed} --chain-s {chain_s:.4f} {rules}"
 
 
-def run_seed(directory: Path, rules: Rules, seed: int, chain_s: float) -> None:
+def run_seed(directory: Path, rules: RecoveryOptions, seed: int, chain_s: float) -> None:
     """Run one seed. On failure, raise ``AssertionError`` with the command that reproduces it."""
     schedule = schedule_of(seed, chain_s)
     try:

@@ -12,38 +12,38 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.guard_moments import ALL_RULES, Rules, recovery_duration, run_seed
+from tests.chaos.guard_moments import ALL_RULES, RecoveryOptions, recovery_duration, run_seed
 
 MOMENTS = 50
 FEW = [(ALL_RULES[0], 5), (ALL_RULES[3], 22), (ALL_RULES[0], 40)]
 
-RecoveryDuration = Callable[[Rules], float]
+RecoveryDuration = Callable[[RecoveryOptions], float]
 
 
 @pytest.fixture(scope="module")
-def duration_of(tmp_path_factory: pytest.TempPathFactory) -> RecoveryDuration:
+def measure_recovery_duration(tmp_path_factory: pytest.TempPathFactory) -> RecoveryDuration:
     """Return a function that measures the recovery duration once per set of options."""
-    measured: dict[Rules, float] = {}
+    measured: dict[RecoveryOptions, float] = {}
 
-    def length(rules: Rules) -> float:
-        if rules not in measured:
-            measured[rules] = recovery_duration(tmp_path_factory.mktemp("chain"), rules)
-        return measured[rules]
+    def length(recovery_options: RecoveryOptions) -> float:
+        if recovery_options not in measured:
+            measured[recovery_options] = recovery_duration(tmp_path_factory.mktemp("chain"), recovery_options)
+        return measured[recovery_options]
 
     return length
 
 
-@pytest.mark.parametrize(("rules", "seed"), FEW, ids=str)
+@pytest.mark.parametrize(("recovery_options", "seed"), FEW, ids=str)
 def test_no_task_is_lost_or_duplicated_when_the_guard_is_killed_during_a_recovery(
-    tmp_path: Path, rules: Rules, seed: int, duration_of: RecoveryDuration
+    tmp_path: Path, recovery_options: RecoveryOptions, seed: int, measure_recovery_duration: RecoveryDuration
 ) -> None:
-    run_seed(tmp_path, rules, seed, duration_of(rules))
+    run_seed(tmp_path, recovery_options, seed, measure_recovery_duration(recovery_options))
 
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS))
-@pytest.mark.parametrize("rules", ALL_RULES, ids=str)
+@pytest.mark.parametrize("recovery_options", ALL_RULES, ids=str)
 def test_no_task_is_lost_or_duplicated_for_guard_kill_times_that_span_the_whole_recovery(
-    tmp_path: Path, rules: Rules, seed: int, duration_of: RecoveryDuration
+    tmp_path: Path, recovery_options: RecoveryOptions, seed: int, measure_recovery_duration: RecoveryDuration
 ) -> None:
-    run_seed(tmp_path, rules, seed, duration_of(rules))
+    run_seed(tmp_path, recovery_options, seed, measure_recovery_duration(recovery_options))

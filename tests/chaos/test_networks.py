@@ -53,7 +53,7 @@ def job(network: Network, hosts_job: Job) -> Iterator[Job]:
 
 
 @pytest.fixture
-def trio(job: Job) -> list[Trainer]:
+def trainers(job: Job) -> list[Trainer]:
     """Return the three trainers, once all of them are training."""
     return job.ensure_training(*HOSTS)
 
@@ -63,36 +63,39 @@ def committed(trainer: Trainer) -> int:
 
 
 def test_training_traffic_passes_through_the_simulated_network_and_all_trainers_are_registered(
-    network: Network, job: Job, trio: list[Trainer]
+    network: Network, job: Job, trainers: list[Trainer]
 ) -> None:
     before = network.passed
-    job.await_training(*trio)
+    job.await_training(*trainers)
     assert network.passed > before
     addresses = {member.ranks[0].process.pid: name for name, member in job.members().items()}
-    assert addresses == {trainer.pid: trainer.replica_id for trainer in trio}
+    assert addresses == {trainer.pid: trainer.replica_id for trainer in trainers}
 
 
-def test_packet_loss_and_delay_cause_no_step_to_fail(network: Network, job: Job, trio: list[Trainer]) -> None:
-    before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
-    steps = [committed(trainer) for trainer in trio]
+def test_packet_loss_and_delay_cause_no_step_to_fail(
+    network: Network, job: Job, trainers: list[Trainer]
+) -> None:
+    before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trainers]
+    steps = [committed(trainer) for trainer in trainers]
     network.everywhere(LOSSY)
     job.until(
-        lambda: all(committed(t) > n + STEPS for t, n in zip(trio, steps, strict=True)), "all have trained"
+        lambda: all(committed(t) > n + STEPS for t, n in zip(trainers, steps, strict=True)),
+        "all have trained",
     )
     assert network.dropped > 0
     network.everywhere(HEALTHY)
-    job.await_training(*trio)
-    assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trio] == before
+    job.await_training(*trainers)
+    assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trainers] == before
 
 
 @pytest.mark.parametrize(
     ("origin", "target"), [("c", LIGHTHOUSE), (LIGHTHOUSE, "c")], ids=["outbound", "inbound"]
 )
 def test_a_trainer_cut_off_from_the_lighthouse_in_one_direction_is_evicted_and_later_rejoins(
-    network: Network, job: Job, trio: list[Trainer], origin: str, target: str
+    network: Network, job: Job, trainers: list[Trainer], origin: str, target: str
 ) -> None:
     """The other trainers keep training. The evicted one rejoins once the link is restored."""
-    *survivors, victim = trio
+    *survivors, victim = trainers
     victim.faulted_incarnations.append(victim.incarnation)
     network.between(origin, target, CUT)
     (cause,) = job.await_notifications(victim, survivors)
@@ -100,36 +103,36 @@ def test_a_trainer_cut_off_from_the_lighthouse_in_one_direction_is_evicted_and_l
     job.await_training(*survivors)
     assert job.members()["c"].state is MemberState.FAILED
     network.between(origin, target, HEALTHY)
-    job.await_training(*trio)
+    job.await_training(*trainers)
     assert victim.incarnation not in victim.faulted_incarnations
 
 
 def test_no_trainer_is_evicted_when_large_packets_are_dropped_but_heartbeats_get_through(
-    network: Network, job: Job, trio: list[Trainer]
+    network: Network, job: Job, trainers: list[Trainer]
 ) -> None:
     """This simulates an MTU black hole between one trainer and the lighthouse."""
-    before = [trainer.incarnation for trainer in trio]
+    before = [trainer.incarnation for trainer in trainers]
     dropped = network.dropped
     network.between("c", LIGHTHOUSE, HOLE)
-    trio[0].run_code("manager.report_error(RuntimeError('forces a new quorum'))")
+    trainers[0].run_code("manager.report_error(RuntimeError('forces a new quorum'))")
     begun_at_s = job.snapshot().uptime_s
     job.until(lambda: job.snapshot().uptime_s > begun_at_s + HOLE_S, "the black hole has lasted long enough")
     assert network.dropped > dropped
-    assert [member.state for member in job.members().values()] == [MemberState.ALIVE] * len(trio)
+    assert [member.state for member in job.members().values()] == [MemberState.ALIVE] * len(trainers)
     network.everywhere(HEALTHY)
-    job.await_training(*trio)
-    assert [trainer.incarnation for trainer in trio] == before
+    job.await_training(*trainers)
+    assert [trainer.incarnation for trainer in trainers] == before
 
 
 def test_a_brief_outage_of_the_whole_network_causes_no_eviction_and_no_failed_step(
-    network: Network, job: Job, trio: list[Trainer]
+    network: Network, job: Job, trainers: list[Trainer]
 ) -> None:
     """The outage lasts 0.3 s, and TCP retransmits the lost packets afterward."""
-    before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
+    before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trainers]
     network.everywhere(CUT)
     # The test runs on the lighthouse's host, so it can query the lighthouse during the outage.
     begun_at_s = job.snapshot().uptime_s
     job.until(lambda: job.snapshot().uptime_s > begun_at_s + 0.3, "0.3 s have passed")
     network.everywhere(HEALTHY)
-    job.await_training(*trio)
-    assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trio] == before
+    job.await_training(*trainers)
+    assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trainers] == before

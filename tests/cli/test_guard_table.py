@@ -98,13 +98,13 @@ def test_the_table_fits_the_terminal_width(width: int) -> None:
 
 
 def test_a_narrow_terminal_drops_the_least_important_columns() -> None:
-    def head(width: int) -> str:
+    def header_row(width: int) -> str:
         return next(line for line in shown(UP, WAITING, width=width) if line.startswith("WORKER"))
 
-    assert "CPU" in head(120)
-    assert "CPU" not in head(60)
-    assert "RESTARTS" in head(60)
-    assert head(40).split() == ["WORKER", "STATE", "FOR", "PID"]
+    assert "CPU" in header_row(120)
+    assert "CPU" not in header_row(60)
+    assert "RESTARTS" in header_row(60)
+    assert header_row(40).split() == ["WORKER", "STATE", "FOR", "PID"]
 
 
 def test_failing_workers_are_listed_first_if_the_terminal_is_too_short_for_all_workers() -> None:

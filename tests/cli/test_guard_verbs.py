@@ -104,15 +104,15 @@ def test_start_and_stop_exit_with_1_if_the_guard_reports_a_failure(guard: FakeCo
     assert procguard("start", "w0").stderr == "Error: a recovery is in progress\n"
 
 
-@pytest.mark.parametrize("verb", ["start", "stop", "restart"])
+@pytest.mark.parametrize("subcommand", ["start", "stop", "restart"])
 def test_start_stop_and_restart_require_either_existing_worker_names_or_the_all_flag(
-    guard: FakeCommands, verb: str
+    guard: FakeCommands, subcommand: str
 ) -> None:
-    shown = procguard(verb)
+    shown = procguard(subcommand)
     assert shown.exit_code == 2
-    assert f"procguard {verb} WORKER..." in shown.stderr
-    assert "(w0)" in procguard(verb, "w0", "--all").stderr
-    unknown = procguard(verb, "w00")
+    assert f"procguard {subcommand} WORKER..." in shown.stderr
+    assert "(w0)" in procguard(subcommand, "w0", "--all").stderr
+    unknown = procguard(subcommand, "w00")
     assert (unknown.exit_code, unknown.stderr) == (2, "Error: no worker 'w00'; did you mean w0?\n")
     assert guard.calls == []
 
@@ -244,7 +244,7 @@ def test_following_a_log_continues_after_a_rotation_a_log_path_change_and_a_guar
     guard.paths = {"stdout": str(out)}
     other = short_dir / "other.log"
 
-    def add(path: Path, text: str) -> Callable[[], None]:
+    def append_later(path: Path, text: str) -> Callable[[], None]:
         def write() -> None:
             with path.open("a") as file:
                 file.write(text)
@@ -255,26 +255,26 @@ def test_following_a_log_continues_after_a_rotation_a_log_path_change_and_a_guar
         (short_dir / "w.log.1").write_bytes(out.read_bytes())
         os.truncate(out, 0)
 
-    def move() -> None:
+    def change_log_path() -> None:
         other.write_text("elsewhere\n")
         guard.paths = {"stdout": str(other)}
 
-    def vanish() -> None:
+    def make_guard_unreachable() -> None:
         client.path = short_dir / "nobody.sock"
         client.close()
 
     nothing = [lambda: None] * (POLLS_PER_LOG_PATH_REFRESH + 1)
     pause = scripted_pause(
-        add(out, "one\n"),
+        append_later(out, "one\n"),
         rotate,
-        add(out, "two\n"),
+        append_later(out, "two\n"),
         *nothing,
-        move,
+        change_log_path,
         *nothing,
-        vanish,
+        make_guard_unreachable,
         *nothing,
         *nothing,
-        add(other, "last\n"),
+        append_later(other, "last\n"),
     )
     with ControlClient(short_dir / "s.json.sock") as client:
         printer = LogPrinter("w0", {"stdout": out}, 0, follow=True, json_wanted=False)

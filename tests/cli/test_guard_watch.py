@@ -102,7 +102,7 @@ def test_the_live_view_uses_the_alternate_screen_and_shows_when_the_guard_is_unr
     assert "NO RESPONSE since" in drawn
 
 
-def run_on_terminal(short_dir: Path, end: signal.Signals) -> tuple[int, bytes]:
+def run_on_terminal(short_dir: Path, exit_signal: signal.Signals) -> tuple[int, bytes]:
     """Run ``status --watch`` on a pseudo-terminal and signal it. Return its exit code and output."""
     primary, secondary = pty.openpty()
     command = [
@@ -121,7 +121,7 @@ def run_on_terminal(short_dir: Path, end: signal.Signals) -> tuple[int, bytes]:
         while b"w1" not in seen:
             assert select.select([primary], [], [], DEADLINE_S)[0], seen
             seen += os.read(primary, 65536)
-        process.send_signal(end)
+        process.send_signal(exit_signal)
         while True:
             assert select.select([primary], [], [], DEADLINE_S)[0], seen
             try:
@@ -138,12 +138,12 @@ def run_on_terminal(short_dir: Path, end: signal.Signals) -> tuple[int, bytes]:
         os.close(primary)
 
 
-@pytest.mark.parametrize(("end", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, 143)])
+@pytest.mark.parametrize(("exit_signal", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, 143)])
 def test_watch_restores_the_terminal_and_exits_without_a_traceback_on_sigint_and_sigterm(
-    short_dir: Path, end: signal.Signals, code: int
+    short_dir: Path, exit_signal: signal.Signals, code: int
 ) -> None:
     with fake_guard(short_dir):
-        exit_code, seen = run_on_terminal(short_dir, end)
+        exit_code, seen = run_on_terminal(short_dir, exit_signal)
     assert exit_code == code
     assert b"\x1b[?1049h" in seen
     assert seen.rindex(b"\x1b[?1049l") > seen.rindex(b"w1")

@@ -18,7 +18,7 @@ from tests.keys import Keys
 
 
 @pytest.fixture(autouse=True)
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def working_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
@@ -36,7 +36,7 @@ ME = KeyIdentity(OPERATOR, "me")
 
 
 @pytest.mark.parametrize(
-    "words",
+    "command_line",
     [
         "DIR --members a b c --operator me",
         "DIR --operator me --members a b c",
@@ -45,8 +45,8 @@ ME = KeyIdentity(OPERATOR, "me")
         "DIR --members=a b c --operator=me",
     ],
 )
-def test_keys_new_accepts_several_members_in_any_argument_order(words: str) -> None:
-    made = keys("new", *words.split())
+def test_keys_new_accepts_several_members_in_any_argument_order(command_line: str) -> None:
+    made = keys("new", *command_line.split())
     assert made.exit_code == 0, made.stderr
     assert listed() == {A, B, C, ME}
     assert "procguard-lighthouse --keys DIR" in made.stdout
@@ -77,23 +77,23 @@ def test_keys_add_and_keys_revoke_update_the_list_of_allowed_keys() -> None:
     assert [line.split()[0] for line in shown.stdout.splitlines()] == ["lighthouse", "member", "operator"]
 
 
-def test_the_keys_subcommands_never_print_a_secret_key(here: Path) -> None:
-    made = Keys(here / "DIR")
+def test_the_keys_subcommands_never_print_a_secret_key(working_dir: Path) -> None:
+    made = Keys(working_dir / "DIR")
     results = [keys("list", "DIR"), keys("add", "DIR", "c"), keys("add", "DIR", "a"), keys("new", "DIR")]
     shown = "".join(result.output for result in results)
     assert fingerprint(made.member().public) in shown
     assert not [secret for secret in made.secrets() if secret[:16] in shown]
 
 
-def test_keys_new_and_keys_add_fail_instead_of_overwriting_existing_keys(here: Path) -> None:
-    Keys(here / "DIR")
+def test_keys_new_and_keys_add_fail_instead_of_overwriting_existing_keys(working_dir: Path) -> None:
+    Keys(working_dir / "DIR")
     for attempt in (["new", "DIR", "--members", "x"], ["add", "DIR", "a"]):
         refused = keys(*attempt)
         assert refused.exit_code == 2
         assert "already" in refused.stderr
 
 
-def test_the_error_for_a_directory_without_keys_suggests_keys_new(here: Path) -> None:
+def test_the_error_for_a_directory_without_keys_suggests_keys_new(working_dir: Path) -> None:
     for attempt in (["list", "nowhere"], ["add", "nowhere", "x"], ["list", "."]):
         refused = keys(*attempt)
         assert refused.exit_code == 2

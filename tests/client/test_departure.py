@@ -44,7 +44,7 @@ def test_the_leave_reason_is_derived_from_the_active_exception_and_any_stop_requ
 
 
 @pytest.mark.parametrize(
-    ("signaled", "stated", "expected"),
+    ("agent_reason", "trainer_reason", "expected"),
     [
         (None, LeaveReason.FINISHED, LeaveReason.FINISHED),
         (LeaveReason.STOPPED, LeaveReason.FINISHED, LeaveReason.STOPPED),
@@ -52,11 +52,11 @@ def test_the_leave_reason_is_derived_from_the_active_exception_and_any_stop_requ
         (LeaveReason.FAILED, LeaveReason.JOB_STOPPED, LeaveReason.FAILED),
     ],
 )
-def test_the_agents_leave_reason_overrides_the_trainers(tmp_path, signaled, stated, expected):
+def test_the_agents_leave_reason_overrides_the_trainers(tmp_path, agent_reason, trainer_reason, expected):
     """Special case: if the agent recorded ``STOPPED`` and the trainer ``JOB_STOPPED``, the latter is kept."""
     departure_file = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
-    SupervisorLink(tmp_path / "0.json").set_stop_reason(signaled)
-    assert departure_file.record(stated, 5) is read_departure(path).reason is expected
+    SupervisorLink(tmp_path / "0.json").set_stop_reason(agent_reason)
+    assert departure_file.record(trainer_reason, 5) is read_departure(path).reason is expected
 
 
 def test_a_stop_that_the_trainer_already_recorded_is_not_overridden_by_the_agents_later_reason(tmp_path):

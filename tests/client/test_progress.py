@@ -110,19 +110,19 @@ def test_only_report_progress_and_report_step_arm_the_agents_timeout_but_any_rep
     now = [0.0]
     watch = StepWatch(60.0, 0, lambda: now[0])
 
-    def after(seconds):
+    def alert_after(seconds):
         now[0] += seconds
         return watch.check() and watch.check()
 
     REPORTS[name](Harness().replica)
     for report in agent():
         watch.on_report(report)
-    assert bool(after(61.0).no_restart_reason) is (name in ("beat", "Manager"))
+    assert bool(alert_after(61.0).no_restart_reason) is (name in ("beat", "Manager"))
     watch.on_report(Report(report.pid, 1))
     now[0] += 40.0
     watch.on_report(report)
-    assert after(40.0) is None
-    assert not after(21.0).no_restart_reason
+    assert alert_after(40.0) is None
+    assert not alert_after(21.0).no_restart_reason
 
 
 @pytest.mark.parametrize("name", REPORTS)

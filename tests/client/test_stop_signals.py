@@ -78,27 +78,27 @@ def test_close_from_a_non_main_thread_restores_the_previous_signal_handler() -> 
 
 
 @pytest.mark.parametrize(
-    ("names", "words"),
+    ("names", "expected_error"),
     [(["SIGNAL"], "stop_signals: 'SIGNAL'"), ([9], "SIGKILL cannot be caught")],
 )
 def test_an_unknown_or_uncatchable_signal_is_rejected_with_an_error_that_names_it(
-    names: list[str | int], words: str
+    names: list[str | int], expected_error: str
 ) -> None:
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=expected_error):
         StopSignals(names)
 
 
 def test_creating_stop_signal_handlers_outside_the_main_thread_raises_usage_error() -> None:
     errors: list[UsageError] = []
 
-    def make() -> None:
+    def create_handlers() -> None:
         StopSignals([])
         try:
             StopSignals(["SIGTERM"])
         except UsageError as error:
             errors.append(error)
 
-    thread = threading.Thread(target=make)
+    thread = threading.Thread(target=create_handlers)
     thread.start()
     thread.join()
     assert "main thread" in str(errors[0])

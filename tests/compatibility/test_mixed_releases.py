@@ -50,21 +50,21 @@ def commits(trainer):
     ]
 
 
-@pytest.mark.parametrize(("before", "after"), PAIRS)
+@pytest.mark.parametrize(("initial_release", "replacement_release"), PAIRS)
 def test_upgrading_or_downgrading_the_lighthouse_during_training_loses_no_step(
-    before, after, start, lighthouse, tmp_path
+    initial_release, replacement_release, start, lighthouse, tmp_path
 ):
     port = free_ports()
-    first = lighthouse(before, port=port)
-    trainers = [start(before, TRAINER, 2, REPLICA_GROUP_ID=name) for name in "13"]
+    first = lighthouse(initial_release, port=port)
+    trainers = [start(initial_release, TRAINER, 2, REPLICA_GROUP_ID=name) for name in "13"]
     trainers[0].expect("committed 5 ")
     first.terminate()
     first.finish()
     # Disable quorum caching, so that every step needs a reply from the new lighthouse.
-    lighthouse(after, "--standing-lease-ms=0", port=port)
+    lighthouse(replacement_release, "--standing-lease-ms=0", port=port)
 
     def both_rejoined():
-        status = json.loads(start(before, "-m", "procguard.main", "status", "--json").finish())
+        status = json.loads(start(initial_release, "-m", "procguard.main", "status", "--json").finish())
         return [len(member["ranks"]) for job in status["jobs"] for member in job["members"]] == [1, 1] or None
 
     until(both_rejoined, "both replicas at the new lighthouse")
@@ -139,11 +139,11 @@ def next_release(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("server", "survivor", "cause"),
+    ("lighthouse_release", "survivor_release", "expected_cause"),
     [("next", "next", "NEW"), ("next", PREVIOUS, "PROCESS_EXIT"), (PREVIOUS, "next", "FALLBACK")],
 )
 def test_new_failure_cause_is_replaced_with_a_known_one_for_older_releases(
-    server, survivor, cause, next_release, start, lighthouse
+    lighthouse_release, survivor_release, expected_cause, next_release, start, lighthouse
 ):
     """A trainer from a simulated future release is killed, which reports a newly added failure cause.
 
@@ -151,9 +151,9 @@ def test_new_failure_cause_is_replaced_with_a_known_one_for_older_releases(
     Otherwise it receives a fallback cause that the older release knows.
     """
     releases = {"next": next_release, PREVIOUS: PREVIOUS}
-    lighthouse(releases[server], "--disconnect-grace-ms=4000")
-    observer = start(releases[survivor], TRAINER, 2, REPLICA_GROUP_ID="1")
+    lighthouse(releases[lighthouse_release], "--disconnect-grace-ms=4000")
+    observer = start(releases[survivor_release], TRAINER, 2, REPLICA_GROUP_ID="1")
     victim = start(next_release, TRAINER, 2, REPLICA_GROUP_ID="3")
     victim.expect("committed 20 ")
     victim.kill()
-    assert observer.expect(r"cause (\w+)\n")[1] == cause
+    assert observer.expect(r"cause (\w+)\n")[1] == expected_cause

@@ -60,7 +60,7 @@ def test_public_api_of_each_release_is_still_supported(release, section):
 
 
 @pytest.mark.parametrize(
-    ("changed", "broken"),
+    ("changed_function", "expected_breakages"),
     [
         (lambda a, b=1, c=2, *, d=3: None, []),
         (lambda a=0, b=1: None, []),
@@ -71,9 +71,11 @@ def test_public_api_of_each_release_is_still_supported(release, section):
         (lambda a, b=1, *, c: None, ["f requires 1"]),
     ],
 )
-def test_api_comparison_reports_breaking_signature_changes_but_not_compatible_ones(changed, broken):
+def test_api_comparison_reports_breaking_signature_changes_but_not_compatible_ones(
+    changed_function, expected_breakages
+):
     released = surface.object_facts("f", lambda a, b=1: None)
-    assert surface.broken_facts(released, surface.object_facts("f", changed)) == broken
+    assert surface.broken_facts(released, surface.object_facts("f", changed_function)) == expected_breakages
 
 
 @pytest.mark.parametrize(

@@ -26,17 +26,20 @@ SLOW.append((PREVIOUS, "train_with_accelerate.py --epochs=1", "accelerate", "epo
 
 @pytest.mark.filterwarnings("ignore")  # Importing the training frameworks emits warnings.
 @pytest.mark.parametrize(
-    ("release", "command", "package", "result"),
+    ("release", "command", "required_package", "expected_output"),
     [(LEGACY, *DIGITS), *(pytest.param(*case, marks=pytest.mark.chaos) for case in SLOW)],
 )
 def test_training_example_from_an_earlier_release_runs_to_completion(
-    release, command, package, result, source, start, lighthouse
+    release, command, required_package, expected_output, source, start, lighthouse
 ):
-    pytest.importorskip(package)
+    pytest.importorskip(required_package)
     lighthouse("current")
     script, *flags = command.split()
     path = source(release) / "examples" / script
-    assert result in start("current", path, *flags, REPLICA_GROUP_ID="0", NUM_REPLICA_GROUPS="1").finish()
+    assert (
+        expected_output
+        in start("current", path, *flags, REPLICA_GROUP_ID="0", NUM_REPLICA_GROUPS="1").finish()
+    )
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -20,13 +20,13 @@ pytestmark = pytest.mark.parametrize("release", RELEASES)
 
 
 @pytest.fixture
-def stored(release, tmp_path):
+def stored_files_dir(release, tmp_path):
     return shutil.copytree(RECORDS / release / "stored", tmp_path / "stored")
 
 
-def test_guard_state_file_of_an_earlier_release_keeps_workers_and_tasks_when_rewritten(stored):
+def test_guard_state_file_of_an_earlier_release_keeps_workers_and_tasks_when_rewritten(stored_files_dir):
     for _ in range(2):
-        with closing(StateManager(stored / "state.json")) as state:
+        with closing(StateManager(stored_files_dir / "state.json")) as state:
             assert state.load()
             worker = state.get_worker_state("trainer")
             assert (worker["note"], worker["shards"]) == ("训练", [1, 2])
@@ -36,8 +36,8 @@ def test_guard_state_file_of_an_earlier_release_keeps_workers_and_tasks_when_rew
             state.update_worker_state("other", note="forces a write")
 
 
-def test_lighthouse_increments_the_start_counter_that_an_earlier_release_stored(stored):
-    with closing(EpochFile(stored / "lighthouse", wall_clock_ms=1)) as file:
+def test_lighthouse_increments_the_start_counter_that_an_earlier_release_stored(stored_files_dir):
+    with closing(EpochFile(stored_files_dir / "lighthouse", wall_clock_ms=1)) as file:
         assert (file.epoch, file.corrupt_file_path) == (1_800_000_000_001, None)
 
 

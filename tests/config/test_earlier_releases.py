@@ -35,13 +35,15 @@ def test_worker_type_accepts_any_label_but_warns_about_a_likely_typo(tmp_path, l
 
 
 @pytest.mark.parametrize("key", ["keys", "state_dir"])
-@pytest.mark.parametrize(("existing", "expected"), [([], "etc/d"), (["d"], "d"), (["d", "etc/d"], "etc/d")])
+@pytest.mark.parametrize(
+    ("existing_dirs", "expected"), [([], "etc/d"), (["d"], "d"), (["d", "etc/d"], "etc/d")]
+)
 def test_relative_lighthouse_path_uses_the_working_directory_if_it_exists_only_there(
-    tmp_path, monkeypatch, key, existing, expected
+    tmp_path, monkeypatch, key, existing_dirs, expected
 ):
     """In all other cases, a relative path is resolved against the directory of the config file."""
     monkeypatch.chdir(tmp_path)
-    for name in ("etc", *existing):
+    for name in ("etc", *existing_dirs):
         (tmp_path / name).mkdir()
     path = tmp_path / "etc/lighthouse.yaml"
     path.write_text(f"{key}: d")

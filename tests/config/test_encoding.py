@@ -26,9 +26,9 @@ def test_non_ascii_and_multiline_values_load_intact_in_every_utf_encoding_and_li
 
 
 @NEWLINES
-@pytest.mark.parametrize("legacy", FILES)
-def test_gbk_encoded_file_is_rejected_with_the_line_number_and_a_hint(tmp_path, legacy, newline):
+@pytest.mark.parametrize("gbk_file", FILES)
+def test_gbk_encoded_file_is_rejected_with_the_line_number_and_a_hint(tmp_path, gbk_file, newline):
     for name, text in FILES.items():
-        (tmp_path / name).write_text(text, "gbk" if name == legacy else "utf-8", newline=newline)
+        (tmp_path / name).write_text(text, "gbk" if name == gbk_file else "utf-8", newline=newline)
     _, [problem] = ConfigLoader(tmp_path / "guard.yaml").check()
-    assert all(part in str(problem) for part in (legacy, "line 2", "save as UTF-8"))
+    assert all(part in str(problem) for part in (gbk_file, "line 2", "save as UTF-8"))

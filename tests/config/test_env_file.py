@@ -44,7 +44,7 @@ def test_valid_env_file_syntax_is_parsed_into_the_expected_variables(
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "wrong"),
+    ("text", "line", "expected_error"),
     [
         ("A=1\n\nsecret", 3, "expected NAME=value"),
         ("# x\n1A=secret", 2, "expected NAME=value"),
@@ -56,10 +56,10 @@ def test_valid_env_file_syntax_is_parsed_into_the_expected_variables(
     ],
 )
 def test_syntax_error_gives_the_line_number_without_revealing_the_line_content(
-    text: str, line: int, wrong: str
+    text: str, line: int, expected_error: str
 ) -> None:
     variables, [message] = parse_env_text(text + "\nLAST=1")
-    assert message.startswith(f"has an error on line {line}: {wrong}")
+    assert message.startswith(f"has an error on line {line}: {expected_error}")
     assert "secret" not in message
     assert variables["LAST"] == "1", "parsing continues after the error"
 

@@ -34,7 +34,7 @@ def write_yaml(tmp_path: Path) -> WriteYaml:
     return write
 
 
-def problem_of(
+def load_error(
     path: Path | None = None,
     overrides: dict[str, object] | None = None,
     environ: dict[str, str] | None = None,
@@ -145,7 +145,7 @@ def test_relative_paths_in_the_config_file_resolve_against_the_directory_of_that
     config = load_lighthouse_config(path, environ={"JOB": "a"})
     assert (config.keys, config.state_dir) == (tmp_path / "keys", tmp_path.parent / "a" / "state")
     assert load_lighthouse_config(path, {"state_dir": "here"}, {"JOB": "a"}).state_dir == Path("here")
-    assert problem_of(path) == (
+    assert load_error(path) == (
         f"{path}, line 2: state_dir = '../${{JOB}}/state' uses the environment variable JOB, "
         "which is not set; set it, or write ${JOB:-DEFAULT}"
     )
@@ -194,13 +194,13 @@ def test_assigning_to_a_configuration_field_raises() -> None:
 
 def test_unknown_key_error_suggests_the_closest_key(write_yaml: WriteYaml) -> None:
     path = write_yaml("port: 1\nmin_replica: 3\n")
-    assert problem_of(path) == (
+    assert load_error(path) == (
         f"{path}, line 2: min_replica = 3 is not a key of the lighthouse; did you mean min_replicas?"
     )
 
 
 def test_unknown_key_without_a_close_match_lists_the_valid_keys(write_yaml: WriteYaml) -> None:
-    problem = problem_of(write_yaml("zebra: 1\n"))
+    problem = load_error(write_yaml("zebra: 1\n"))
     assert "bind, port, keys, insecure, min_replicas" in problem
 
 
@@ -231,24 +231,24 @@ def test_invalid_value_in_the_file_is_reported_with_its_line_number(
     write_yaml: WriteYaml, line: str, message: str
 ) -> None:
     path = write_yaml(f"# a comment\n{line}\n")
-    problem = problem_of(path)
+    problem = load_error(path)
     assert problem.startswith(f"{path}, line 2: {message}")
     assert len(problem.splitlines()) == 1
 
 
 def test_invalid_value_is_reported_with_the_environment_variable_or_flag_that_set_it() -> None:
-    assert problem_of(environ={"PROCGUARD_LIGHTHOUSE_PORT": "http"}) == (
+    assert load_error(environ={"PROCGUARD_LIGHTHOUSE_PORT": "http"}) == (
         "PROCGUARD_LIGHTHOUSE_PORT: port = 'http' must be an integer"
     )
-    assert problem_of(environ={"TORCHFT_LIGHTHOUSE_INSECURE": "maybe"}) == (
+    assert load_error(environ={"TORCHFT_LIGHTHOUSE_INSECURE": "maybe"}) == (
         "TORCHFT_LIGHTHOUSE_INSECURE: insecure = 'maybe' must be true or false"
     )
-    assert problem_of(overrides={"min_replicas": 0}).startswith("--min-replicas: min_replicas = 0 must be")
+    assert load_error(overrides={"min_replicas": 0}).startswith("--min-replicas: min_replicas = 0 must be")
 
 
 def test_errors_from_the_file_environment_and_flags_are_reported_together(write_yaml: WriteYaml) -> None:
     path = write_yaml("min_replica: 3\nlog_format: xml\n")
-    problem = problem_of(path, {"bind": "nowhere"}, {"PROCGUARD_LIGHTHOUSE_PORT": "x"})
+    problem = load_error(path, {"bind": "nowhere"}, {"PROCGUARD_LIGHTHOUSE_PORT": "x"})
     assert sorted(line.split(":")[0] for line in problem.splitlines()) == sorted(
         ["--bind", "PROCGUARD_LIGHTHOUSE_PORT", f"{path}, line 1", f"{path}, line 2"]
     )
@@ -256,7 +256,7 @@ def test_errors_from_the_file_environment_and_flags_are_reported_together(write_
 
 def test_invalid_value_is_reported_even_if_overridden(write_yaml: WriteYaml) -> None:
     path = write_yaml("port: many\n")
-    assert problem_of(path, {"port": 1}, {"PROCGUARD_LIGHTHOUSE_PORT": "-1"}).splitlines() == [
+    assert load_error(path, {"port": 1}, {"PROCGUARD_LIGHTHOUSE_PORT": "-1"}).splitlines() == [
         f"{path}, line 1: port = 'many' must be an integer",
         "PROCGUARD_LIGHTHOUSE_PORT: port = -1 must be greater than or equal to 0",
     ]
@@ -273,35 +273,35 @@ def test_conflicting_heartbeat_settings_are_reported_with_their_values_and_sourc
     write_yaml: WriteYaml,
 ) -> None:
     path = write_yaml("heartbeat_timeout_ms: 299\ndisconnect_grace_ms: 100\n")
-    assert problem_of(path).endswith(" 300")
-    assert problem_of(path).startswith(
+    assert load_error(path).endswith(" 300")
+    assert load_error(path).startswith(
         f"heartbeat_timeout_ms = 299 ({path}, line 1) and heartbeat_interval_ms = 100 (default): "
     )
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "flag", "remedy"),
+    ("key", "value", "flag", "suggestion"),
     [
         ("thread_heartbeat_timeout_ms", 999, "--thread-heartbeat-timeout-ms", "raise it to 1000"),
         ("disconnect_grace_ms", 1000, "--disconnect-grace-ms", "lower it below 1000"),
     ],
 )
 def test_error_for_conflicting_timeouts_suggests_a_valid_value(
-    key: str, value: int, flag: str, remedy: str
+    key: str, value: int, flag: str, suggestion: str
 ) -> None:
-    problem = problem_of(overrides={key: value})
+    problem = load_error(overrides={key: value})
     assert problem.startswith(f"{key} = {value} ({flag}) and heartbeat_timeout_ms = 1000 (default): ")
-    assert problem.endswith(remedy)
+    assert problem.endswith(suggestion)
 
 
 def test_multiple_conflicts_between_timeouts_are_all_reported() -> None:
-    problem = problem_of(overrides={"heartbeat_timeout_ms": 100, "thread_heartbeat_timeout_ms": 50})
+    problem = load_error(overrides={"heartbeat_timeout_ms": 100, "thread_heartbeat_timeout_ms": 50})
     assert len(problem.splitlines()) == 3
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0", "::", "10.0.0.7", "::ffff:10.0.0.7"])
 def test_non_loopback_bind_without_auth_keys_requires_the_insecure_option(bind: str) -> None:
-    problem = problem_of(overrides={"bind": bind})
+    problem = load_error(overrides={"bind": bind})
     assert problem.startswith(f"bind = {bind!r} (--bind) and insecure = False (default): ")
     assert "--insecure" in problem
     assert "127.0.0.1" in problem
@@ -309,7 +309,7 @@ def test_non_loopback_bind_without_auth_keys_requires_the_insecure_option(bind: 
 
 
 def test_different_ports_in_the_bind_and_port_flags_are_rejected() -> None:
-    assert problem_of(overrides={"bind": "127.0.0.1:1", "port": 2}) == (
+    assert load_error(overrides={"bind": "127.0.0.1:1", "port": 2}) == (
         "bind = '127.0.0.1:1' (--bind) and port = 2 (--port): two different ports; specify the port only once"
     )
 
@@ -327,13 +327,13 @@ def test_different_ports_in_the_bind_and_port_flags_are_rejected() -> None:
     ],
 )
 def test_invalid_bind_address_is_rejected_with_a_one_line_error(bind: str, message: str) -> None:
-    problem = problem_of(overrides={"bind": bind})
+    problem = load_error(overrides={"bind": bind})
     assert problem.startswith(message)
     assert len(problem.splitlines()) == 1
 
 
 def test_non_loopback_bind_with_a_port_requires_the_insecure_option() -> None:
-    assert "--insecure" in problem_of(overrides={"bind": "[::]:29510"})
+    assert "--insecure" in load_error(overrides={"bind": "[::]:29510"})
     config = load_lighthouse_config(None, {"bind": "[::]:29510", "insecure": True}, {})
     assert (config.bind, config.port) == ("::", 29510)
 
@@ -343,37 +343,39 @@ def test_non_loopback_bind_with_a_port_requires_the_insecure_option() -> None:
 
 def test_missing_file_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "missing.yaml"
-    assert problem_of(path) == (
+    assert load_error(path) == (
         f"{path}: cannot be read (No such file or directory); check the --config path"
     )
 
 
 def test_directory_given_as_the_config_file_is_rejected(tmp_path: Path) -> None:
-    assert "cannot be read (Is a directory)" in problem_of(tmp_path)
+    assert "cannot be read (Is a directory)" in load_error(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"), [("- port\n", "['port']"), ("port 29510\n", "'port 29510'"), ("5", "5")]
+    ("text", "value_in_message"), [("- port\n", "['port']"), ("port 29510\n", "'port 29510'"), ("5", "5")]
 )
-def test_file_that_is_not_a_mapping_is_rejected(write_yaml: WriteYaml, text: str, shown: str) -> None:
+def test_file_that_is_not_a_mapping_is_rejected(
+    write_yaml: WriteYaml, text: str, value_in_message: str
+) -> None:
     path = write_yaml(text)
-    assert problem_of(path) == f"{path}: expected a mapping (key: value), got {shown}"
+    assert load_error(path) == f"{path}: expected a mapping (key: value), got {value_in_message}"
 
 
 def test_duplicate_key_is_rejected(write_yaml: WriteYaml) -> None:
     path = write_yaml("port: 1\nbind: ::1\nport: 2\n")
-    assert problem_of(path) == f"{path}, line 3: the key port is already set; remove the duplicate"
+    assert load_error(path) == f"{path}, line 3: the key port is already set; remove the duplicate"
 
 
 def test_nested_duplicate_key_is_rejected(write_yaml: WriteYaml) -> None:
     path = write_yaml("port:\n  a: [{b: 1,\n    b: 2}]\n")
-    assert problem_of(path).startswith(f"{path}, line 3: the key b is already set")
+    assert load_error(path).startswith(f"{path}, line 3: the key b is already set")
 
 
 @pytest.mark.parametrize("key", ["on", "8080", "~", "[a]", "{a: b}"])
 def test_non_string_key_is_rejected(write_yaml: WriteYaml, key: str) -> None:
     path = write_yaml(f"? {key}\n: 1\n")
-    problem = problem_of(path)
+    problem = load_error(path)
     assert problem.startswith(f"{path}, line 1: the key ")
     assert "Node(" not in problem
 
@@ -397,7 +399,7 @@ def test_non_string_key_is_rejected(write_yaml: WriteYaml, key: str) -> None:
 )
 def test_invalid_yaml_is_reported_in_one_line(write_yaml: WriteYaml, text: str) -> None:
     path = write_yaml(text)
-    problem = problem_of(path)
+    problem = load_error(path)
     assert problem.startswith(str(path))
     assert len(problem.splitlines()) == 1
 
@@ -405,18 +407,18 @@ def test_invalid_yaml_is_reported_in_one_line(write_yaml: WriteYaml, text: str) 
 def test_binary_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "l.yaml"
     path.write_bytes(b"port: \xff\xfe\x00")
-    assert problem_of(path).startswith(f"{path}, line 1: ")
+    assert load_error(path).startswith(f"{path}, line 1: ")
 
 
 def test_deeply_nested_file_is_rejected(write_yaml: WriteYaml) -> None:
-    assert problem_of(write_yaml("port: " + "[" * 5_000)).endswith("nested too deeply for a configuration")
+    assert load_error(write_yaml("port: " + "[" * 5_000)).endswith("nested too deeply for a configuration")
 
 
 def test_oversized_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "l.yaml"
     path.write_bytes(b"#" * (FILE_BYTES_MAX + 1))
     assert (
-        problem_of(path)
+        load_error(path)
         == f"{path}: is larger than {FILE_BYTES_MAX} bytes; check that it is a configuration file"
     )
 
@@ -426,11 +428,11 @@ def test_exponentially_expanding_yaml_aliases_yield_an_error_message_of_bounded_
 ) -> None:
     levels = ["l0: &l0 [x, x, x, x, x, x, x, x, x, x]"]
     levels += [f"l{n}: &l{n} [{', '.join([f'*l{n - 1}'] * 10)}]" for n in range(1, 30)]
-    assert len(problem_of(write_yaml("\n".join(levels)))) < 20_000
+    assert len(load_error(write_yaml("\n".join(levels)))) < 20_000
 
 
 def test_self_referencing_yaml_value_is_rejected(write_yaml: WriteYaml) -> None:
-    assert "port = [[" in problem_of(write_yaml("port: &a [*a]\n"))
+    assert "port = [[" in load_error(write_yaml("port: &a [*a]\n"))
 
 
 @given(st.text(alphabet=st.sampled_from("portbind:{}[]&*!<>|-?#'\"\n\t 0129.~%@`,\\"), max_size=80))

@@ -97,12 +97,14 @@ def test_a_user_defined_adapter_accepts_arbitrary_keys_in_adapter_config(write_y
     assert config.adapter_config.model_extra == {"colour": "red", "depth": [1]}
 
 
-@pytest.mark.parametrize(("written", "taken"), [("TERM", "SIGTERM"), ("sigint", "SIGINT"), ("SIGUSR1",) * 2])
+@pytest.mark.parametrize(
+    ("configured_name", "normalized_name"), [("TERM", "SIGTERM"), ("sigint", "SIGINT"), ("SIGUSR1",) * 2]
+)
 def test_stop_signal_names_are_normalized_to_uppercase_with_the_sig_prefix(
-    write_yaml: WriteYaml, written: str, taken: str
+    write_yaml: WriteYaml, configured_name: str, normalized_name: str
 ) -> None:
-    [worker] = ConfigLoader(write_yaml(WORKER + f"  stop_signal: {written}\n")).load().workers
-    assert worker.stop_signal == taken
+    [worker] = ConfigLoader(write_yaml(WORKER + f"  stop_signal: {configured_name}\n")).load().workers
+    assert worker.stop_signal == normalized_name
 
 
 def test_assigning_to_a_field_of_a_loaded_configuration_raises(write_yaml: WriteYaml) -> None:
@@ -365,7 +367,7 @@ def test_workers_that_share_an_id_a_task_a_pid_file_or_a_log_file_are_rejected(w
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "phrase"),
+    ("first_log_file", "second_log_file", "expected_error"),
     [
         ("w.log", "w.out", "sends stderr to '{directory}/w.err', which is also the stderr file of a"),
         ("w.log", "w.err", "is also the stderr file of a"),
@@ -374,18 +376,18 @@ def test_workers_that_share_an_id_a_task_a_pid_file_or_a_log_file_are_rejected(w
     ],
 )
 def test_a_stderr_file_that_collides_with_another_workers_log_or_stderr_file_is_rejected(
-    write_yaml: WriteYaml, first: str, second: str, phrase: str
+    write_yaml: WriteYaml, first_log_file: str, second_log_file: str, expected_error: str
 ) -> None:
     """A worker's stderr file is derived from its ``log_file``: ``w.log`` yields ``w.err``."""
     text = f"""workers:
-- {{worker_id: a, command: sleep 1, log_file: {first}}}
-- {{worker_id: b, command: sleep 1, log_file: {second}}}
+- {{worker_id: a, command: sleep 1, log_file: {first_log_file}}}
+- {{worker_id: b, command: sleep 1, log_file: {second_log_file}}}
 - {{worker_id: c, command: sleep 1, log_file: v.log}}
 """
     path = write_yaml(text)
     [problem] = problems_of(path)
-    assert problem.startswith(f"line 3: workers[1].log_file = '{path.parent}/{second}'")
-    assert phrase.format(directory=path.parent) in problem
+    assert problem.startswith(f"line 3: workers[1].log_file = '{path.parent}/{second_log_file}'")
+    assert expected_error.format(directory=path.parent) in problem
 
 
 def test_each_dependency_cycle_is_reported_once_with_only_its_members(write_yaml: WriteYaml) -> None:
@@ -424,12 +426,12 @@ def test_an_invalid_value_does_not_hide_other_errors_in_its_worker(write_yaml: W
 
 
 @pytest.mark.parametrize(
-    "wrong", ["restart_delay: x, restart_delay_max: 0.5", "working_dir: 5, command: ./only-there"]
+    "invalid_settings", ["restart_delay: x, restart_delay_max: 0.5", "working_dir: 5, command: ./only-there"]
 )
 def test_an_invalid_value_causes_no_follow_on_errors_in_settings_that_depend_on_it(
-    write_yaml: WriteYaml, wrong: str
+    write_yaml: WriteYaml, invalid_settings: str
 ) -> None:
-    entry = wrong if "command" in wrong else f"command: sleep 1, {wrong}"
+    entry = invalid_settings if "command" in invalid_settings else f"command: sleep 1, {invalid_settings}"
     assert len(problems_of(write_yaml(f"workers: [{{worker_id: a, {entry}}}]\n"))) == 1
 
 

@@ -38,17 +38,17 @@ class Outer(BaseModel):
     ratio: float = 0.5
 
 
-def place(path: KeyPath) -> str:
+def describe_location(path: KeyPath) -> str:
     return f"at {path_text(path)}"
 
 
 def messages_for(content: object, path: KeyPath = ()) -> list[str]:
-    _, problems = validated(Outer, content, place, path)
+    _, problems = validated(Outer, content, describe_location, path)
     return [str(problem) for problem in problems]
 
 
 def test_valid_input_yields_a_model_instance_and_no_errors() -> None:
-    model, problems = validated(Outer, {"inner": {"name": "x"}}, place)
+    model, problems = validated(Outer, {"inner": {"name": "x"}}, describe_location)
     assert (model, problems) == (Outer(inner=Inner(name="x")), [])
 
 

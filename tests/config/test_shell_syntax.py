@@ -8,7 +8,7 @@ from procguard.config.shell_syntax import shell_syntax_problem
 
 
 @pytest.mark.parametrize(
-    ("command", "words"),
+    ("command", "expected_text"),
     [
         ("echo hi | cat", "'|'"),
         ("python3 train.py > out.log 2>&1", "'>'"),
@@ -30,8 +30,10 @@ from procguard.config.shell_syntax import shell_syntax_problem
         ("make data\npython3 train.py", "'python3'"),
     ],
 )
-def test_shell_syntax_in_a_command_yields_a_message_that_identifies_it(command: str, words: str) -> None:
-    assert words in shell_syntax_problem(command)
+def test_shell_syntax_in_a_command_yields_a_message_that_identifies_it(
+    command: str, expected_text: str
+) -> None:
+    assert expected_text in shell_syntax_problem(command)
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_all_errors_are_reported_together() -> None:
 # --- path checks
 
 
-def missing(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
+def path_errors(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
     """Return the key and the explanation of each path check that fails for these worker settings."""
     worker = parse_worker("a", {**COMMAND, "working_dir": str(tmp_path), **settings})
     return [(found.key, found.explanation) for found in unmet_requirements(worker)]
@@ -82,9 +82,9 @@ def missing(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
 
 def test_path_checks_create_no_files_or_directories(tmp_path: Path) -> None:
     """A log file's directory need not exist yet, but a missing directory for the PID file is reported."""
-    assert missing(tmp_path, pid_file=f"{tmp_path}/a.pid", log_file="logs/today/a.log") == []
+    assert path_errors(tmp_path, pid_file=f"{tmp_path}/a.pid", log_file="logs/today/a.log") == []
     assert list(tmp_path.iterdir()) == []
-    [(key, phrase)] = missing(tmp_path, pid_file="run/a.pid")
+    [(key, phrase)] = path_errors(tmp_path, pid_file="run/a.pid")
     assert (key, f"{tmp_path}/run does not exist" in phrase) == ("pid_file", True)
 
 
@@ -93,22 +93,22 @@ def test_executable_is_looked_up_in_the_workers_own_working_dir_and_path_variabl
     program = tmp_path / "bin" / "mine"
     program.parent.mkdir()
     program.write_text("#!/bin/sh\n")
-    [(key, phrase)] = missing(tmp_path, command="bin/mine")
+    [(key, phrase)] = path_errors(tmp_path, command="bin/mine")
     assert (key, "not executable; run chmod +x" in phrase) == ("command", True)
     program.chmod(0o755)
-    assert missing(tmp_path, command="bin/mine") == []
-    assert missing(tmp_path, command="mine", env={"PATH": str(program.parent)}) == []
-    [(key, phrase)] = missing(tmp_path, command="mine")
+    assert path_errors(tmp_path, command="bin/mine") == []
+    assert path_errors(tmp_path, command="mine", env={"PATH": str(program.parent)}) == []
+    [(key, phrase)] = path_errors(tmp_path, command="mine")
     assert "not found in PATH" in phrase
-    [(key, phrase)] = missing(tmp_path, command="./bin")
+    [(key, phrase)] = path_errors(tmp_path, command="./bin")
     assert "not executable" in phrase
 
 
 def test_a_working_dir_that_is_missing_or_not_a_directory_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("")
-    assert "not a directory" in dict(missing(tmp_path, working_dir=str(file)))["working_dir"]
-    [(key, phrase)] = missing(tmp_path, working_dir=str(tmp_path / "no"))
+    assert "not a directory" in dict(path_errors(tmp_path, working_dir=str(file)))["working_dir"]
+    [(key, phrase)] = path_errors(tmp_path, working_dir=str(tmp_path / "no"))
     assert (key, phrase.startswith("does not exist")) == ("working_dir", True)
 
 
@@ -116,7 +116,7 @@ def test_pid_or_log_file_path_that_is_a_directory_or_is_under_a_regular_file_is_
     tmp_path: Path,
 ) -> None:
     (tmp_path / "file").write_text("")
-    found = missing(tmp_path, pid_file="file/a.pid", log_file=".")
+    found = path_errors(tmp_path, pid_file="file/a.pid", log_file=".")
     assert [key for key, _ in found] == ["pid_file", "log_file"]
     assert "file is not a directory" in found[0][1]
     assert found[1][1] == "is a directory; specify a file"
@@ -125,7 +125,7 @@ def test_pid_or_log_file_path_that_is_a_directory_or_is_under_a_regular_file_is_
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
 def test_pid_file_in_a_read_only_directory_is_reported(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
-    [(key, phrase)] = missing(tmp_path, pid_file="a.pid")
+    [(key, phrase)] = path_errors(tmp_path, pid_file="a.pid")
     assert (key, "not writable" in phrase) == ("pid_file", True)
 
 
@@ -134,9 +134,9 @@ def test_paths_inside_a_directory_without_access_permission_are_reported(
 ) -> None:
     shut = tmp_path / "shut"
     deny_access(shut, monkeypatch)
-    [(key, phrase)] = missing(tmp_path, working_dir=str(shut / "job"))
+    [(key, phrase)] = path_errors(tmp_path, working_dir=str(shut / "job"))
     assert (key, "permissions" in phrase) == ("working_dir", True)
-    found = missing(tmp_path, command="shut/train", pid_file="shut/a.pid", log_file="shut/logs/a.log")
+    found = path_errors(tmp_path, command="shut/train", pid_file="shut/a.pid", log_file="shut/logs/a.log")
     assert [key for key, _ in found] == ["command", "pid_file", "log_file"]
     assert found[0][1].startswith("starts with shut/train, which")
 

@@ -68,7 +68,7 @@ def test_locate_returns_the_line_of_the_parent_for_a_missing_key(
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected_text"),
     [
         (
             "a:\n\tb: 1\n",
@@ -84,9 +84,9 @@ def test_locate_returns_the_line_of_the_parent_for_a_missing_key(
     ],
 )
 def test_yaml_syntax_error_gives_the_line_number_and_a_hint_for_common_mistakes(
-    tmp_path: Path, text: str, words: str
+    tmp_path: Path, text: str, expected_text: str
 ) -> None:
-    with pytest.raises(ConfigError, match=re.escape(words)):
+    with pytest.raises(ConfigError, match=re.escape(expected_text)):
         read(tmp_path, text)
 
 
@@ -116,7 +116,7 @@ def test_yaml_merge_keys_fill_in_only_unset_keys_and_the_first_merged_mapping_wi
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected_text"),
     [
         ("a: {<<: 5}", "line 1: <<"),
         ("a: &a {<<: *a}", "line 1: <<"),
@@ -128,8 +128,10 @@ def test_yaml_merge_keys_fill_in_only_unset_keys_and_the_first_merged_mapping_wi
         ),
     ],
 )  # fmt: skip
-def test_invalid_or_excessively_large_yaml_merges_are_rejected(tmp_path: Path, text: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(words)):
+def test_invalid_or_excessively_large_yaml_merges_are_rejected(
+    tmp_path: Path, text: str, expected_text: str
+) -> None:
+    with pytest.raises(ConfigError, match=re.escape(expected_text)):
         read(tmp_path, text)
 
 

@@ -26,7 +26,7 @@ def seed_of(role):
     return int(role == "restarted")
 
 
-def armed(loss, role, manager):
+def with_kill_hook(loss, role, manager):
     """Return ``loss``. In the victim's third step, add a hook that kills its last rank during backward."""
     if role == "victim" and manager.current_step() == 2 and is_last_rank():
         loss.register_hook(die)
@@ -52,7 +52,7 @@ def with_accelerate(role):
     manager = accelerator.manager
     for batch in loader:
         with accelerator.accumulate(model):
-            accelerator.backward(armed(loss_of(model, batch), role, manager))
+            accelerator.backward(with_kill_hook(loss_of(model, batch), role, manager))
             accelerator.clip_grad_norm_(model.parameters(), MAX_NORM)
             optimizer.step()
             if not accelerator.step_failed:
@@ -89,7 +89,7 @@ def with_transformers(role):
             return self.schedule
 
         def compute_loss(self, *args, **kwargs):
-            return armed(super().compute_loss(*args, **kwargs), role, self.manager)
+            return with_kill_hook(super().compute_loss(*args, **kwargs), role, self.manager)
 
     model = framework_reference.language_model(seed_of(role))
     Trainer(model, arguments, framework_reference.sentences, range(SAMPLES), **OPTIONS).train()
@@ -111,7 +111,7 @@ def with_lightning(role):
             return [sgd], [{"scheduler": scheduler, "interval": "step"}]
 
         def training_step(self, batch, batch_idx):
-            return armed(loss_of(self.net, batch), role, self.trainer.strategy.manager)
+            return with_kill_hook(loss_of(self.net, batch), role, self.trainer.strategy.manager)
 
         def configure_gradient_clipping(self, *args, **kwargs):
             torch.nn.utils.clip_grad_norm_(self.parameters(), MAX_NORM)

@@ -108,11 +108,11 @@ def kill_and_rejoin(role, mode, scaled=False, environ=None, **options):
         if scaler:
             scaler.load_state_dict(saved["scaler"])
 
-    def arm(module, inputs, output):
+    def register_kill_hook(module, inputs, output):
         if role == "victim" and state["shared"] == 3 and is_last_rank():
             output.register_hook(die)
 
-    net.blocks[0].register_forward_hook(arm)
+    net.blocks[0].register_forward_hook(register_kill_hook)
     if role != "survivor":
         await_file("survivor joined" if role == "victim" else "trained alone")
     manager, model, optimizer, loader = prepared(

@@ -28,7 +28,7 @@ from procguard.errors import (
 from procguard.wire.messages import Phase
 from tests.adapters.ranks import DEADLINE_S, LONG, GroupRanks, until
 from tests.cuda.emulator import variable
-from tests.replicas import World
+from tests.replicas import ReplicaSet
 
 LARGE = 1 << 15
 """A tensor size for which NCCL selects a different algorithm, and therefore opens new connections."""
@@ -48,7 +48,7 @@ def busy_threads():
     return started - len(nccl._idle_launchers)
 
 
-def blocked(cuda, device):
+def block_stream(cuda, device):
     with torch.cuda.device(device):
         return cuda.block()
 
@@ -85,18 +85,18 @@ def ranks():
 
 
 @pytest.fixture
-def world():
+def replica_set():
     """Two replicas in the middle of a step, whose NCCL connections for small collectives are open."""
-    with closing(World([group_on(rank) for rank in range(2)])) as world:
-        world.gather()
-        world.run_on_all(
+    with closing(ReplicaSet([group_on(rank) for rank in range(2)])) as replica_set:
+        replica_set.gather()
+        replica_set.run_on_all(
             lambda rank, replica: (replica.start_quorum(), replica.allreduce(full(rank, 0), "sum").wait())
         )
-        yield world
+        yield replica_set
 
 
 def test_allreduce_completes_only_after_earlier_kernels_in_a_peers_cuda_stream_finish(cuda, ranks):
-    groups, release = ranks.warm(), blocked(cuda, 1)
+    groups, release = ranks.warm(), block_stream(cuda, 1)
     values = [full(0, 1), full(1, 2)]
     works = [group.allreduce([each]) for group, each in zip(groups, values, strict=True)]
     assert not works[0].get_future().done()
@@ -152,9 +152,9 @@ def test_a_slow_nccl_abort_releases_the_gil_so_that_other_python_threads_run(ran
     assert is_aborting, "this thread must run before the abort ends"
 
 
-@pytest.mark.parametrize("is_first", [False, True])
-def test_a_collective_that_times_out_fails_and_leaves_its_input_unchanged(ranks, is_first):
-    if is_first:
+@pytest.mark.parametrize("is_first_collective", [False, True])
+def test_a_collective_that_times_out_fails_and_leaves_its_input_unchanged(ranks, is_first_collective):
+    if is_first_collective:
         group, _ = ranks.connected(2, timeout=timedelta(seconds=1))
     else:
         group, _ = ranks.warm()
@@ -188,11 +188,11 @@ def test_two_replicas_on_one_gpu_get_a_duplicate_gpu_error_that_suggests_cuda_vi
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
 
-    def use(rank, group):
+    def configure_and_allreduce(rank, group):
         group.configure(handles, rank, 1, LONG)
         group.allreduce([full(0, 1)]).wait()
 
-    errors = str(ranks.outcomes(use, groups))
+    errors = str(ranks.outcomes(configure_and_allreduce, groups))
     assert "Duplicate GPU" in errors and "CUDA_VISIBLE_DEVICES" in errors
 
 
@@ -209,11 +209,11 @@ def test_a_replica_that_joins_on_a_gpu_already_used_by_a_peer_gets_a_usage_error
         except UsageError as error:
             return str(error)
 
-    with closing(World([group_on(0) for _ in range(2)])) as world:
-        world.gather(0)
-        assert step(0, world.replicas[0])
-        world.gather()
-        committed, error = world.run_on_all(step)
+    with closing(ReplicaSet([group_on(0) for _ in range(2)])) as replica_set:
+        replica_set.gather(0)
+        assert step(0, replica_set.replicas[0])
+        replica_set.gather()
+        committed, error = replica_set.run_on_all(step)
     assert committed is False and "CUDA_VISIBLE_DEVICES" in error
 
 
@@ -223,7 +223,7 @@ def test_abort_unblocks_group_setup_that_waits_for_a_peer_to_create_its_nccl_com
     connect = nccl.NcclBackend.connect
 
     def connect_late(backend):
-        if backend._place.rank:
+        if backend._config.rank:
             # Wait until rank 0 has published NCCL's unique ID. Rank 0 then blocks in NCCL.
             until(stores[1].num_keys)
             created.set()
@@ -261,19 +261,19 @@ def test_a_finished_collective_does_not_block_the_start_of_cuda_graph_capture(ra
     assert "not supported" in str(ranks.start(capture).exception(DEADLINE_S))
 
 
-def test_an_allreduce_result_is_available_while_the_stream_waits_for_a_later_collective(world):
-    works = [replica.allreduce(full(rank, rank + 1)) for rank, replica in enumerate(world.replicas)]
-    world.replicas[0].allreduce(full(0, 1), "sum", on_lost=lambda: None).synchronize()
+def test_an_allreduce_result_is_available_while_the_stream_waits_for_a_later_collective(replica_set):
+    works = [replica.allreduce(full(rank, rank + 1)) for rank, replica in enumerate(replica_set.replicas)]
+    replica_set.replicas[0].allreduce(full(0, 1), "sum", on_lost=lambda: None).synchronize()
     average = works[0].result(DEADLINE_S)
     assert not torch.cuda.current_stream(0).query()
     with torch.cuda.stream(torch.cuda.Stream(0, priority=-1)):
         assert average.tolist() == [1.5, 1.5]
 
 
-def test_a_step_does_not_commit_if_a_peers_abort_silently_corrupts_the_allreduce_result(cuda, world):
-    release = blocked(cuda, 1)
-    works = [replica.allreduce(full(rank, 1), "sum") for rank, replica in enumerate(world.replicas)]
-    backend = world.groups[1]._quorum._backend
+def test_a_step_does_not_commit_if_a_peers_abort_silently_corrupts_the_allreduce_result(cuda, replica_set):
+    release = block_stream(cuda, 1)
+    works = [replica.allreduce(full(rank, 1), "sum") for rank, replica in enumerate(replica_set.replicas)]
+    backend = replica_set.groups[1]._quorum._backend
     # Abort replica 1's communicator without notifying replica 0.
     aborting = threading.Thread(target=backend._abort)
     with backend._communicator_lock:
@@ -281,14 +281,14 @@ def test_a_step_does_not_commit_if_a_peers_abort_silently_corrupts_the_allreduce
         until(lambda: variable("aborts_in_progress").value)
         release.set()
         assert works[0].result(DEADLINE_S).tolist() != [2, 2], "the result is wrong, yet no error is raised"
-        assert world.replicas[0].errored() is None
-    world.replicas[1].report_error(RuntimeError("aborted"))
-    assert world.replicas[0].should_commit() is False
+        assert replica_set.replicas[0].errored() is None
+    replica_set.replicas[1].report_error(RuntimeError("aborted"))
+    assert replica_set.replicas[0].should_commit() is False
     aborting.join()
 
 
 @pytest.mark.parametrize("size", [2, LARGE])
-def test_a_replica_blocked_on_a_peers_allreduce_reports_that_it_is_in_a_collective(world, size):
+def test_a_replica_blocked_on_a_peers_allreduce_reports_that_it_is_in_a_collective(replica_set, size):
     """A replica reports its current phase, "collective" or "compute", for hang detection.
 
     It reports "collective" whether the host blocks in the all-reduce call or in a later ``item()``, and
@@ -297,48 +297,48 @@ def test_a_replica_blocked_on_a_peers_allreduce_reports_that_it_is_in_a_collecti
 
     def train(rank):
         values = full(rank, 1, size)
-        world.replicas[rank].allreduce(values, "sum", on_lost=lambda: None).synchronize()
+        replica_set.replicas[rank].allreduce(values, "sum", on_lost=lambda: None).synchronize()
         return values[0].item()
 
     with ThreadPoolExecutor(1) as thread:
         early = thread.submit(train, 0)
-        world.memberships[0].wait_for_phase(Phase.COLLECTIVE)
+        replica_set.memberships[0].wait_for_phase(Phase.COLLECTIVE)
         assert train(1) == early.result(DEADLINE_S) == 2
-    world.memberships[0].wait_for_phase(Phase.COMPUTE)
+    replica_set.memberships[0].wait_for_phase(Phase.COMPUTE)
 
 
-def test_a_replica_blocked_on_its_own_gpu_reports_that_it_is_computing(cuda, world):
+def test_a_replica_blocked_on_its_own_gpu_reports_that_it_is_computing(cuda, replica_set):
     """A replica reports its current phase, "collective" or "compute", for hang detection.
 
     The replica whose GPU is busy reports "compute", while the peer that waits for it reports "collective".
     """
-    release = blocked(cuda, 1)
-    for rank, replica in enumerate(world.replicas):
+    release = block_stream(cuda, 1)
+    for rank, replica in enumerate(replica_set.replicas):
         replica.allreduce(full(rank, 1), "sum")
     with ThreadPoolExecutor(2) as threads:
-        commits = [threads.submit(replica.should_commit) for replica in world.replicas]
-        world.memberships[0].wait_for_phase(Phase.COLLECTIVE)
+        commits = [threads.submit(replica.should_commit) for replica in replica_set.replicas]
+        replica_set.memberships[0].wait_for_phase(Phase.COLLECTIVE)
         time.sleep(STALL_S + 0.3)
-        phase = world.memberships[1].status["phase"]
+        phase = replica_set.memberships[1].status["phase"]
         release.set()
         assert [each.result(DEADLINE_S) for each in commits] == [True, True]
     assert phase is Phase.COMPUTE
 
 
-@pytest.mark.parametrize("aborts", [False, True])
-def test_ddp_backward_returns_while_the_gradient_allreduce_is_still_pending(world, aborts):
+@pytest.mark.parametrize("abort_step", [False, True])
+def test_ddp_backward_returns_while_the_gradient_allreduce_is_still_pending(replica_set, abort_step):
     """The gradients are then averaged when the peer runs backward, or zeroed if the step is aborted."""
     layers = [torch.nn.Linear(2, 1, bias=False, device=rank) for rank in range(2)]
-    wrappers = [*map(DistributedDataParallel, world.replicas, layers)]
+    wrappers = [*map(DistributedDataParallel, replica_set.replicas, layers)]
     wrappers[0](full(0, 1)).backward()
     assert not torch.cuda.current_stream(0).query()
-    if aborts:
-        world.replicas[0].report_error(RuntimeError("aborted"))
-        assert not world.replicas[0].should_commit()
+    if abort_step:
+        replica_set.replicas[0].report_error(RuntimeError("aborted"))
+        assert not replica_set.replicas[0].should_commit()
     else:
         wrappers[1](full(1, 2)).backward()
-        assert world.run_on_all(lambda rank, replica: replica.should_commit()) == [True, True]
-    assert layers[0].weight.grad.tolist() == [[0.0 if aborts else 1.5] * 2]
+        assert replica_set.run_on_all(lambda rank, replica: replica.should_commit()) == [True, True]
+    assert layers[0].weight.grad.tolist() == [[0.0 if abort_step else 1.5] * 2]
 
 
 def test_gloo_process_group_sums_cuda_tensors_in_place_while_the_gpu_is_busy(cuda, ranks):

@@ -115,16 +115,16 @@ def test_the_demo_exits_with_1_and_keeps_its_logs_if_the_lighthouse_is_killed(tm
         assert demo.processes() == []
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
 def test_sigterm_or_sigkill_to_the_demo_leaves_none_of_its_child_processes_running(
-    tmp_path: Path, number: signal.Signals
+    tmp_path: Path, signum: signal.Signals
 ) -> None:
     with running(tmp_path) as demo:
         demo.wait_until(lambda: demo.processes("membership.listener"))
-        demo.process.send_signal(number)
+        demo.process.send_signal(signum)
         code, _, errors = demo.end()
         demo.wait_until(lambda: not demo.processes())
-        if number is signal.SIGTERM:
+        if signum is signal.SIGTERM:
             assert (code, errors) == (130, "")  # SIGTERM yields the same exit code as Ctrl-C.
             assert list(tmp_path.iterdir()) == []
 

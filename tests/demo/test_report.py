@@ -174,16 +174,16 @@ def test_the_timeline_lists_each_fault_its_detection_and_the_recovery_in_chronol
 
 
 @pytest.mark.parametrize(
-    ("changes", "failed"),
+    ("changes", "expected_violation"),
     [
         ({"abort_reason": "timed out"}, "timed out"),
         ({"survivors_restarted": 1}, "1 survivors exited early"),
     ],
 )
 def test_an_aborted_run_or_a_restarted_survivor_violates_a_guarantee(
-    changes: dict[str, Any], failed: str
+    changes: dict[str, Any], expected_violation: str
 ) -> None:
-    assert failed_checks(result(**changes)) == [failed]
+    assert failed_checks(result(**changes)) == [expected_violation]
 
 
 def test_differing_final_weights_violate_a_guarantee() -> None:

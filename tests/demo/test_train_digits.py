@@ -15,14 +15,14 @@ def loss(model: Model, pixels: np.ndarray, digits: np.ndarray) -> float:
     return float(-np.log(odds[np.arange(len(digits)), digits]).mean())
 
 
-@pytest.mark.parametrize("name", ["w1", "b1", "w2", "b2"])
-def test_the_gradient_matches_finite_differences(name: str) -> None:
+@pytest.mark.parametrize("parameter_name", ["w1", "b1", "w2", "b2"])
+def test_the_gradient_matches_finite_differences(parameter_name: str) -> None:
     model, batch = Model(1), Digits().batch(0, 0)
-    gradient = model.gradients(*batch)[name]
+    gradient = model.gradients(*batch)[parameter_name]
     place = np.unravel_index(np.abs(gradient).argmax(), gradient.shape)
-    model.weights[name][place] += SMALL
+    model.weights[parameter_name][place] += SMALL
     above = loss(model, *batch)
-    model.weights[name][place] -= 2 * SMALL
+    model.weights[parameter_name][place] -= 2 * SMALL
     below = loss(model, *batch)
     assert gradient[place] == pytest.approx((above - below) / (2 * SMALL), rel=1e-4)
 

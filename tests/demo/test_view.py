@@ -24,7 +24,7 @@ from tests.demo.test_report import result
 FAULTS = (Fault(Kind.KILL, "2", 0, 60, 0.5),)
 
 
-def shown_by(view: LineView) -> None:
+def simulate_run_with(view: LineView) -> None:
     """Simulate a run with one kill, and update ``view`` after each action."""
     history = RunHistory("012", proactive=True)
     job = FakeJob(history)
@@ -36,7 +36,7 @@ def shown_by(view: LineView) -> None:
 
 def test_the_line_view_prints_each_timeline_event_exactly_once() -> None:
     output = io.StringIO()
-    shown_by(LineView(Console(file=output, width=120)))
+    simulate_run_with(LineView(Console(file=output, width=120)))
     lines = output.getvalue().splitlines()
     assert len(lines) == len(set(lines)) == 7
     assert "replica 2: kill -9 in step 62" in lines[1]
@@ -44,7 +44,7 @@ def test_the_line_view_prints_each_timeline_event_exactly_once() -> None:
 
 def test_the_live_view_shows_the_status_during_a_run_and_ends_with_the_last_timeline_event() -> None:
     output = io.StringIO()
-    shown_by(LiveView(Console(file=output, width=120, height=40, force_terminal=True)))
+    simulate_run_with(LiveView(Console(file=output, width=120, height=40, force_terminal=True)))
     assert "something happens" in output.getvalue()
     assert "No quorum yet" in output.getvalue()
     assert output.getvalue().splitlines()[-1].endswith("all replicas have finished")

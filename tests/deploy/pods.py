@@ -27,7 +27,7 @@ PROGRAMS = {
 }
 
 
-def why_not() -> str:
+def skip_reason() -> str:
     """Return why this machine cannot run pods, or an empty string if it can."""
     if shutil.which("unshare") is None:
         return "there is no `unshare`"

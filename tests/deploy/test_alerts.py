@@ -49,7 +49,7 @@ def test_alert_rules_refer_only_to_metrics_and_labels_that_procguard_exposes():
 
 
 @pytest.mark.parametrize(
-    "sample",
+    "expected_line",
     [
         'procguard_job_health{job_id="train",state="stalled"} 1.0',
         'procguard_job_health{job_id="train",state="training"} 0.0',
@@ -60,5 +60,5 @@ def test_alert_rules_refer_only_to_metrics_and_labels_that_procguard_exposes():
         'procguard_replica_compute_seconds{job_id="train",replica_id="c"} 0.15',
     ],
 )
-def test_job_and_replica_health_metrics_have_the_expected_values_for_a_stalled_job(sample):
-    assert sample in scrape().splitlines()
+def test_job_and_replica_health_metrics_have_the_expected_values_for_a_stalled_job(expected_line):
+    assert expected_line in scrape().splitlines()

@@ -117,13 +117,13 @@ def test_pod_failure_policy_ignores_disruptions_and_sigterm_but_fails_on_non_ret
 ) -> None:
     disrupted = [{"type": "DisruptionTarget", "status": "True"}]
 
-    def among(*codes: int) -> dict[str, Any]:
+    def exit_codes_in(*codes: int) -> dict[str, Any]:
         return {"operator": "In", "values": list(codes)}
 
     assert job["podFailurePolicy"]["rules"] == [
         {"action": "Ignore", "onPodConditions": disrupted},
-        {"action": "Ignore", "onExitCodes": among(SIGNAL_BASE + signal.SIGTERM)},
-        {"action": "FailJob", "onExitCodes": among(USAGE, DO_NOT_RETRY)},
+        {"action": "Ignore", "onExitCodes": exit_codes_in(SIGNAL_BASE + signal.SIGTERM)},
+        {"action": "FailJob", "onExitCodes": exit_codes_in(USAGE, DO_NOT_RETRY)},
     ]
     # Kubernetes requires restartPolicy "Never" in a Job with a podFailurePolicy.
     assert job["template"]["spec"]["restartPolicy"] == "Never"

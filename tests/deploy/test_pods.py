@@ -19,10 +19,10 @@ import pytest
 
 from procguard.transport.zmq.key_files import make_directory
 from tests.deploy.manifests import containers
-from tests.deploy.pods import Pod, why_not
+from tests.deploy.pods import Pod, skip_reason
 from tests.lighthouse.running import DEADLINE_S, free_ports
 
-pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
+pytestmark = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
 START_S = 3 * DEADLINE_S
 """The startup timeout. It is long because several trainers import scikit-learn concurrently."""
 TOKEN = "0123456789abcdef"

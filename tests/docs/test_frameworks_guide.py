@@ -14,16 +14,16 @@ from tests.lighthouse.running import Lighthouse
 pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks emit many unrelated warnings
 
 
-@pytest.mark.parametrize("number", [1, 2, 3], ids=["lightning", "transformers", "accelerate"])
+@pytest.mark.parametrize("script_number", [1, 2, 3], ids=["lightning", "transformers", "accelerate"])
 def test_framework_script_reduces_the_loss(
-    number: int, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    script_number: int, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     package = request.node.callspec.id
     if find_spec(package) is None:
         pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
     common, *scripts = code_blocks("docs/guides/frameworks.md", "python")
     assert len(scripts) == 3
-    (tmp_path / "train.py").write_text(common + scripts[number - 1])
+    (tmp_path / "train.py").write_text(common + scripts[script_number - 1])
     monkeypatch.chdir(tmp_path)
     # Set the replica count, as ``procguard-run --replicas 1`` would.
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")

@@ -59,7 +59,7 @@ model, batches = Model(), itertools.count()
 """
 
 
-def manual_scripts():
+def documented_scripts():
     """Yield each complete training script in the docs, preceded by the setup code that it assumes."""
     pages = [
         "README.md",
@@ -150,7 +150,7 @@ def test_example_script_finishes_with_equal_weights_on_both_replicas_after_one_i
     assert_survives(tmp_path, REPOSITORY / "examples" / name, *EXAMPLES[name].split(), ranks=1 + is_sharded)
 
 
-@pytest.mark.parametrize("script", list(manual_scripts()))
+@pytest.mark.parametrize("script", list(documented_scripts()))
 def test_script_from_the_docs_finishes_with_equal_weights_on_both_replicas_after_one_is_killed(
     tmp_path, script
 ):

@@ -67,7 +67,7 @@ def test_the_fuzzer_cli_replays_a_single_input_given_its_seed_and_index() -> Non
 # --- The fuzzer detects bugs ---
 
 
-def caught(
+def first_fuzzing_error(
     judge: Callable[[bytes], bool],
     inputs: int = 8_000,
     hostile: Callable[[Random], bytes] | None = None,
@@ -85,7 +85,7 @@ def caught(
 
 
 def test_the_fuzzer_finds_no_bug_in_the_unmodified_decoder() -> None:
-    assert not caught(lambda payload: judge_message(WIRE, payload), inputs=1_000)
+    assert not first_fuzzing_error(lambda payload: judge_message(WIRE, payload), inputs=1_000)
 
 
 class AnyInt(NamedTuple):
@@ -104,23 +104,25 @@ class AnyFloat(NamedTuple):
     participant: Participant
 
 
-@pytest.mark.parametrize(("number", "unbounded"), [(4, AnyInt), (3, AnyFloat)])
+@pytest.mark.parametrize(("message_type_id", "unchecked_class"), [(4, AnyInt), (3, AnyFloat)])
 def test_the_fuzzer_detects_a_decoder_that_lacks_a_range_check_on_a_numeric_field(
-    number: int, unbounded: Any
+    message_type_id: int, unchecked_class: Any
 ) -> None:
-    codec: Codec[Any] = Codec(WIRE.version, {number: unbounded})
-    frames = frames_of(WIRE, [WIRE.kinds[number]], Random(SEED), 12)
-    error = caught(lambda payload: judge_message(codec, payload), hostile=Mutator(frames).hostile)
+    codec: Codec[Any] = Codec(WIRE.version, {message_type_id: unchecked_class})
+    frames = frames_of(WIRE, [WIRE.kinds[message_type_id]], Random(SEED), 12)
+    error = first_fuzzing_error(
+        lambda payload: judge_message(codec, payload), hostile=Mutator(frames).hostile
+    )
     assert "should have been rejected" in error
 
 
 def test_the_fuzzer_detects_a_decoder_that_raises_an_exception_other_than_protocol_error() -> None:
-    def unguarded(payload: bytes) -> bool:
+    def decode_leaking_msgpack_errors(payload: bytes) -> bool:
         with suppress(ProtocolError):
             return bool(WIRE.decode(msgpack.packb(msgpack.unpackb(payload))))
         return False
 
-    assert caught(unguarded)
+    assert first_fuzzing_error(decode_leaking_msgpack_errors)
 
 
 def test_the_fuzzer_reports_an_input_that_exceeds_the_cpu_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:

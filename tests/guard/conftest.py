@@ -37,6 +37,6 @@ def manager(tmp_path: Path, no_leaked_processes: None) -> Iterator[ProcessManage
 
 
 @pytest.fixture
-def heard(manager: ProcessManager) -> EventRecorder:
+def event_recorder(manager: ProcessManager) -> EventRecorder:
     """Record the events of the manager's workers."""
     return EventRecorder(manager)

@@ -79,7 +79,7 @@ def start_worker(state: Path) -> None:
         assert manager.start_worker("w0")
 
 
-def start_keeper(state: Path) -> None:
+def start_worker_that_dies_with_guard(state: Path) -> None:
     with ProcessManager(state) as manager:
         manager.register_worker_config("w0", {"command": "sleep 1000", "on_supervisor_death": "kill"})
         assert manager.start_worker("w0")
@@ -90,9 +90,11 @@ def run_stack_tool(state: Path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-@pytest.mark.parametrize("start", [start_worker, start_keeper, run_stack_tool])
+@pytest.mark.parametrize(
+    "start_subprocess", [start_worker, start_worker_that_dies_with_guard, run_stack_tool]
+)
 def test_starting_a_subprocess_is_not_blocked_by_a_concurrent_fork_in_another_thread(
-    start: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    start_subprocess: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forker, pipe = ForkingThread(), os.pipe
 
@@ -104,7 +106,7 @@ def test_starting_a_subprocess_is_not_blocked_by_a_concurrent_fork_in_another_th
         return ends
 
     monkeypatch.setattr(os, "pipe", pipe_and_fork)
-    start(tmp_path)
+    start_subprocess(tmp_path)
     assert forker.lives()
 
 

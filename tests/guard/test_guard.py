@@ -387,12 +387,12 @@ def test_a_worker_that_finished_before_a_guard_crash_still_counts_as_finished_af
         assert "every worker has finished" in guard.printed
 
 
-@pytest.mark.parametrize("recovers", [True, False])
-def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, recovers: bool) -> None:
+@pytest.mark.parametrize("auto_recovery", [True, False])
+def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, auto_recovery: bool) -> None:
     script = tmp_path / "script"
     script.write_text("#!/no/such/interpreter\n")
     script.chmod(0o755)
-    recovery = {**NO_STOP_ALL, "enable_auto_recovery": recovers, "max_recovery_attempts": 1}
+    recovery = {**NO_STOP_ALL, "enable_auto_recovery": auto_recovery, "max_recovery_attempts": 1}
     with Guard(tmp_path, [worker("a", [str(script)]), worker("b", "true")], recovery=recovery) as guard:
         guard.start()
         assert guard.wait() == 1
@@ -491,11 +491,11 @@ def test_leftover_child_processes_are_killed_before_their_worker_restarts(tmp_pa
         (tmp_path / "again").touch()
         guard.until_running("a")
 
-        def only_the_last_lives() -> bool:
+        def only_the_newest_child_is_alive() -> bool:
             *gone, last = map(int, lines(tmp_path / "left"))
             return lives(last) and not any(map(lives, gone))
 
-        guard.until(only_the_last_lives, "the orphans of earlier runs are gone")
+        guard.until(only_the_newest_child_is_alive, "the orphans of earlier runs are gone")
 
 
 def test_a_worker_that_floods_stdout_does_not_block_the_restart_of_another_worker(tmp_path: Path) -> None:

@@ -100,7 +100,7 @@ def manager() -> Iterator[ProcessManager]:
         yield manager
 
 
-def written(directory: Path, text: str) -> Path:
+def write_config(directory: Path, text: str) -> Path:
     path = directory / "procguard_config.yaml"
     path.write_text(text)
     return path
@@ -110,7 +110,7 @@ def written(directory: Path, text: str) -> Path:
 
 
 def test_procguard_setup_methods_can_be_called_one_by_one_before_run(tmp_path: Path) -> None:
-    guard = ProcGuard(written(tmp_path, EVERY_KEY))
+    guard = ProcGuard(write_config(tmp_path, EVERY_KEY))
     guard.load_config()
     guard.setup_logging()
     guard.initialize_components()
@@ -134,7 +134,7 @@ def test_procguard_setup_methods_can_be_called_one_by_one_before_run(tmp_path: P
 
 def test_run_works_outside_the_main_thread_and_returns_0_when_the_worker_finishes(tmp_path: Path) -> None:
     text = yaml.safe_dump({"workers": [{"worker_id": "a", "command": "true"}]})
-    guard = ProcGuard(str(written(tmp_path, text)))
+    guard = ProcGuard(str(write_config(tmp_path, text)))
     codes: list[int] = []
     thread = threading.Thread(target=lambda: codes.append(guard.run()))
     thread.start()
@@ -157,7 +157,7 @@ def test_checkpoint_adapter_hooks_run_before_workers_stop_and_after_they_restart
             notified.append(("after_restart", *worker_ids))
 
     text = yaml.safe_dump({"workers": [{"worker_id": w, "command": "sleep 1000"} for w in "ab"]})
-    guard = ProcGuard(written(tmp_path, text), checkpoint_adapter=Checkpoints())
+    guard = ProcGuard(write_config(tmp_path, text), checkpoint_adapter=Checkpoints())
     try:
         assert guard.start_workers()
         assert guard.process_manager.kill_worker("a", "KILL")
@@ -170,7 +170,7 @@ def test_checkpoint_adapter_hooks_run_before_workers_stop_and_after_they_restart
 def test_load_config_reports_all_errors(tmp_path: Path) -> None:
     text = "workers:\n  - worker_id: a\n  - {worker_id: a, command: sleep 1, restart_dealy: 3}\n"
     with pytest.raises(ConfigError) as caught:
-        ProcGuard(written(tmp_path, text)).load_config()
+        ProcGuard(write_config(tmp_path, text)).load_config()
     assert "workers[0].command is missing" in str(caught.value)
     assert "did you mean restart_delay?" in str(caught.value)
 
@@ -224,7 +224,7 @@ def test_a_guard_with_no_configured_workers_keeps_running_and_answers_status_req
 
 
 def test_config_loader_parses_a_file_that_sets_every_supported_worker_key(tmp_path: Path) -> None:
-    config = ConfigLoader(written(tmp_path, EVERY_KEY)).load()
+    config = ConfigLoader(write_config(tmp_path, EVERY_KEY)).load()
     first, second = config.workers
     assert first.command == ("sleep", "1000") == second.command
     assert (first.max_restarts, first.restart_delay, first.stop_signal) == (3, 2.0, "SIGINT")
@@ -420,7 +420,7 @@ def test_lighthouse_adapter_is_a_subclass_of_communication_adapter() -> None:
     assert issubclass(LighthouseAdapter, CommunicationAdapter)
 
 
-class OwnAdapter(MockCommunicationAdapter):
+class CustomAdapter(MockCommunicationAdapter):
     """A user-defined adapter, which receives ``adapter_config`` as keyword arguments."""
 
     def __init__(self, greeting: str = "", **rest: Any) -> None:
@@ -435,7 +435,10 @@ def test_a_custom_adapter_is_loaded_by_import_path_and_can_set_worker_environmen
     tmp_path: Path,
 ) -> None:
     command = python(f"import os; open({str(tmp_path / 'greeting')!r}, 'w').write(os.environ['GREETING'])")
-    own = {"adapter_type": "tests.guard.test_interface:OwnAdapter", "adapter_config": {"greeting": "hello"}}
+    own = {
+        "adapter_type": "tests.guard.test_interface:CustomAdapter",
+        "adapter_config": {"greeting": "hello"},
+    }
     with Guard(tmp_path, [{"worker_id": "w0", "command": command}], communication=own) as guard:
         guard.start()
         assert guard.wait() == 0, guard.printed

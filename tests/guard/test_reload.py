@@ -81,7 +81,7 @@ def test_a_renamed_worker_keeps_its_tasks(tmp_path: Path) -> None:
 
 
 def test_reload_stops_dependents_before_their_dependencies_and_starts_them_afterward(tmp_path: Path) -> None:
-    def chain(**env: str) -> list[dict[str, Any]]:
+    def dependent_workers(**env: str) -> list[dict[str, Any]]:
         return [
             logging_worker(tmp_path, "c", depends_on=["b"], env=env),
             logging_worker(tmp_path, "b", depends_on=["a"], env=env),
@@ -89,12 +89,12 @@ def test_reload_stops_dependents_before_their_dependencies_and_starts_them_after
         ]
 
     diary = tmp_path / "diary"
-    with Guard(tmp_path, chain()) as guard:
+    with Guard(tmp_path, dependent_workers()) as guard:
         guard.start()
         guard.until_running("a", "b", "c")
         guard.until(lambda: diary.exists() and diary.read_text().count("begin") == 3, "all have begun")
         diary.write_text("")
-        guard.write(chain(X="1"))
+        guard.write(dependent_workers(X="1"))
         guard.ask("reload")
         ended = [line for line in diary.read_text().splitlines() if line.startswith("end")]
         assert ended == ["end c", "end b", "end a"]
@@ -179,7 +179,7 @@ def test_sighup_reloads_a_valid_config_and_logs_the_error_for_an_invalid_one(tmp
         assert guard.until_running("a", "b")["a"] == pids["a"]
 
 
-def start_on_terminal(guard: Guard, *at: str) -> tuple[int, int]:
+def start_on_terminal(guard: Guard, *wrapper: str) -> tuple[int, int]:
     """Start the guard on a pseudo-terminal, and return its PID and the master descriptor.
 
     Closing the descriptor hangs up the terminal. Any further arguments form a wrapper command that runs the
@@ -189,7 +189,7 @@ def start_on_terminal(guard: Guard, *at: str) -> tuple[int, int]:
     if pid == 0:
         os.chdir(REPOSITORY)
         os.environ["OWN_TEST_GUARD"] = guard.mark
-        command = [*at, sys.executable, "-m", "procguard.main", "--config", str(guard.config)]
+        command = [*wrapper, sys.executable, "-m", "procguard.main", "--config", str(guard.config)]
         os.execvp(command[0], command)
     return pid, terminal
 

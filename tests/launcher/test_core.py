@@ -133,11 +133,11 @@ def test_agent_starts_its_worker_without_waiting_for_a_guard(harness: Harness) -
     assert harness.step(LauncherStarted(adopted=False)) == [LOCAL_START]
 
 
-@pytest.mark.parametrize("changes", [{"wanted": False}, {"finished": True}])
+@pytest.mark.parametrize("saved_state", [{"wanted": False}, {"finished": True}])
 def test_restarted_agent_does_not_start_a_worker_that_was_stopped_or_has_finished(
-    changes: dict[str, bool],
+    saved_state: dict[str, bool],
 ) -> None:
-    assert Harness(NEW.model_copy(update=changes)).step(LauncherStarted(adopted=False)) == []
+    assert Harness(NEW.model_copy(update=saved_state)).step(LauncherStarted(adopted=False)) == []
 
 
 def test_agent_does_not_start_its_worker_if_it_finds_the_worker_already_running(harness: Harness) -> None:
@@ -169,11 +169,11 @@ def test_agent_restarts_a_failed_worker_itself_if_the_guard_stops_answering_hear
     assert harness.advance(100.0) == []
 
 
-@pytest.mark.parametrize("recovers", [True, False])
+@pytest.mark.parametrize("auto_recovery", [True, False])
 def test_agent_restarts_its_worker_if_the_guard_stops_it_for_a_recovery_and_then_goes_silent(
-    harness: Harness, recovers: bool
+    harness: Harness, auto_recovery: bool
 ) -> None:
-    harness.register(recovers=recovers)
+    harness.register(recovers=auto_recovery)
     (asked,) = harness.heartbeat(stop(1, StopReason.RECOVERY))
     assert isinstance(asked, StopWorker)
     assert harness.advance(TIMEOUT_S + 1) == [LOCAL_START]
@@ -190,14 +190,14 @@ def test_failed_worker_stays_down_if_the_guard_answers_heartbeats_but_never_rest
     assert harness.advance(10 * TIMEOUT_S) == []
 
 
-@pytest.mark.parametrize("guard", ["none", "recovery disabled", "silent"])
+@pytest.mark.parametrize("guard_condition", ["none", "recovery disabled", "silent"])
 def test_agent_restarts_a_failed_worker_with_backoff_if_no_guard_will_restart_it(
-    harness: Harness, guard: str
+    harness: Harness, guard_condition: str
 ) -> None:
     """The guard was never reached, has automatic recovery disabled, or has stopped responding."""
-    if guard != "none":
-        harness.register(recovers=guard == "silent")
-    if guard == "silent":
+    if guard_condition != "none":
+        harness.register(recovers=guard_condition == "silent")
+    if guard_condition == "silent":
         harness.advance(TIMEOUT_S)
     assert harness.worker_event(EventKind.FAILED, text="killed") == [LOCAL_START]
     assert harness.worker_event(EventKind.FAILED, text="killed") == [StartWorker(1.0, {}, ())]

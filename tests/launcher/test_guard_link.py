@@ -15,7 +15,7 @@ from procguard.process.remote_messages import LogEnd
 
 
 @contextmanager
-def server_responding_with(answer: bytes) -> Iterator[ManagerUrl]:
+def server_responding_with(response: bytes) -> Iterator[ManagerUrl]:
     """Serve one request with ``answer``, then close the connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -24,7 +24,7 @@ def server_responding_with(answer: bytes) -> Iterator[ManagerUrl]:
             with connection:
                 while b"{}" not in connection.recv(4096):
                     pass
-                connection.sendall(answer)
+                connection.sendall(response)
 
         thread = threading.Thread(target=serve)
         thread.start()
@@ -33,7 +33,7 @@ def server_responding_with(answer: bytes) -> Iterator[ManagerUrl]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "kind", "expected"),
+    ("response", "error_type", "expected"),
     [
         (b'HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{"en', GuardUnreachable, "cannot reach"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n", GuardUnreachable, "cannot reach"),
@@ -45,15 +45,15 @@ def server_responding_with(answer: bytes) -> Iterator[ManagerUrl]:
     ],
 )
 def test_bad_response_is_classified_as_a_transient_outage_or_as_a_wrong_server(
-    answer: bytes, kind: type[ProcGuardError], expected: str
+    response: bytes, error_type: type[ProcGuardError], expected: str
 ) -> None:
     """A truncated or empty response, or status 502, raises ``GuardUnreachable``, which the agent retries.
 
     A response from a server that is not a guard raises ``UsageError``.
     """
-    with server_responding_with(answer) as url:
+    with server_responding_with(response) as url:
         link = GuardLink(url, None)
         with pytest.raises(ProcGuardError, match=expected) as caught:
             link.post("/api", b"{}", LogEnd)
         link.close()
-    assert type(caught.value) is kind
+    assert type(caught.value) is error_type

@@ -25,7 +25,7 @@ COUNT_COMMAND = f"{sys.executable} -u count.py"
 
 
 @pytest.fixture(autouse=True)
-def program(tmp_path: Path) -> None:
+def count_script(tmp_path: Path) -> None:
     """Write the script that ``COUNT_COMMAND`` runs."""
     (tmp_path / "count.py").write_text(
         "import itertools, os, time\n"

@@ -112,7 +112,7 @@ def clone(tmp_path: Path) -> Iterator[Clone]:
             kill(pid)
 
 
-def lines_of(page: str) -> dict[str, list[str]]:
+def commands_by_section(page: str) -> dict[str, list[str]]:
     """Return the shell commands of each section, in order."""
     sections = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.DOTALL | re.MULTILINE))
     return {
@@ -137,7 +137,7 @@ def test_startup_script_checks_for_every_runtime_dependency_in_pyproject_toml() 
 def test_documented_commands_start_query_and_control_a_worker_on_the_same_machine_as_the_guard(
     clone: Clone,
 ) -> None:
-    start_manager, start_worker, *requests = lines_of(PAGE.read_text())["On one machine"]
+    start_manager, start_worker, *requests = commands_by_section(PAGE.read_text())["On one machine"]
     clone.start_manager(start_manager)
     launcher = clone.start_background(start_worker)
     first = until(lambda: clone.pid_of("worker1"), "the worker runs")
@@ -185,7 +185,7 @@ def test_documented_two_machine_setup_accepts_an_agent_only_with_the_correct_api
     assert token, output
     assert not (clone.directory / "logs" / "manager.log").stat().st_mode & 0o077
 
-    export, start_worker = lines_of(page)["On two machines"]
+    export, start_worker = commands_by_section(page)["On two machines"]
     start_worker = start_worker.replace("manager-host", "localhost")
     refused = clone.start_background(start_worker, PROCGUARD_TOKEN="a-wrong-one")
     assert refused.wait(DEADLINE_S) == 2

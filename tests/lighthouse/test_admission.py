@@ -37,7 +37,7 @@ FUTURE = Incarnation(101, 1)
 STOPPED = Cause(CauseKind.STOPPED)
 
 
-def hello(claim: Incarnation | None = None, **traits: object) -> Hello:
+def hello(claim: Incarnation | None = None, **fields: object) -> Hello:
     plain = Hello(
         job_id="train",
         replica_id="a",
@@ -53,7 +53,7 @@ def hello(claim: Incarnation | None = None, **traits: object) -> Hello:
         min_replicas=1,
         progress_timeout_s=0.0,
     )
-    return plain._replace(**traits)
+    return plain._replace(**fields)
 
 
 def group(state: MemberState, tokens: Sequence[bytes], incarnation: Incarnation) -> Member:
@@ -89,16 +89,16 @@ WITHOUT_CLAIM = [
 ]
 
 
-@pytest.mark.parametrize(("known", "decision"), WITHOUT_CLAIM)
+@pytest.mark.parametrize(("existing_member", "decision"), WITHOUT_CLAIM)
 def test_hello_that_claims_no_incarnation_is_admitted_unless_another_live_process_has_its_id(
-    known: Member | None, decision: Admission
+    existing_member: Member | None, decision: Admission
 ) -> None:
     """A process that is already a member keeps its incarnation. Any other admitted process gets a new one.
 
     If the member that has the replica ID is unreachable, the sender replaces it.
     """
-    assert admit(hello(), known, None, EPOCH) is decision
-    assert admit(hello(), known, last_notice(OLD), EPOCH) is decision
+    assert admit(hello(), existing_member, None, EPOCH) is decision
+    assert admit(hello(), existing_member, last_notice(OLD), EPOCH) is decision
 
 
 WITH_CLAIM = [
@@ -142,29 +142,37 @@ WITH_CLAIM = [
 ]
 
 
-@pytest.mark.parametrize(("claimed", "known", "ended", "decision"), WITH_CLAIM)
+@pytest.mark.parametrize(("claimed", "existing_member", "last_exit_notification", "decision"), WITH_CLAIM)
 def test_claimed_incarnation_is_accepted_only_if_it_is_still_valid_and_the_newest_for_its_id(
-    claimed: Incarnation, known: Member | None, ended: Notice | None, decision: Admission
+    claimed: Incarnation,
+    existing_member: Member | None,
+    last_exit_notification: Notice | None,
+    decision: Admission,
 ) -> None:
     """A claim is valid if it matches the sender's current membership or predates the lighthouse restart.
 
     The sender must rejoin from scratch if that incarnation has failed or left, or if a newer one has the
     replica ID.
     """
-    assert admit(hello(claimed), known, ended, EPOCH) is decision
+    assert admit(hello(claimed), existing_member, last_exit_notification, EPOCH) is decision
 
 
-@pytest.mark.parametrize("known", [known for known, _ in WITHOUT_CLAIM])
+@pytest.mark.parametrize("existing_member", [existing_member for existing_member, _ in WITHOUT_CLAIM])
 @pytest.mark.parametrize("claimed", [OLDER, OLD, NEWER, CURRENT, FUTURE])
-@pytest.mark.parametrize("ended", [None, OLDER, OLD, CURRENT])
+@pytest.mark.parametrize("exited_incarnation", [None, OLDER, OLD, CURRENT])
 def test_hello_that_claims_an_incarnation_is_never_assigned_a_new_incarnation(
-    claimed: Incarnation, known: Member | None, ended: Incarnation | None
+    claimed: Incarnation, existing_member: Member | None, exited_incarnation: Incarnation | None
 ) -> None:
-    decision = admit(hello(claimed), known, last_notice(ended) if ended else None, EPOCH)
+    decision = admit(
+        hello(claimed),
+        existing_member,
+        last_notice(exited_incarnation) if exited_incarnation else None,
+        EPOCH,
+    )
     assert decision not in (Admission.JOIN, Admission.SUPERSEDE_AND_JOIN)
 
 
-FURTHER_RANKS = [
+ADDITIONAL_RANK_CASES = [
     # Before a replica group starts training, the ranks that were launched together share one incarnation.
     (None, group(ALIVE, [OTHER, ABSENT], CURRENT), False, Admission.JOIN_GROUP),
     (None, group(SUSPECT, [OTHER, ABSENT], CURRENT), False, Admission.JOIN_GROUP),
@@ -183,38 +191,48 @@ FURTHER_RANKS = [
 ]
 
 
-@pytest.mark.parametrize(("claimed", "known", "has_requested", "decision"), FURTHER_RANKS)
+@pytest.mark.parametrize(
+    ("claimed", "existing_member", "has_requested_quorum", "decision"), ADDITIONAL_RANK_CASES
+)
 def test_process_is_added_to_a_replica_group_only_if_its_rank_is_vacant(
-    claimed: Incarnation | None, known: Member | None, has_requested: bool, decision: Admission
+    claimed: Incarnation | None,
+    existing_member: Member | None,
+    has_requested_quorum: bool,
+    decision: Admission,
 ) -> None:
     """A Hello for rank 1 of a two-rank group gets the expected decision in each state of the group.
 
     A new process can take a vacant rank only before the group requests its first quorum. After that, the
     Hello must claim the group's incarnation.
     """
-    if known is not None:
-        known.has_requested = has_requested
-    assert admit(hello(claimed, group_rank=1, group_world_size=2), known, None, EPOCH) is decision
+    if existing_member is not None:
+        existing_member.has_requested = has_requested_quorum
+    assert admit(hello(claimed, group_rank=1, group_world_size=2), existing_member, None, EPOCH) is decision
 
 
 def test_rank_from_a_different_launch_cannot_join_a_live_replica_group_with_the_same_id() -> None:
-    known = group(ALIVE, [OTHER, ABSENT], CURRENT)
+    existing_member = group(ALIVE, [OTHER, ABSENT], CURRENT)
     unknown = hello(group_rank=1, group_world_size=2, group_run="restarted")
-    assert admit(unknown, known, None, EPOCH) is Admission.ID_IN_USE
-    rejected = admission.rejection(Admission.ID_IN_USE, unknown, known)
+    assert admit(unknown, existing_member, None, EPOCH) is Admission.ID_IN_USE
+    rejected = admission.rejection(Admission.ID_IN_USE, unknown, existing_member)
     assert rejected is not None
     assert (rejected.reason, rejected.pid) == (Rejection.ID_IN_USE, 4711)
     assert "rank 0 of replica_id 'a'" in rejected.text
 
 
 def test_rank_is_rejected_if_its_group_world_size_differs_from_that_of_its_replica_group() -> None:
-    known = group(ALIVE, [OTHER, ABSENT], CURRENT)
-    rejected = admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=4), known)
+    existing_member = group(ALIVE, [OTHER, ABSENT], CURRENT)
+    rejected = admission.rejection(
+        Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=4), existing_member
+    )
     assert rejected is not None
     assert rejected.reason is Rejection.UNSUPPORTED
     assert "group_world_size is 4" in rejected.text
     assert "use 2" in rejected.text
-    assert admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=2), known) is None
+    assert (
+        admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=2), existing_member)
+        is None
+    )
 
 
 def test_the_rejection_of_a_duplicate_id_names_the_process_that_holds_the_id() -> None:
@@ -224,7 +242,7 @@ def test_the_rejection_of_a_duplicate_id_names_the_process_that_holds_the_id() -
 
 
 @pytest.mark.parametrize(
-    ("traits", "word"),
+    ("fields", "expected_text"),
     [
         ({"job_id": "tr\0ain"}, "job_id"),
         ({"group_world_size": 1025}, "group_world_size 1025"),
@@ -233,12 +251,12 @@ def test_the_rejection_of_a_duplicate_id_names_the_process_that_holds_the_id() -
     ],
 )
 def test_hello_with_an_invalid_job_id_rank_or_world_size_is_rejected_with_the_name_of_the_field(
-    traits: dict[str, object], word: str
+    fields: dict[str, object], expected_text: str
 ) -> None:
-    rejected = admission.validate_hello(hello(**traits))
+    rejected = admission.validate_hello(hello(**fields))
     assert rejected is not None
     assert rejected.reason is Rejection.UNSUPPORTED
-    assert word in rejected.text
+    assert expected_text in rejected.text
 
 
 def test_well_formed_hello_from_a_single_rank_replica_passes_validation() -> None:

@@ -25,7 +25,7 @@ CLI = "procguard.lighthouse.cli"
 
 
 @pytest.fixture(autouse=True)
-def own_state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def xdg_state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Redirect the default state directory into ``tmp_path``."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     return tmp_path / "home"
@@ -40,8 +40,8 @@ def snapshot_of(lighthouse: Lighthouse) -> Snapshot:
 # --- startup and shutdown
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_the_lighthouse_logs_its_address_and_exits_cleanly_on_a_signal(number: signal.Signals) -> None:
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+def test_the_lighthouse_logs_its_address_and_exits_cleanly_on_a_signal(signum: signal.Signals) -> None:
     with Running(CLI, "--port=0") as lighthouse:
         line = lighthouse.error_line("Lighthouse listening on 127.0.0.1:")
         port = line.partition("127.0.0.1:")[2].partition(",")[0]
@@ -49,8 +49,8 @@ def test_the_lighthouse_logs_its_address_and_exits_cleanly_on_a_signal(number: s
         assert "notifications on port" in line
         assert "epoch" in line
         assert f"export PROCGUARD_LIGHTHOUSE=127.0.0.1:{port}" in lighthouse.error_line("In each trainer")
-        assert lighthouse.kill(number) == 0
-        assert lighthouse.rest_of_errors().endswith(f"Lighthouse stopped by {number.name}")
+        assert lighthouse.kill(signum) == 0
+        assert lighthouse.rest_of_errors().endswith(f"Lighthouse stopped by {signum.name}")
         assert lighthouse.output.get(timeout=DEADLINE_S) is None
 
 
@@ -217,16 +217,16 @@ def test_a_corrupt_state_file_is_renamed_with_a_warning(tmp_path: Path) -> None:
 
 
 def test_lighthouse_warns_and_keeps_running_if_the_default_state_dir_cannot_be_created(
-    own_state_home: Path,
+    xdg_state_home: Path,
 ) -> None:
-    own_state_home.touch()
+    xdg_state_home.touch()
     with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
         (warning,) = [line for line in lighthouse.seen if "without a state directory" in line]
-        assert str(own_state_home) in warning
+        assert str(xdg_state_home) in warning
         snapshot_of(lighthouse)
 
 
-def test_name_of_the_default_state_dir_includes_the_port_number(own_state_home: Path) -> None:
+def test_name_of_the_default_state_dir_includes_the_port_number(xdg_state_home: Path) -> None:
     with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
-        path = own_state_home / "procguard" / f"lighthouse-{lighthouse.port}" / "epoch.json"
+        path = xdg_state_home / "procguard" / f"lighthouse-{lighthouse.port}" / "epoch.json"
         assert json.loads(path.read_text(encoding="utf-8"))["epoch"] == lighthouse.epoch

@@ -58,13 +58,13 @@ class TestHello:
         assert a.incarnation == incarnation
         scenario.expect_no_notice()
 
-    @pytest.mark.parametrize("end", [Scenario.kill, Scenario.leave, Scenario.silence])
+    @pytest.mark.parametrize("end_membership", [Scenario.kill, Scenario.leave, Scenario.silence])
     def test_new_process_can_reuse_the_replica_id_of_a_member_that_crashed_left_or_timed_out(
-        self, end
+        self, end_membership
     ) -> None:
         scenario = Scenario()
         first = scenario.join("a")
-        end(scenario, "a")
+        end_membership(scenario, "a")
         scenario.advance(1.1)
         second = scenario.join("a")
         assert scenario.state("a") is ALIVE
@@ -220,15 +220,17 @@ class TestListener:
         scenario.send(a.listener_peer, a.hello(claim=True, topic=True))
         assert scenario.state("a") is ALIVE
 
-    @pytest.mark.parametrize("show_alive", [Scenario.reconnect, Scenario.send_heartbeat])
-    def test_suspect_member_stays_a_member_if_it_responds_within_the_grace_period(self, show_alive) -> None:
+    @pytest.mark.parametrize("reconnect_or_heartbeat", [Scenario.reconnect, Scenario.send_heartbeat])
+    def test_suspect_member_stays_a_member_if_it_responds_within_the_grace_period(
+        self, reconnect_or_heartbeat
+    ) -> None:
         """After a reconnect or a heartbeat, the member is alive again and keeps its incarnation."""
         scenario = Scenario()
         a = scenario.join("a")
         incarnation = a.incarnation
         scenario.cut("a")
         scenario.advance(0.2)
-        show_alive(scenario, "a")
+        reconnect_or_heartbeat(scenario, "a")
         assert scenario.state("a") is ALIVE
         assert a.incarnation == incarnation
         a.sends_heartbeats = True

@@ -43,7 +43,7 @@ def drain(
     return answer.result
 
 
-def stops(participants: tuple[Participant, ...]) -> dict[str, StopScope]:
+def stop_scopes(participants: tuple[Participant, ...]) -> dict[str, StopScope]:
     """Return the stop scope that a quorum specifies for each of its replicas."""
     return {participant.replica_id: participant.stops for participant in participants}
 
@@ -60,7 +60,7 @@ def test_drain_schedules_a_new_quorum_at_a_future_step_that_tells_the_drained_re
     assert regroup.at_step > scenario.trainer("a").step
     request_quorum(scenario, "a", "b", step=regroup.at_step)
     quorum = scenario.expect_quorum("a", "b")
-    assert stops(quorum.participants) == {"a": scope, "b": StopScope.NONE}
+    assert stop_scopes(quorum.participants) == {"a": scope, "b": StopScope.NONE}
     assert quorum.participants[0].stop_reason == "ann: new disk"
 
 
@@ -111,7 +111,7 @@ def test_drain_no_longer_applies_after_the_replica_leaves_and_rejoins() -> None:
     scenario.leave("a")
     scenario.join("a")
     request_quorum(scenario, "a", "b")
-    assert set(stops(scenario.expect_quorum("a", "b").participants).values()) == {StopScope.NONE}
+    assert set(stop_scopes(scenario.expect_quorum("a", "b").participants).values()) == {StopScope.NONE}
 
 
 def test_drain_from_a_client_that_is_not_authenticated_as_an_operator_is_rejected() -> None:
@@ -158,7 +158,9 @@ def test_peers_form_a_quorum_without_a_replica_that_announces_a_stop_and_skips_t
     request_quorum(scenario, "b", "c", step=7)
     request_quorum(scenario, "a", step=7, ttl_s=0.0, stops=scope)
     quorum = scenario.expect_quorum("b", "c")
-    assert all((each is WHOLE_JOB) is (scope is WHOLE_JOB) for each in stops(quorum.participants).values())
+    assert all(
+        (each is WHOLE_JOB) is (scope is WHOLE_JOB) for each in stop_scopes(quorum.participants).values()
+    )
 
 
 def test_drain_of_the_whole_job_stops_the_peers_even_if_the_drained_replica_stops_only_itself() -> None:
@@ -168,7 +170,7 @@ def test_drain_of_the_whole_job_stops_the_peers_even_if_the_drained_replica_stop
     request_quorum(scenario, "b", "c", step=7)
     request_quorum(scenario, "a", step=7, ttl_s=0.0, stops=GROUP)
     quorum = scenario.expect_quorum("b", "c")
-    assert stops(quorum.participants) == {"b": WHOLE_JOB, "c": WHOLE_JOB}
+    assert stop_scopes(quorum.participants) == {"b": WHOLE_JOB, "c": WHOLE_JOB}
     assert quorum.participants[0].stop_reason == "ann: new disk"
 
 

@@ -194,15 +194,15 @@ class TestFailuresAndDepartures:
         assert (notice.left, notice.left_in_good_order, scenario.state("a")) == (True, False, LEFT)
         assert (scenario.count("members that left"), scenario.count("members that failed")) == (1, 0)
 
-    @pytest.mark.parametrize("end", [Scenario.kill, Scenario.leave])
+    @pytest.mark.parametrize("kill_or_leave", [Scenario.kill, Scenario.leave])
     def test_a_member_that_has_failed_or_left_keeps_its_state_and_produces_no_second_notice(
-        self, end
+        self, kill_or_leave
     ) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=0.5)
         a.phase, a.stopped = Phase.COMPUTE, True
         scenario.send_heartbeat("a")
-        end(scenario, "a")
+        kill_or_leave(scenario, "a")
         scenario.notices.clear()
         state = scenario.state("a")
         scenario.step(TopicUnsubscribed(a.topic))

@@ -311,7 +311,7 @@ class TestLookup:
 
 
 class TestRestart:
-    def both_trained(self) -> Scenario:
+    def two_groups_in_quorum(self) -> Scenario:
         """Return a scenario in which two groups of two ranks have formed a quorum."""
         scenario = Scenario()
         group(scenario, "a", "b")
@@ -322,7 +322,7 @@ class TestRestart:
         return scenario
 
     def test_groups_keep_their_incarnations_if_all_ranks_reconnect_after_a_lighthouse_restart(self) -> None:
-        scenario = self.both_trained()
+        scenario = self.two_groups_in_quorum()
         incarnations = [scenario.trainer(name).incarnation for name in ("a", "b")]
         scenario.restart()
         scenario.advance(3)
@@ -333,7 +333,7 @@ class TestRestart:
         scenario.expect_quorum("a", "b")
 
     def test_a_group_fails_if_one_rank_does_not_reconnect_after_a_lighthouse_restart(self) -> None:
-        scenario = self.both_trained()
+        scenario = self.two_groups_in_quorum()
         scenario.silence("a/1")
         scenario.restart()
         scenario.advance(1)
@@ -344,7 +344,7 @@ class TestRestart:
         scenario.expect_quorum("b")
 
     def test_a_group_fails_if_one_rank_exits_just_after_a_lighthouse_restart(self) -> None:
-        scenario = self.both_trained()
+        scenario = self.two_groups_in_quorum()
         scenario.silence("a/1")
         scenario.restart()
         scenario.reconnect("a/1")
@@ -352,5 +352,5 @@ class TestRestart:
         scenario.expect_notice("a", CauseKind.PROCESS_EXIT)
 
     def test_a_quorum_participant_has_the_world_size_of_its_group(self) -> None:
-        scenario = self.both_trained()
+        scenario = self.two_groups_in_quorum()
         assert participant(scenario.trainer("a")).world_size == 2

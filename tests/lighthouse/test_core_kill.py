@@ -96,12 +96,14 @@ def test_a_kill_of_a_disconnected_replica_publishes_exactly_one_failure_notifica
     scenario.expect_no_notice()
 
 
-@pytest.mark.parametrize(("job_id", "name", "later"), [("nope", "a", 0), (JOB, "zz", 0), (JOB, "a", 1)])
+@pytest.mark.parametrize(
+    ("job_id", "name", "incarnation_offset"), [("nope", "a", 0), (JOB, "zz", 0), (JOB, "a", 1)]
+)
 def test_a_kill_of_an_unknown_job_replica_or_incarnation_returns_unknown(
-    scenario: Scenario, job_id: str, name: str, later: int
+    scenario: Scenario, job_id: str, name: str, incarnation_offset: int
 ) -> None:
     epoch, number = incarnation_of(scenario, "a")
-    number += later * 100
+    number += incarnation_offset * 100
     assert send_kill(scenario, Kill(job_id, name, Incarnation(epoch, number))) is UNKNOWN
     scenario.expect_no_notice()
 

@@ -90,13 +90,13 @@ class TestForming:
         decisions: list[Formed | Waiting] = []
         real = requests.decide
 
-        def counting(*situation: Any) -> Formed | Waiting:
+        def recording_decide(*situation: Any) -> Formed | Waiting:
             decisions.append(real(*situation))
             return decisions[-1]
 
         names = [f"r{number:03d}" for number in range(200)]
         scenario = scenario_of(*names)
-        monkeypatch.setattr(requests, "decide", counting)
+        monkeypatch.setattr(requests, "decide", recording_decide)
         for name in names:
             scenario.request_quorum(name)
         # Of the 200 requests, only the first one and the one that completes a majority are evaluated.
@@ -210,16 +210,16 @@ class TestForming:
 
 
 class TestSuspects:
-    @pytest.mark.parametrize("show_alive", [Scenario.reconnect, Scenario.send_heartbeat])
+    @pytest.mark.parametrize("restore_contact", [Scenario.reconnect, Scenario.send_heartbeat])
     def test_the_request_of_a_disconnected_member_is_kept_but_counts_only_after_it_reconnects(
-        self, show_alive
+        self, restore_contact
     ) -> None:
         scenario = scenario_of("a", "b")
         scenario.request_quorum("b")
         scenario.cut("b")
         scenario.request_quorum("a")
         scenario.expect_no_quorum()
-        show_alive(scenario, "b")
+        restore_contact(scenario, "b")
         scenario.expect_quorum("a", "b")
 
     def test_a_quorum_waits_for_a_disconnected_member_until_its_grace_period_expires(self) -> None:

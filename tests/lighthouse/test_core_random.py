@@ -65,7 +65,7 @@ GROUP = "d"
 """The only replica group with two ranks. All others have one rank."""
 
 names = st.sampled_from([*"aabbccde", "a", "b", "c", "d", "d/1", "d/1", "other:a", "other:b", "third:a"])
-who = st.integers(0, TRAINERS_MAX - 1)
+trainer_indices = st.integers(0, TRAINERS_MAX - 1)
 epochs = st.sampled_from([EPOCH - 1, EPOCH - 1, EPOCH, EPOCH + 1])
 incarnations = st.builds(Incarnation, epochs, st.integers(1, 4))
 quorums = st.builds(
@@ -79,7 +79,7 @@ sometimes = st.sampled_from([False, False, False, True])
 seldom = st.sampled_from([False] * 9 + [True])
 
 
-class Checked(Scenario):
+class CheckedScenario(Scenario):
     """A scenario that checks each message as the core sends it."""
 
     def __init__(self, **options: Any) -> None:
@@ -146,7 +146,7 @@ class Chaos(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.scenario = Checked(settings=SETTINGS._replace(standing_lease_s=2.0))
+        self.scenario = CheckedScenario(settings=SETTINGS._replace(standing_lease_s=2.0))
         self.trainers: list[Trainer] = []
         self.undo = pytest.MonkeyPatch()
         for (module, limit), value in LIMITS.items():
@@ -194,35 +194,35 @@ class Chaos(RuleBasedStateMachine):
         self.send(trainer.trainer_peer, trainer.hello())
         trainer.incarnation = trainer.incarnation or Incarnation(EPOCH, 1)
 
-    @rule(index=who)
+    @rule(index=trainer_indices)
     def reconnect(self, index: int) -> None:
         """Reconnect, as a client does after a lost connection or a lighthouse restart."""
-        self.hello(index, claim=True, listener=True, held=True)
-        self.beat(index, Phase.QUORUM, False, 0)
+        self.hello(index, claim=True, listener=True, is_subscribed=True)
+        self.send_heartbeat(index, Phase.QUORUM, False, 0)
 
-    @rule(spared=st.sets(who, max_size=3), rounds=st.sampled_from([0, 0, 7]))
-    def all_request(self, spared: set[int], rounds: int) -> None:
+    @rule(skipped=st.sets(trainer_indices, max_size=3), rounds=st.sampled_from([0, 0, 7]))
+    def all_request(self, skipped: set[int], rounds: int) -> None:
         """Request a quorum from the trainers that are not skipped, then send ``rounds`` heartbeats."""
         for index, trainer in enumerate(self.trainers):
-            if index in spared:
+            if index in skipped:
                 continue
             if trainer.over:
-                self.hello(index, claim=False, listener=False, held=False)
+                self.hello(index, claim=False, listener=False, is_subscribed=False)
                 self.reconnect(index)
             self.request_quorum(index, rounds=1, ttl_s=60.0, shrink_only=False, failed=False)
         self.scenario.turn()
-        self.beats(rounds, set())
+        self.send_heartbeats(rounds, set())
 
-    @rule(index=who, claim=st.booleans(), listener=st.booleans(), held=st.booleans())
-    def hello(self, index: int, claim: bool, listener: bool, held: bool) -> None:
+    @rule(index=trainer_indices, claim=st.booleans(), listener=st.booleans(), is_subscribed=st.booleans())
+    def hello(self, index: int, claim: bool, listener: bool, is_subscribed: bool) -> None:
         trainer = self.trainer(index)
-        if held:
+        if is_subscribed:
             self.scenario.step(TopicSubscribed(trainer.topic))
         peer = trainer.listener_peer if listener else trainer.trainer_peer
         self.send(peer, trainer.hello(claim=claim, topic=listener))
 
     @rule(
-        index=who,
+        index=trainer_indices,
         incarnation=st.none() | incarnations,
         quorum=quorums,
         epoch=st.sampled_from([0, 0, EPOCH, EPOCH + 2]),
@@ -236,19 +236,19 @@ class Chaos(RuleBasedStateMachine):
         self.send(trainer.trainer_peer, trainer.hello()._replace(claim=claim, epoch=epoch))
 
     @rule(
-        index=who,
+        index=trainer_indices,
         phase=st.sampled_from([Phase.COMPUTE, Phase.COMPUTE, *Phase]),
         stopped=sometimes,
         progress=st.integers(0, 2),
     )
-    def beat(self, index: int, phase: Phase, stopped: bool, progress: int) -> None:
+    def send_heartbeat(self, index: int, phase: Phase, stopped: bool, progress: int) -> None:
         """Update one trainer's state and send its heartbeat."""
         trainer = self.trainer(index)
         trainer.phase, trainer.stopped, trainer.progress = phase, stopped, trainer.progress + progress
         self.send(trainer.listener_peer, trainer.heartbeat())
 
     @rule(
-        index=who,
+        index=trainer_indices,
         rounds=st.sampled_from([1, 1, 1, 1, 0, -1]),
         ttl_s=st.sampled_from([0.0, 0.3, 60.0, 60.0]),
         shrink_only=seldom,
@@ -262,18 +262,18 @@ class Chaos(RuleBasedStateMachine):
         )
         self.send(trainer.trainer_peer, QuorumRequest(trainer.token, ttl_s, asks))
 
-    @rule(index=who)
+    @rule(index=trainer_indices)
     def leave(self, index: int) -> None:
         trainer = self.trainer(index)
         self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, trainer.step))
 
-    @rule(index=who, by_token=st.booleans(), kind=st.sampled_from(CauseKind))
+    @rule(index=trainer_indices, by_token=st.booleans(), kind=st.sampled_from(CauseKind))
     def report_exit(self, index: int, by_token: bool, kind: CauseKind) -> None:
         trainer = self.trainer(index)
         token = trainer.token if by_token else b""
         self.send(b"guard", Obituary(trainer.job_id, token, trainer.process, Cause(kind)))
 
-    @rule(index=who, operator=st.sampled_from(["", "ann", "ann"]))
+    @rule(index=trainer_indices, operator=st.sampled_from(["", "ann", "ann"]))
     def kill(self, index: int, operator: str) -> None:
         trainer = self.trainer(index)
         incarnation = trainer.incarnation or Incarnation(EPOCH, 1)
@@ -281,20 +281,20 @@ class Chaos(RuleBasedStateMachine):
             MessageReceived(b"keyboard", Kill(trainer.job_id, trainer.replica_id, incarnation), operator)
         )
 
-    @rule(index=who, held=st.booleans())
-    def connection(self, index: int, held: bool) -> None:
+    @rule(index=trainer_indices, is_subscribed=st.booleans())
+    def connection(self, index: int, is_subscribed: bool) -> None:
         """Open or close the connection on which a trainer receives notifications."""
         topic = self.trainer(index).topic
-        self.scenario.step(TopicSubscribed(topic) if held else TopicUnsubscribed(topic))
+        self.scenario.step(TopicSubscribed(topic) if is_subscribed else TopicUnsubscribed(topic))
 
-    @rule(index=who, seconds=st.sampled_from([0.2, 0.5, 2.0]))
+    @rule(index=trainer_indices, seconds=st.sampled_from([0.2, 0.5, 2.0]))
     def freeze(self, index: int, seconds: float) -> None:
         """Report the trainer as stopped, drop its connection, and let time pass without heartbeats."""
-        self.beat(index, Phase.COMPUTE, True, 1)
-        self.connection(index, held=False)
+        self.send_heartbeat(index, Phase.COMPUTE, True, 1)
+        self.connection(index, is_subscribed=False)
         self.silence(seconds)
 
-    @rule(index=who, epoch=st.integers(EPOCH, EPOCH + 1), seq=st.integers(0, 5))
+    @rule(index=trainer_indices, epoch=st.integers(EPOCH, EPOCH + 1), seq=st.integers(0, 5))
     def resync_and_snapshot(self, index: int, epoch: int, seq: int) -> None:
         trainer = self.trainer(index)
         self.send(trainer.listener_peer, Resync(trainer.token, epoch, seq, float(seq)))
@@ -306,13 +306,13 @@ class Chaos(RuleBasedStateMachine):
         self.scenario.now += seconds
         self.scenario.turn()
 
-    @rule(rounds=st.sampled_from([1, 4, 12]), spared=st.sets(who, max_size=2))
-    def beats(self, rounds: int, spared: set[int]) -> None:
+    @rule(rounds=st.sampled_from([1, 4, 12]), skipped=st.sets(trainer_indices, max_size=2))
+    def send_heartbeats(self, rounds: int, skipped: set[int]) -> None:
         """Send ``rounds`` heartbeats from each trainer that is not skipped."""
         for _ in range(rounds):
             self.scenario.now += 0.1
             for index, trainer in enumerate(self.trainers):
-                if index not in spared:
+                if index not in skipped:
                     self.send(trainer.listener_peer, trainer.heartbeat())
             for trainer in self.scenario.take_hello_wanted():
                 self.send(trainer.listener_peer, trainer.hello(claim=True, topic=True))
@@ -336,9 +336,9 @@ class Chaos(RuleBasedStateMachine):
         self.scenario.step(BatchEnded())
         assert live == self.live(), "a deadline was checked before the inbox was drained"
 
-    @rule(really=seldom)
-    def restart(self, really: bool) -> None:
-        if really:
+    @rule(should_restart=seldom)
+    def restart(self, should_restart: bool) -> None:
+        if should_restart:
             self.scenario.restart()
 
     def live(self) -> list[Member]:

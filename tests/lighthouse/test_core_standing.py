@@ -92,12 +92,14 @@ class TestStandingConditions:
         request_quorum(scenario, "a")
         assert scenario.expect_quorum("a").formation == 0
 
-    @pytest.mark.parametrize("odd", [{"step": 4}, {"committed_in": 7}, {"can_stand": False}])
-    def test_a_quorum_is_not_standing_if_a_member_is_behind_or_opts_out(self, odd: dict[str, Any]) -> None:
+    @pytest.mark.parametrize("request_overrides", [{"step": 4}, {"committed_in": 7}, {"can_stand": False}])
+    def test_a_quorum_is_not_standing_if_a_member_is_behind_or_opts_out(
+        self, request_overrides: dict[str, Any]
+    ) -> None:
         scenario = Scenario(settings=STANDS)
         scenario.join("a", "b")
         request_quorum(scenario, "a")
-        scenario.request_quorum("b", **{"step": 5, "can_stand": True, **odd})
+        scenario.request_quorum("b", **{"step": 5, "can_stand": True, **request_overrides})
         assert scenario.expect_quorum("a", "b").formation == 0
 
     def test_the_status_shows_a_standing_quorum_until_it_is_invalidated(self) -> None:

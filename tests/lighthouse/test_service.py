@@ -374,7 +374,7 @@ def test_the_loop_sleeps_briefly_to_batch_heartbeats_only_while_they_arrive_at_a
 ) -> None:
     a = lighthouse.join("a")
 
-    def pauses(*frames: Message) -> list[float]:
+    def sleeps_after_receiving(*frames: Message) -> list[float]:
         lighthouse.pauses.clear()
         lighthouse.clock.sleep(0.1)
         lighthouse.receives(*frames)
@@ -383,10 +383,10 @@ def test_the_loop_sleeps_briefly_to_batch_heartbeats_only_while_they_arrive_at_a
         lighthouse.turn()  # Run one more iteration with an empty inbox.
         return lighthouse.pauses
 
-    assert pauses(heartbeat_of("a", a)) == []
-    assert pauses(*[heartbeat_of("a", a)] * 50) == [0.001] * 2
-    assert pauses(heartbeat_of("a", a)) == []
-    assert pauses(*[SnapshotRequest("default")] * 50) == [], "requests are not delayed"
+    assert sleeps_after_receiving(heartbeat_of("a", a)) == []
+    assert sleeps_after_receiving(*[heartbeat_of("a", a)] * 50) == [0.001] * 2
+    assert sleeps_after_receiving(heartbeat_of("a", a)) == []
+    assert sleeps_after_receiving(*[SnapshotRequest("default")] * 50) == [], "requests are not delayed"
 
 
 # --- incoming messages
@@ -587,12 +587,12 @@ def test_the_loop_yields_the_cpu_after_sending_responses_and_before_writing_the_
     rests: list[tuple[int, int]] = []
     wait = lighthouse.wire.wait
 
-    def waiting(timeout_s: float) -> None:
+    def recording_wait(timeout_s: float) -> None:
         if timeout_s == YIELD_S:
             rests.append((len(lighthouse.wire.sent), len(caplog.records)))
         wait(timeout_s)
 
-    lighthouse.wire.wait = waiting  # type: ignore[method-assign]
+    lighthouse.wire.wait = recording_wait  # type: ignore[method-assign]
     incarnation = lighthouse.join("a")
     assert rests == [(1, 0)], "the Welcome is sent before the log is written"
     assert "joined" in caplog.text
@@ -615,13 +615,13 @@ def test_deferred_log_lines_are_written_at_shutdown(
 def test_an_exception_in_the_core_is_logged_with_its_traceback_and_does_not_stop_the_loop(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    class Faulty(Core):
+    class RaisingCore(Core):
         def step(self, event: Event, now: float) -> tuple[Effect, ...]:
             if isinstance(event, MessageReceived) and isinstance(event.message, SnapshotRequest):
                 raise AssertionError("no transition from HERE on THERE")
             return super().step(event, now)
 
-    lighthouse = Lighthouse(Faulty(OPTIONS, EPOCH, 50.0))
+    lighthouse = Lighthouse(RaisingCore(OPTIONS, EPOCH, 50.0))
     lighthouse.receives(SnapshotRequest(""), SnapshotRequest(""))
     lighthouse.join("a")
     assert lighthouse.state("a") is MemberState.ALIVE

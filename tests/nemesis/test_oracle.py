@@ -87,13 +87,13 @@ def test_a_weight_shard_that_matches_its_slice_of_the_reference_weights_is_not_a
     assert history.violations() == []
 
 
-@pytest.mark.parametrize("resumed", [0, 18, 19])
-def test_a_rollback_is_a_violation_if_a_replica_with_the_state_survived(history, resumed):
+@pytest.mark.parametrize("resumed_step", [0, 18, 19])
+def test_a_rollback_is_a_violation_if_a_replica_with_the_state_survived(history, resumed_step):
     history.fault(killed=[1])
-    history.console += f"{20 - resumed} steps were lost\n".encode()
-    history.train(resumed + 1, 25)
+    history.console += f"{20 - resumed_step} steps were lost\n".encode()
+    history.train(resumed_step + 1, 25)
     [violation] = history.violations()
-    assert f"from step 20 to step {resumed}" in violation
+    assert f"from step 20 to step {resumed_step}" in violation
 
 
 def test_repeating_a_step_that_only_the_killed_replica_had_committed_is_not_a_violation(history):
@@ -132,33 +132,37 @@ def test_steps_lost_after_killing_all_replicas_must_be_reported_on_the_console(h
     assert len(history.violations()) == (0 if is_reported else 1)
 
 
-@pytest.mark.parametrize(("resumed", "count"), [(10, 0), (0, 1)])
-def test_it_is_a_violation_if_a_relaunched_job_does_not_resume_from_its_checkpoint(history, resumed, count):
+@pytest.mark.parametrize(("resumed_step", "violation_count"), [(10, 0), (0, 1)])
+def test_it_is_a_violation_if_a_relaunched_job_does_not_resume_from_its_checkpoint(
+    history, resumed_step, violation_count
+):
     history.log("checkpoint", 0, step=10)
     history.fault(killed=[0, 1], relaunched=True)
-    history.train(resumed + 1, 25)
-    assert len(history.violations()) == count
+    history.train(resumed_step + 1, 25)
+    assert len(history.violations()) == violation_count
 
 
-@pytest.mark.parametrize(("restarted", "count"), [([0], 0), ([0, 1], 1)])
-def test_restarting_every_healthy_replica_is_a_violation_but_restarting_one_is_not(history, restarted, count):
+@pytest.mark.parametrize(("restarted", "violation_count"), [([0], 0), ([0, 1], 1)])
+def test_restarting_every_healthy_replica_is_a_violation_but_restarting_one_is_not(
+    history, restarted, violation_count
+):
     history.fault(restarted=restarted)
     history.train(21, 25)
-    assert len(history.violations()) == count
+    assert len(history.violations()) == violation_count
 
 
-@pytest.mark.parametrize(("excused_s", "count"), [(0, 1), (10, 1), (29, 0)])
+@pytest.mark.parametrize(("commits_impossible_s", "violation_count"), [(0, 1), (10, 1), (29, 0)])
 def test_a_long_gap_between_commits_is_a_violation_unless_a_fault_made_commits_impossible(
-    history, excused_s, count
+    history, commits_impossible_s, violation_count
 ):
-    history.record.pauses.append((history.now, history.now + excused_s))
+    history.record.pauses.append((history.now, history.now + commits_impossible_s))
     history.now += 30
     history.train(21, 22)
-    assert len(history.violations()) == count
+    assert len(history.violations()) == violation_count
 
 
 @pytest.mark.parametrize(
-    ("has_finished", "cause", "code", "count"),
+    ("has_finished", "cause", "code", "violation_count"),
     [
         (True, None, 0, 0),
         (True, None, 1, 1),
@@ -170,21 +174,21 @@ def test_a_long_gap_between_commits_is_a_violation_unless_a_fault_made_commits_i
     ],
 )
 def test_a_node_must_exit_with_zero_if_and_only_if_the_job_has_finished(
-    history, has_finished, cause, code, count
+    history, has_finished, cause, code, violation_count
 ):
     """Before the job has finished, a nonzero exit is allowed only if the node was stopped or killed."""
     if has_finished:
         history.finish()
     history.exit(1, code, cause)
-    assert len(history.violations()) == count
+    assert len(history.violations()) == violation_count
 
 
-@pytest.mark.parametrize(("code", "count"), [(1, 0), (0, 1)])
-def test_node_of_a_disabled_replica_may_fail_early_but_not_succeed(history, code, count):
+@pytest.mark.parametrize(("code", "violation_count"), [(1, 0), (0, 1)])
+def test_node_of_a_disabled_replica_may_fail_early_but_not_succeed(history, code, violation_count):
     """A replica is disabled if a permanent fault keeps it from training. Its node must not exit with 0."""
     history.record.disabled.add(1)
     history.exit(1, code)
-    assert len(history.violations()) == count
+    assert len(history.violations()) == violation_count
 
 
 def test_it_is_a_violation_if_the_job_never_finishes_or_finishes_at_the_wrong_step(history):

@@ -19,10 +19,10 @@ from nemesis.schedule import CHECKPOINT_SEEDS, conflict, make_checkpoint_plan, m
 REGULAR_FAULTS = {name: each for name, each in FAULTS.items() if Feature.BUILT_IN not in each.needs}
 
 
-@pytest.mark.parametrize("first", [1, 21, 41])
-def test_twenty_consecutive_seeds_cover_every_regular_fault_and_layout(first):
+@pytest.mark.parametrize("first_seed", [1, 21, 41])
+def test_twenty_consecutive_seeds_cover_every_regular_fault_and_layout(first_seed):
     """Regular faults are all faults except those that test checkpointing, which have their own plans."""
-    plans = [make_plan(seed, Settings()) for seed in range(first, first + 20)]
+    plans = [make_plan(seed, Settings()) for seed in range(first_seed, first_seed + 20)]
     assert {name for plan in plans for name in plan.faults} == set(REGULAR_FAULTS)
     assert {(plan.layout.ranks, plan.layout.fsdp) for plan in plans} == {
         (ranks, fsdp) for ranks in (1, 2) for fsdp in (False, True)
@@ -67,7 +67,7 @@ def test_the_printed_replay_command_reproduces_the_plan(seed, capsys):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "named"),
+    ("arguments", "expected_in_error"),
     [
         ("--faults kill,typo", "typo"),
         ("--faults kill_last,kill", "kill_last"),
@@ -81,11 +81,13 @@ def test_the_printed_replay_command_reproduces_the_plan(seed, capsys):
         ("--jobs 0", "got 0"),
     ],
 )
-def test_an_invalid_option_exits_with_code_2_and_an_error_that_names_the_value(arguments, named, capsys):
+def test_an_invalid_option_exits_with_code_2_and_an_error_that_names_the_value(
+    arguments, expected_in_error, capsys
+):
     with pytest.raises(SystemExit) as raised:
         main([*arguments.split(), "--dry-run"])
     assert raised.value.code == 2
-    assert named in capsys.readouterr().err.splitlines()[-1]
+    assert expected_in_error in capsys.readouterr().err.splitlines()[-1]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from tests.guard.conftest import heard, manager, no_leaked_processes
+from tests.guard.conftest import event_recorder, manager, no_leaked_processes
 
-__all__ = ["heard", "manager", "no_leaked_processes"]
+__all__ = ["event_recorder", "manager", "no_leaked_processes"]

@@ -64,7 +64,7 @@ def killed_guard(state: Path, **workers: dict[str, Any]) -> list[int]:
 
 
 def test_running_workers_are_adopted_and_not_started_twice(
-    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
+    manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path
 ) -> None:
     config = {"command": SLEEP_FOREVER, "pid_file": str(tmp_path / "pid")}
     (pid,) = killed_guard(manager.state_dir, w0=config)
@@ -78,7 +78,7 @@ def test_running_workers_are_adopted_and_not_started_twice(
     assert manager.start_worker("w0")
     assert manager.get_worker_status("w0").pid == pid
     os.kill(pid, signal.SIGKILL)
-    exit_ = heard.end_of("w0")
+    exit_ = event_recorder.end_of("w0")
     # Older kernels do not report the exit status of an adopted process.
     assert exit_.kind in (ExitKind.SIGNAL, ExitKind.UNKNOWN)
     assert manager.stop_worker("w0")
@@ -114,7 +114,7 @@ def test_worker_whose_pid_was_not_recorded_yet_is_adopted(manager: ProcessManage
 
 
 def test_recorded_worker_that_is_no_longer_running_is_reported_as_an_unknown_exit(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     change_record(manager.state_dir, pid=None, start_ticks=None)
@@ -122,17 +122,19 @@ def test_recorded_worker_that_is_no_longer_running_is_reported_as_an_unknown_exi
     until(lambda: not lives(pid), "the worker exits")
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == []
-    assert heard.end_of("w0").kind is ExitKind.UNKNOWN
+    assert event_recorder.end_of("w0").kind is ExitKind.UNKNOWN
     assert manager.start_worker("w0")
 
 
-@pytest.mark.parametrize("harm", ["removed", "broken", "newer"])
-def test_worker_with_a_missing_or_invalid_record_is_adopted(manager: ProcessManager, harm: str) -> None:
+@pytest.mark.parametrize("record_damage", ["removed", "broken", "newer"])
+def test_worker_with_a_missing_or_invalid_record_is_adopted(
+    manager: ProcessManager, record_damage: str
+) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     path = manager.state_dir / "processes" / "w0.json"
-    if harm == "removed":
+    if record_damage == "removed":
         path.unlink()
-    elif harm == "broken":
+    elif record_damage == "broken":
         path.write_text('{"version": 1, "worker_id": ')
     else:
         change_record(manager.state_dir, version=99)
@@ -142,7 +144,7 @@ def test_worker_with_a_missing_or_invalid_record_is_adopted(manager: ProcessMana
 
 
 def test_process_that_reuses_a_recorded_pid_is_not_adopted(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     kill(pid)
@@ -150,7 +152,7 @@ def test_process_that_reuses_a_recorded_pid_is_not_adopted(
     change_record(manager.state_dir, pid=os.getpid(), start_ticks=1)
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == []
-    assert heard.end_of("w0").kind is ExitKind.UNKNOWN
+    assert event_recorder.end_of("w0").kind is ExitKind.UNKNOWN
     until(lambda: manager.get_worker_status("w0").state is WorkerState.FAILED, "the failed state")
 
 
@@ -168,7 +170,7 @@ def test_record_from_an_earlier_boot_is_discarded(manager: ProcessManager) -> No
 
 
 def test_a_new_guard_kills_the_leftover_children_of_a_worker_that_died_while_unsupervised(
-    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
+    manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
     script = f"setsid sleep 1000 & echo $! >> {pids}; wait"
@@ -178,7 +180,7 @@ def test_a_new_guard_kills_the_leftover_children_of_a_worker_that_died_while_uns
     until(lambda: not lives(pid), "the worker exits")
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == []
-    assert heard.end_of("w0").kind is ExitKind.UNKNOWN
+    assert event_recorder.end_of("w0").kind is ExitKind.UNKNOWN
     assert manager.start_worker("w0")
     assert not lives(child)
 
@@ -230,10 +232,10 @@ def test_killed_reaper_is_restarted_and_exits_when_the_manager_closes(manager: P
     (first,) = until(reapers, "the reaper")
     kill(first)
 
-    def another() -> list[int]:
+    def replacement_reapers() -> list[int]:
         return [pid for pid in reapers() if pid != first]
 
-    (second,) = until(another, "another reaper")
+    (second,) = until(replacement_reapers, "another reaper")
     manager.close(stop=False)
     assert not lives(second)
     with ProcessManager(manager.state_dir) as next_one:

@@ -73,12 +73,13 @@ def test_the_workers_error_message_is_appended_to_the_exit_text_unless_a_stop_wa
 
 
 @pytest.mark.parametrize(
-    ("status", "likely"), [(0, False), (1 << 8, True), (6 | CORE_DUMPED, True), (9, False), (None, False)]
+    ("status", "expects_message"),
+    [(0, False), (1 << 8, True), (6 | CORE_DUMPED, True), (9, False), (None, False)],
 )
 def test_an_error_message_on_stderr_is_expected_only_after_a_nonzero_exit_code_or_sigabrt(
-    status: int | None, likely: bool
+    status: int | None, expects_message: bool
 ) -> None:
-    assert may_have_message(status) is likely
+    assert may_have_message(status) is expects_message
 
 
 def test_failed_start_puts_the_worker_in_the_failed_state() -> None:

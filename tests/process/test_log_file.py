@@ -112,12 +112,12 @@ def test_offsets_stay_valid_if_a_rotation_discards_output_instead_of_keeping_a_b
     assert part.offset >= 10_000
 
 
-@pytest.mark.parametrize("name", ["truncated", "removed"])
-def test_offsets_continue_after_external_truncation_or_removal(path: Path, name: str) -> None:
+@pytest.mark.parametrize("external_change", ["truncated", "removed"])
+def test_offsets_continue_after_external_truncation_or_removal(path: Path, external_change: str) -> None:
     log = LogFile(path)
     append(path, lines(0, 100))
     assert log.read(0, ALL).end == 1000
-    path.write_bytes(b"") if name == "truncated" else path.unlink()
+    path.write_bytes(b"") if external_change == "truncated" else path.unlink()
     append(path, b"new")
     assert log.read(500, ALL) == LogPart(1000, b"new", 1003)
     assert LogFile(path).read(0, ALL) == LogPart(1000, b"new", 1003)
@@ -173,20 +173,20 @@ def test_log_stays_consistent_if_a_rotation_is_killed_between_any_two_system_cal
         assert part.offset == 0 or not keep
 
 
-turns = st.lists(
+operations = st.lists(
     st.tuples(st.integers(0, 30_000), st.integers(0, 2 * CALLS_PER_ROTATION), st.booleans()), max_size=6
 )
 
 
 @settings(max_examples=40, deadline=None)
-@given(turns)
+@given(operations)
 def test_no_output_is_lost_if_several_rotations_are_interrupted_by_a_kill(
-    turns: list[tuple[int, int, bool]],
+    operations: list[tuple[int, int, bool]],
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "x.log")
         written = b""
-        for size, calls, collapse in turns:
+        for size, calls, collapse in operations:
             content = lines(len(written) // 10, size // 10)
             append(path, content)
             written += content
@@ -202,13 +202,13 @@ def test_no_output_is_lost_if_several_rotations_are_interrupted_by_a_kill(
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(st.integers(-3000, 3000), st.integers(0, 9000), st.integers(0, 60)), max_size=12))
 def test_log_copy_has_no_gaps_or_duplicates_after_a_kill_at_any_point(
-    turns: list[tuple[int, int, int]],
+    operations: list[tuple[int, int, int]],
 ) -> None:
     source = lines(0, 20_000)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "logs", "x.log")
         kept_from = 0
-        for shift, size, calls in turns:
+        for shift, size, calls in operations:
             before = LogCopy(path, 4096, 100).end
             offset = max(0, before + shift)
             with killed_after(calls):

@@ -97,14 +97,14 @@ def test_the_tail_includes_the_backup_file_but_not_the_output_of_an_earlier_run(
 
 
 def test_rotation_of_a_fast_writing_worker_keeps_its_output(
-    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
+    manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path
 ) -> None:
     lines = 300_000
     config = {"command": ["seq", str(lines)], "log_rotation": {"max_bytes": 200_000, "backups": 1000}}
     manager.register_worker_config("w0", config)
     manager.start_worker("w0")
     log = manager.state_dir / "logs" / "w0.log"
-    heard.end_of("w0")
+    event_recorder.end_of("w0")
     until(lambda: log.stat().st_size <= 200_000 and not log.with_name("w0.log.tmp").exists(), "the rotation")
     backups = sorted(log.parent.glob("w0.log.[0-9]*"), key=lambda path: -int(path.suffix[1:]))
     assert backups

@@ -59,33 +59,33 @@ def wait_for_output(manager: ProcessManager, text: str, worker_id: str = "w0") -
 
 
 def test_exit_description_includes_the_exception_from_stderr_of_the_current_run_only(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     program = python("import sys; raise ValueError(sys.argv[1]) if sys.argv[1:] else sys.exit(1)")
     manager.register_worker_config("w0", {"command": [*program, "x"]})
     manager.start_worker("w0")
-    assert heard.end_of("w0").text == "exit code 1: ValueError: x"
+    assert event_recorder.end_of("w0").text == "exit code 1: ValueError: x"
     manager.register_worker_config("w0", {"command": program})
     manager.start_worker("w0")
-    assert heard.end_of("w0").text == "exit code 1", "the previous run's stderr must be ignored"
+    assert event_recorder.end_of("w0").text == "exit code 1", "the previous run's stderr must be ignored"
 
 
 def test_killed_worker_is_reported_and_starting_it_again_creates_a_new_process(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": "sleep 1000"})
     assert manager.start_worker("w0")
     assert manager.start_worker("w0")
     first = pid_of(manager)
     os.kill(first, signal.SIGKILL)
-    exit_ = heard.end_of("w0")
+    exit_ = event_recorder.end_of("w0")
     assert (exit_.kind, exit_.signal, exit_.text) == (ExitKind.SIGNAL, "SIGKILL", "killed by SIGKILL")
     assert manager.start_worker("w0")
     status = manager.get_worker_status("w0")
     assert status["pid"] != first
     assert (status["state"], status["restarts"], status.last_exit) == (WorkerState.RUNNING, 1, exit_)
     assert dict(status)["adopted"] is False
-    assert heard.starts_of("w0") == 2
+    assert event_recorder.starts_of("w0") == 2
 
 
 @pytest.mark.parametrize(
@@ -93,30 +93,30 @@ def test_killed_worker_is_reported_and_starting_it_again_creates_a_new_process(
     [("true", ExitKind.CLEAN, WorkerState.FINISHED), ("sh -c 'exit 3'", ExitKind.ERROR, WorkerState.FAILED)],
 )
 def test_worker_is_finished_after_exit_code_0_and_failed_after_a_nonzero_exit_code(
-    manager: ProcessManager, heard: EventRecorder, command: str, kind: ExitKind, state: WorkerState
+    manager: ProcessManager, event_recorder: EventRecorder, command: str, kind: ExitKind, state: WorkerState
 ) -> None:
     manager.register_worker_config("w0", {"command": command})
     manager.start_worker("w0")
-    assert heard.end_of("w0").kind is kind
+    assert event_recorder.end_of("w0").kind is kind
     until(lambda: manager.get_worker_status("w0").state is state, "the final state")
     assert manager.get_worker_status("w0").pid is None
 
 
 def test_reason_passed_to_stop_worker_appears_in_the_exit_event(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     pid = pid_of(manager)
     assert manager.stop_worker("w0", reason=StopReason.WATCHDOG, because="no heartbeat for 10.0 s")
     assert not lives(pid)
-    exit_ = heard.end_of("w0")
+    exit_ = event_recorder.end_of("w0")
     assert (exit_.kind, exit_.text) == (ExitKind.WATCHDOG, "hung: no heartbeat for 10.0 s")
     assert manager.stop_worker("w0")
 
 
 def test_stop_escalates_to_sigkill_if_the_worker_ignores_sigterm(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": IGNORES_TERM, "stop_timeout": 0.2})
     manager.start_worker("w0")
@@ -124,7 +124,7 @@ def test_stop_escalates_to_sigkill_if_the_worker_ignores_sigterm(
     pid = pid_of(manager)
     assert manager.stop_worker("w0")
     assert not lives(pid)
-    exit_ = heard.end_of("w0")
+    exit_ = event_recorder.end_of("w0")
     assert (exit_.kind, exit_.signal) == (ExitKind.OPERATOR, "SIGKILL")
 
 
@@ -149,13 +149,13 @@ def test_worker_suspended_by_sigstop_is_stopped_without_waiting_for_stop_timeout
 
 
 def test_kill_worker_sends_the_given_signal_and_the_exit_event_names_it(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert not manager.kill_worker("w0", 9)
     manager.start_worker("w0")
     assert manager.kill_worker("w0", "SIGUSR1")
-    assert heard.end_of("w0").text == "killed by SIGUSR1"
+    assert event_recorder.end_of("w0").text == "killed by SIGUSR1"
     with pytest.raises(UsageError, match="signal: 'SIGNONE'"):
         manager.kill_worker("w0", "SIGNONE")
 
@@ -171,7 +171,7 @@ def test_stop_all_workers_stops_forty_workers(manager: ProcessManager) -> None:
 
 
 def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     for worker_id in ("runs", "crashed", "by_hand", "never", "failed"):
         manager.register_worker_config(worker_id, {"command": SLEEP_FOREVER})
@@ -179,7 +179,7 @@ def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
         manager.start_worker(worker_id)
     manager.stop_worker("by_hand")
     manager.kill_worker("crashed", 9)
-    heard.end_of("crashed")
+    event_recorder.end_of("crashed")
     manager.stop_all_workers()
     assert manager.restart_healthy_workers(exclude_ids=["failed"]) == {"runs": True}
     before = pid_of(manager, "runs")
@@ -189,7 +189,7 @@ def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
 
 
 def test_delayed_start_happens_after_the_delay_unless_stop_worker_cancels_it(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.start_worker("w0", delay_s=1000)
@@ -199,7 +199,7 @@ def test_delayed_start_happens_after_the_delay_unless_stop_worker_cancels_it(
     assert manager.stop_worker("w0")
     assert manager.get_worker_status("w0").state is WorkerState.STOPPED
     assert manager.start_worker("w0", delay_s=0.01)
-    until(lambda: heard.starts_of("w0"), "the delayed start")
+    until(lambda: event_recorder.starts_of("w0"), "the delayed start")
     with pytest.raises(UsageError, match="delay_s"):
         manager.start_worker("w0", delay_s=float("nan"))
 
@@ -212,11 +212,11 @@ def test_concurrent_starts_and_stops_never_run_two_processes_for_one_worker(
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     seen: list[tuple[int, list[int]]] = []
 
-    def look(event: WorkerEvent) -> None:
+    def record_live_pids(event: WorkerEvent) -> None:
         if isinstance(event, WorkerStarted):
             seen.append((event.pid, live_pids_of(manager, "w0")))
 
-    def ask(number: int) -> None:
+    def start_and_stop_randomly(number: int) -> None:
         rng = random.Random(seed * 100 + number)
         for _ in range(8):
             if rng.random() < 0.5:
@@ -224,8 +224,8 @@ def test_concurrent_starts_and_stops_never_run_two_processes_for_one_worker(
             else:
                 assert manager.stop_worker("w0", force=rng.random() < 0.5)
 
-    manager.subscribe(look)
-    threads = [threading.Thread(target=ask, args=(number,)) for number in range(4)]
+    manager.subscribe(record_live_pids)
+    threads = [threading.Thread(target=start_and_stop_randomly, args=(number,)) for number in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -237,7 +237,7 @@ def test_concurrent_starts_and_stops_never_run_two_processes_for_one_worker(
 
 
 def test_worker_that_survives_sigkill_is_reported_as_unkillable_and_does_not_block_stop(
-    manager: ProcessManager, heard: EventRecorder, monkeypatch: pytest.MonkeyPatch
+    manager: ProcessManager, event_recorder: EventRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
@@ -249,9 +249,9 @@ def test_worker_that_survives_sigkill_is_reported_as_unkillable_and_does_not_blo
         assert not manager.start_worker("w0")
     status = manager.get_worker_status("w0")
     assert (status.state, status.pid) == (WorkerState.UNKILLABLE, pid_of(manager))
-    assert any(isinstance(event, WorkerUnkillable) for event in heard.events)
+    assert any(isinstance(event, WorkerUnkillable) for event in event_recorder.events)
     os.kill(pid_of(manager), signal.SIGKILL)
-    assert heard.end_of("w0").kind is ExitKind.OPERATOR
+    assert event_recorder.end_of("w0").kind is ExitKind.OPERATOR
     assert manager.start_worker("w0")
 
 
@@ -316,13 +316,13 @@ def test_new_configuration_of_a_running_worker_takes_effect_only_at_its_next_sta
 
 
 def test_descendant_that_holds_stdout_open_does_not_delay_the_exit_event(
-    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
+    manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
     command = ["sh", "-c", f"setsid sleep 1000 & echo $! > {pids}; echo bye; exit 3"]
     manager.register_worker_config("w0", {"command": command})
     manager.start_worker("w0")
-    assert heard.end_of("w0").code == 3
+    assert event_recorder.end_of("w0").code == 3
     (child,) = pids_in(pids)
     assert manager.stop_worker("w0")
     assert not lives(child)
@@ -339,7 +339,7 @@ ESCAPES = {
 
 @pytest.mark.parametrize("escape", ESCAPES)
 def test_orphans_of_a_crashed_worker_are_killed_before_the_worker_restarts(
-    manager: ProcessManager, heard: EventRecorder, tmp_path: Path, escape: str
+    manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path, escape: str
 ) -> None:
     """Orphans are found despite a new process group or session, a double fork or a cleared environment."""
     pids = tmp_path / "pids"
@@ -349,7 +349,7 @@ def test_orphans_of_a_crashed_worker_are_killed_before_the_worker_restarts(
     wait_for_output(manager, "ready")
     (child,) = pids_in(pids)
     os.kill(pid_of(manager), signal.SIGKILL)
-    heard.end_of("w0")
+    event_recorder.end_of("w0")
     assert manager.start_worker("w0")
     assert not lives(child)
 
@@ -357,7 +357,7 @@ def test_orphans_of_a_crashed_worker_are_killed_before_the_worker_restarts(
 @pytest.mark.parametrize("crash", [False, True])
 def test_monitor_process_of_a_worker_is_not_killed_as_an_orphan_and_close_waits_for_it(
     manager: ProcessManager,
-    heard: EventRecorder,
+    event_recorder: EventRecorder,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
     crash: bool,
@@ -373,7 +373,7 @@ def test_monitor_process_of_a_worker_is_not_killed_as_an_orphan_and_close_waits_
     wait_for_output(manager, "ready")
     if crash:
         os.kill(pid_of(manager), signal.SIGKILL)
-        heard.end_of("w0")
+        event_recorder.end_of("w0")
         assert manager.start_worker("w0")
         assert not marker.exists(), "a restart must not wait for the listener"
         wait_for_output(manager, "ready")
@@ -383,11 +383,11 @@ def test_monitor_process_of_a_worker_is_not_killed_as_an_orphan_and_close_waits_
 
 
 def test_process_left_behind_by_a_daemonizing_worker_is_terminated_with_a_warning(
-    manager: ProcessManager, heard: EventRecorder, caplog: pytest.LogCaptureFixture
+    manager: ProcessManager, event_recorder: EventRecorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "setsid sleep 1000 & exit 0"]})
     manager.start_worker("w0")
-    assert heard.end_of("w0").kind is ExitKind.CLEAN
+    assert event_recorder.end_of("w0").kind is ExitKind.CLEAN
     assert manager.stop_worker("w0")
     assert "w0 left 1 process behind; it was terminated (a worker must run in the foreground)" in caplog.text
 
@@ -417,7 +417,7 @@ def test_child_of_a_worker_that_ignores_the_stop_signal_is_killed_after_stop_tim
 
 
 def test_children_of_the_host_program_that_are_not_workers_are_not_reaped_or_killed(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     command = ["sh", "-c", "exit 7"]
     mine = [subprocess.Popen(command, start_new_session=own) for own in (False, True)]
@@ -426,7 +426,7 @@ def test_children_of_the_host_program_that_are_not_workers_are_not_reaped_or_kil
         until(lambda pid=child.pid: not lives(pid), "a zombie")  # type: ignore[misc]
     manager.register_worker_config("w0", {"command": "true"})
     manager.start_worker("w0")
-    heard.end_of("w0")
+    event_recorder.end_of("w0")
     assert manager.stop_worker("w0")
     assert manager._context.loop.call_soon(manager._sweeper.reap)
     assert manager.stop_worker("w0")
@@ -443,18 +443,18 @@ def test_exited_orphan_is_reaped(manager: ProcessManager, tmp_path: Path) -> Non
     manager.start_worker("w0")
     (orphan,) = pids_in(pids)
 
-    def gone() -> bool:
+    def is_reaped() -> bool:
         manager._context.loop.call_soon(manager._sweeper.reap)
         return proc.find_stat(orphan) is None
 
-    until(gone, "the zombie reaped")
+    until(is_reaped, "the zombie reaped")
 
 
 # --- worker environment ---
 
 
 def test_worker_gets_its_merged_environment_working_directory_and_log_files(
-    manager: ProcessManager, heard: EventRecorder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    manager: ProcessManager, event_recorder: EventRecorder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "the guard's own")
     monkeypatch.setenv("PROCGUARD_TOKEN", "the-guards-own-token")
@@ -471,7 +471,7 @@ def test_worker_gets_its_merged_environment_working_directory_and_log_files(
         },
     )
     manager.start_worker("w0", environment={"C": "start"})
-    heard.end_of("w0")
+    event_recorder.end_of("w0")
     words, directory = manager.tail("w0", stream="stdout").decode().splitlines()
     assert words.split()[:4] == ["inherited", "config", "start", "none"]
     assert words.split()[4].startswith("above:")
@@ -483,7 +483,7 @@ def test_worker_gets_its_merged_environment_working_directory_and_log_files(
 
 
 def test_worker_inherits_no_file_descriptors_except_stdin_stdout_and_stderr(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     read, write = os.pipe()
     os.set_inheritable(write, True)
@@ -494,7 +494,7 @@ def test_worker_inherits_no_file_descriptors_except_stdin_stdout_and_stderr(
         )
         manager.register_worker_config("w0", {"command": python(code)})
         manager.start_worker("w0")
-        heard.end_of("w0")
+        event_recorder.end_of("w0")
         assert manager.tail("w0", stream="stdout") == b"[0, 1, 2]\n"
     finally:
         os.close(read)
@@ -512,12 +512,12 @@ def test_pid_file_exists_only_while_the_worker_runs(manager: ProcessManager, tmp
 
 
 def test_tail_returns_only_the_output_of_the_latest_run(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "echo $RUN >&2"]})
     for run in ("one", "two"):
         manager.start_worker("w0", environment={"RUN": run})
-        heard.end_of("w0")
+        event_recorder.end_of("w0")
     assert manager.tail("w0") == b"two\n"
     assert manager.tail("w0", 2) == b"o\n"
 
@@ -541,7 +541,11 @@ def test_tail_returns_only_the_output_of_the_latest_run(
     ],
 )
 def test_start_with_an_unusable_command_or_path_raises_an_error_that_names_the_cause(
-    manager: ProcessManager, heard: EventRecorder, tmp_path: Path, config: dict[str, Any], message: str
+    manager: ProcessManager,
+    event_recorder: EventRecorder,
+    tmp_path: Path,
+    config: dict[str, Any],
+    message: str,
 ) -> None:
     (tmp_path / "plain").write_text("#!/bin/sh\n")
     for name, content in [("no_interpreter", "#!/no/such/thing\n"), ("nothing", "")]:
@@ -556,7 +560,7 @@ def test_start_with_an_unusable_command_or_path_raises_an_error_that_names_the_c
     assert manager.get_worker_status("w0").state is WorkerState.FAILED
     assert not list((tmp_path / "state/processes").iterdir())
     assert manager.start_worker("w0", delay_s=0.001)
-    assert heard.end_of("w0").kind is ExitKind.ERROR
+    assert event_recorder.end_of("w0").kind is ExitKind.ERROR
 
 
 @pytest.mark.parametrize(
@@ -612,7 +616,7 @@ def test_running_worker_cannot_be_unregistered(manager: ProcessManager) -> None:
 
 
 def test_calling_stop_worker_from_an_event_callback_raises_usage_error(
-    manager: ProcessManager, heard: EventRecorder
+    manager: ProcessManager, event_recorder: EventRecorder
 ) -> None:
     message: list[str] = []
 
@@ -626,7 +630,7 @@ def test_calling_stop_worker_from_an_event_callback_raises_usage_error(
     manager.subscribe(stop_from_callback)
     manager.register_worker_config("w0", {"command": "true"})
     manager.start_worker("w0")
-    heard.end_of("w0")
+    event_recorder.end_of("w0")
     until(lambda: message, "the subscriber's error")
     assert "another thread" in message[0]
 

@@ -146,11 +146,11 @@ def test_orphan_that_was_seen_running_is_reaped_after_it_exits_even_if_it_is_a_s
     with (tmp_path / "gate").open("w") as gate:
         gate.write("\n")
 
-    def gone() -> bool:
+    def is_reaped() -> bool:
         finder.reap([])
         return proc.find_stat(orphan) is None
 
-    until(gone, "the zombie reaped")
+    until(is_reaped, "the zombie reaped")
 
 
 def test_closing_one_of_two_orphan_finders_leaves_the_process_a_child_subreaper() -> None:

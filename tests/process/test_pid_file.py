@@ -34,7 +34,7 @@ def test_abandoning_a_prepared_write_removes_the_temporary_file_and_keeps_the_ol
     (tmp_path / "pid").write_text("1234\n")
     file = PidFile("w0", tmp_path / "pid")
     file.prepare()
-    file.withdraw()
+    file.remove_temp_file()
     assert [path.name for path in tmp_path.iterdir()] == ["pid"]
 
 

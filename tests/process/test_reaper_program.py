@@ -101,13 +101,13 @@ def test_reaper_survives_sigterm_and_still_kills_workers_when_the_guard_dies() -
         with running_reaper(guard.pid, ticks_of(guard.pid)) as running:
             assert running.stdin is not None
 
-            def ignores() -> bool:
+            def ignores_sigterm() -> bool:
                 with open(f"/proc/{running.pid}/status") as status:
                     line = next(line for line in status if line.startswith("SigIgn"))
                 # In the SigIgn mask, bit 14 is SIGTERM (signal 15).
                 return bool(int(line.split()[1], 16) & 1 << 14)
 
-            until(ignores, "the reaper ignores SIGTERM")
+            until(ignores_sigterm, "the reaper ignores SIGTERM")
             running.terminate()
             running.stdin.write(f"{TOKEN}\n".encode())
             running.stdin.flush()

@@ -16,12 +16,12 @@ from procguard.process.restart_policy import (
 )
 
 
-def delays(policy: RestartPolicy, *failures_after_s: float, chance: float = 0.0) -> list[float | None]:
+def delays(policy: RestartPolicy, *failures_after_s: float, jitter_sample: float = 0.0) -> list[float | None]:
     """Return the restart delay after each of the given uptimes, or None where the limit is reached."""
     restarts, now, found = RestartHistory(), 0.0, []
     for uptime_s in failures_after_s:
         now += uptime_s
-        decision = decide_restart(restarts, policy, now, chance)
+        decision = decide_restart(restarts, policy, now, jitter_sample)
         restarts = decision.restarts
         found.append(decision.delay_s)
         now += found[-1] or 0.0
@@ -82,16 +82,16 @@ def test_message_for_a_reached_restart_limit_states_the_limit_and_names_max_rest
     uptimes=st.lists(st.floats(0.0, 50.0), max_size=60),
     max_restarts=st.integers(0, 6),
     window_s=st.floats(1.0, 100.0),
-    chance=st.floats(0.0, 0.999),
+    jitter_sample=st.floats(0.0, 0.999),
 )
 def test_restarts_within_any_window_never_exceed_max_restarts(
-    uptimes: list[float], max_restarts: int, window_s: float, chance: float
+    uptimes: list[float], max_restarts: int, window_s: float, jitter_sample: float
 ) -> None:
     policy = RestartPolicy(max_restarts, window_s, 0.5, 4.0)
     restarts, now, started = RestartHistory(), 0.0, []
     for uptime_s in uptimes:
         now += uptime_s
-        decision = decide_restart(restarts, policy, now, chance)
+        decision = decide_restart(restarts, policy, now, jitter_sample)
         restarts = decision.restarts
         if decision.delay_s is not None:
             assert 0.0 <= decision.delay_s <= policy.delay_max_s

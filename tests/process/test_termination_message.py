@@ -19,7 +19,7 @@ SAMPLES = Path(__file__).parent / "stderr"
 
 
 @pytest.mark.parametrize(
-    ("sample", "why"),
+    ("sample", "expected_message"),
     [
         ("kill", "rank 1 killed by SIGKILL"),
         ("exit", "rank 1 exited with code 3"),
@@ -33,9 +33,9 @@ SAMPLES = Path(__file__).parent / "stderr"
     ],
 )
 def test_first_failed_rank_and_its_exit_reason_are_extracted_from_torchrun_output(
-    sample: str, why: str
+    sample: str, expected_message: str
 ) -> None:
-    assert termination_message((SAMPLES / f"torchrun-{sample}.txt").read_bytes()) == why
+    assert termination_message((SAMPLES / f"torchrun-{sample}.txt").read_bytes()) == expected_message
 
 
 def test_message_names_the_host_of_the_failed_rank_if_it_is_not_localhost() -> None:

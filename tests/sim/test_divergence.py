@@ -45,7 +45,7 @@ def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_n
     found: list[tuple[str, Divergence]] = []
     flipped: list[int] = []
 
-    def flip(process: TrainerProcess, quorum_id: int) -> None:
+    def commit_and_flip_bit(process: TrainerProcess, quorum_id: int) -> None:
         commits(process, quorum_id)
         assert process.replica is not None
         step = process.replica.current_step()
@@ -54,7 +54,7 @@ def test_bit_flip_in_one_replicas_weights_is_detected_by_all_replicas_and_does_n
             process.weights ^= 1 << 7
             flipped.append(step)
 
-    checker.commits = flip  # type: ignore[method-assign]
+    checker.commits = commit_and_flip_bit  # type: ignore[method-assign]
     checker.diverged = lambda process, divergence: found.append((process.name, divergence))  # type: ignore[method-assign]
     assert fleet.run().violations == []
     expected = Divergence(flipped[0], ("m01",), ("m00", "m02"), ("m01",))

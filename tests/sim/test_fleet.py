@@ -35,15 +35,15 @@ def lines(schedule: Schedule) -> list[str]:
     return trace
 
 
-@pytest.mark.parametrize("first", range(1, 31, 10))
-def test_no_invariant_is_violated_under_fault_schedules_generated_from_fixed_seeds(first: int) -> None:
-    for seed in range(first, first + 10):
+@pytest.mark.parametrize("first_seed", range(1, 31, 10))
+def test_no_invariant_is_violated_under_fault_schedules_generated_from_fixed_seeds(first_seed: int) -> None:
+    for seed in range(first_seed, first_seed + 10):
         violations = run(schedule_of(seed, 2, 8)).violations
         assert not violations, f"{violations[0]}\n{replay_line(seed, (2, 8))}"
 
 
 @pytest.mark.parametrize(
-    ("seed", "most"),
+    ("seed", "max_members"),
     [
         pytest.param(1255, 16, id="peers stay blocked past the join timeout"),
         pytest.param(2530, 8, id="the wrong end of a link holds the only other state"),
@@ -52,9 +52,9 @@ def test_no_invariant_is_violated_under_fault_schedules_generated_from_fixed_see
         pytest.param(4808, 8, id="the others are not a majority without it"),
     ],
 )
-def test_quarantine_of_a_faulty_replica_violates_no_invariant_when_other_faults_overlap(seed, most):
+def test_quarantine_of_a_faulty_replica_violates_no_invariant_when_other_faults_overlap(seed, max_members):
     """Quarantine excludes a replica that keeps disrupting steps. Each seed is a regression case."""
-    assert run(schedule_of(seed, 2, most)).violations == []
+    assert run(schedule_of(seed, 2, max_members)).violations == []
 
 
 def test_no_step_is_lost_if_a_replica_joins_at_the_end_of_a_quorums_first_step():

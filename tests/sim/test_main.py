@@ -26,11 +26,11 @@ def test_seed_that_violates_an_invariant_is_printed_with_the_command_that_replay
     good = run(schedule_of(3, 2, 3))
     bad = good._replace(seed=4, violations=[Violation(1.5, "stuck", "a waits")])
 
-    def results(seeds: range, members: tuple[int, int], jobs: int) -> list[Result]:
+    def fake_run_seeds(seeds: range, members: tuple[int, int], jobs: int) -> list[Result]:
         assert (list(seeds), members) == ([3, 4], (2, 3))
         return [good, bad]
 
-    monkeypatch.setattr(front, "run_seeds", results)
+    monkeypatch.setattr(front, "run_seeds", fake_run_seeds)
     arguments = ["--schedules", "2", "--seed", "3", "--members", "2-3"]
     ran = CliRunner().invoke(front.main, arguments)
     assert ran.exit_code == 1

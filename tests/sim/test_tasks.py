@@ -54,12 +54,12 @@ def test_wait_until_returns_true_when_its_condition_holds_and_false_at_its_deadl
         brought.clear()
         process.record(str(task.wait_until(lambda: bool(brought), 9.0)))
 
-    def bring() -> None:
+    def satisfy_condition() -> None:
         brought.append("it")
         task.wake()
 
     task = process.start(run)
-    process.clock.at(2.0, bring)
+    process.clock.at(2.0, satisfy_condition)
     process.clock.run_until(20.0)
     assert process.events == [(2.0, "True"), (9.0, "False")]
 

@@ -197,10 +197,12 @@ def test_rejected_first_submission_is_fatal_but_a_rejected_resubmission_is_retri
     assert sim.poll(2) == [0]
 
 
-@pytest.mark.parametrize("cancels", [True, False])
-def test_sigterm_makes_the_runner_exit_and_cancel_its_jobs_only_if_configured_to(cancels: bool) -> None:
+@pytest.mark.parametrize("cancel_on_exit", [True, False])
+def test_sigterm_makes_the_runner_exit_and_cancel_its_jobs_only_if_configured_to(
+    cancel_on_exit: bool,
+) -> None:
     sim = Simulation()
     sim.poll()
-    first, last = sim.core.step(Signaled(15, cancels), 0)
-    assert first == Cancel((1, 2)) if cancels else isinstance(first, Log)
+    first, last = sim.core.step(Signaled(15, cancel_on_exit), 0)
+    assert first == Cancel((1, 2)) if cancel_on_exit else isinstance(first, Log)
     assert last == Exit(143)

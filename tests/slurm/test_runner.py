@@ -31,7 +31,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 
 @pytest.fixture
-def start(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
+def start_runner(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
     """Yield a function that starts the runner with three replicas and the given options."""
     (tmp_path / "replica.sbatch").write_text(SCRIPT, encoding="utf-8")
     started = []
@@ -77,17 +77,17 @@ def until(there: Callable[[], bool]) -> None:
 
 
 def test_runner_resubmits_a_killed_job_and_a_restarted_runner_monitors_the_jobs_to_completion(
-    start: Start, tmp_path: Path
+    start_runner: Start, tmp_path: Path
 ) -> None:
     log = tmp_path / "log"
-    first = start()
+    first = start_runner()
     until((tmp_path / "runs-0").exists)
     until((tmp_path / "runs-1").exists)
     first.send_signal(signal.SIGTERM)
     assert first.wait(DEADLINE_S) == 143
     assert "restart in 0 s: FAILED, exit code 137" in log.read_text()
     assert "The jobs are still running. Rerun this command to resume monitoring" in log.read_text()
-    second = start()
+    second = start_runner()
     until(lambda: "exit code 93" in log.read_text())
     assert "Replica 0 is already running" in log.read_text()
     (tmp_path / "finished").touch()
@@ -96,9 +96,9 @@ def test_runner_resubmits_a_killed_job_and_a_restarted_runner_monitors_the_jobs_
 
 
 def test_runner_with_cancel_on_exit_cancels_its_jobs_when_it_receives_sigterm(
-    start: Start, cluster: Cluster, tmp_path: Path
+    start_runner: Start, cluster: Cluster, tmp_path: Path
 ) -> None:
-    runner = start("--cancel-on-exit")
+    runner = start_runner("--cancel-on-exit")
     until((tmp_path / "runs-0").exists)
     runner.send_signal(signal.SIGTERM)
     assert runner.wait(DEADLINE_S) == 143

@@ -54,10 +54,12 @@ def test_a_failed_checkpoint_write_is_retried_before_the_next_checkpoint_is_due(
 
 
 @given(st.integers(2, 3), st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=40))
-def test_new_snapshot_never_overwrites_the_only_complete_snapshot_or_one_being_saved_to_disk(buffers, rounds):
+def test_new_snapshot_never_overwrites_the_only_complete_snapshot_or_one_being_saved_to_disk(
+    buffers, step_outcomes
+):
     schedule = Schedule(list(range(buffers)), 1, 3, 0.0)
     complete, written, last = set(), None, None
-    for step, (copy_failed, is_slow) in enumerate(rounds, 1):
+    for step, (copy_failed, is_slow) in enumerate(step_outcomes, 1):
         if last is not None and not copy_failed:
             complete.add(last)
         if not is_slow or written not in complete:

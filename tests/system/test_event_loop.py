@@ -39,17 +39,17 @@ def test_readable_descriptor_is_handled_before_a_queued_call(loop: EventLoop) ->
     order: list[str] = []
     read, write = os.pipe()
 
-    def happened() -> None:
+    def on_readable() -> None:
         order.append("readable")
         loop.remove_reader(read)
 
-    def both() -> None:
-        loop.add_reader(read, happened)
+    def schedule_callbacks() -> None:
+        loop.add_reader(read, on_readable)
         os.write(write, b"x")
         loop.call_soon(lambda: order.append("queued"))
         loop.call_at("due", 0.0, lambda: order.append("due"))
 
-    loop.call_soon(both)
+    loop.call_soon(schedule_callbacks)
     until(lambda: len(order) == 3, "all three")
     # An overdue timer fires in the loop iteration that set it. In the next iteration, the readable descriptor
     # is handled before the queued call.

@@ -17,13 +17,13 @@ from procguard.system.files import Locked, is_disk_full, lock_file, locked_folde
 DEADLINE_S = 30.0
 
 
-@pytest.mark.parametrize("synced", [False, True])
-def test_replace_file_is_atomic_for_readers(tmp_path: Path, synced: bool) -> None:
+@pytest.mark.parametrize("use_fsync", [False, True])
+def test_replace_file_is_atomic_for_readers(tmp_path: Path, use_fsync: bool) -> None:
     path = tmp_path / "state"
-    replace_file(path, b"old", sync=synced, sync_folder=synced)
+    replace_file(path, b"old", sync=use_fsync, sync_folder=use_fsync)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     with path.open("rb") as reader:
-        replace_file(path, b"x" * (1 << 20), sync=synced, sync_folder=synced)
+        replace_file(path, b"x" * (1 << 20), sync=use_fsync, sync_folder=use_fsync)
         assert reader.read() == b"old"
     assert path.read_bytes() == b"x" * (1 << 20)
     assert os.listdir(tmp_path) == ["state"]
@@ -79,12 +79,12 @@ def test_a_symlinked_lock_is_rejected_and_its_target_is_untouched(tmp_path: Path
 def test_directory_lock_waits_until_the_holder_releases_it_or_the_timeout_expires(tmp_path: Path) -> None:
     inside, release = threading.Event(), threading.Event()
 
-    def hold() -> None:
+    def hold_lock() -> None:
         with locked_folder(tmp_path):
             inside.set()
             assert release.wait(DEADLINE_S)
 
-    holder = threading.Thread(target=hold)
+    holder = threading.Thread(target=hold_lock)
     holder.start()
     assert inside.wait(DEADLINE_S)
     began_at = time.monotonic()

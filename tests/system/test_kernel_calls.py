@@ -16,7 +16,7 @@ from procguard.system.kernel_calls import P_PIDFD, memfd_create, pidfd_open, pid
 
 
 @pytest.fixture(params=["os module", "libc fallback"], autouse=True)
-def build(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def syscall_implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test twice, the second time as on a Python build without these system calls."""
     if request.param == "libc fallback":
         monkeypatch.delattr(os, "memfd_create", raising=False)

@@ -25,7 +25,7 @@ from tests.guard.programs import until
 PIDFD_SEND_SIGNAL, PIDFD_OPEN = 424, 434
 
 
-def blocking(call, error=errno.EPERM):
+def seccomp_prefix(call, error=errno.EPERM):
     """Return a command prefix that makes the system call with number ``call`` fail with ``error``."""
     return [sys.executable, "-IS", str(Path(__file__).with_name("block_syscall.py")), str(call), str(error)]
 
@@ -60,7 +60,7 @@ def test_guard_supervises_workers_normally_when_pidfd_system_calls_are_blocked(t
     forking = worker("a", ["sh", "-c", "setsid sleep 1000 & echo $! >> children; wait"], working_dir=".")
     workers = [forking, worker("bound", on_supervisor_death="kill")]
     with Guard(tmp_path, workers, monitoring={"zombie_detection": False}) as guard:
-        guard.start(at=blocking(PIDFD_OPEN, errno.ENOSYS))
+        guard.start(at=seccomp_prefix(PIDFD_OPEN, errno.ENOSYS))
         first = guard.until_running()
         [orphan] = guard.until(lambda: lines(tmp_path / "children"), "a has forked")
         os.kill(first["a"], signal.SIGKILL)
@@ -71,7 +71,7 @@ def test_guard_supervises_workers_normally_when_pidfd_system_calls_are_blocked(t
         assert guard.printed.count("psutil") == 1
         guard.kill()
         guard.until(lambda: not lives(second["bound"]), "the bound worker exits with the guard")
-        guard.start(at=blocking(PIDFD_SEND_SIGNAL))
+        guard.start(at=seccomp_prefix(PIDFD_SEND_SIGNAL))
         guard.until_running()
         assert guard.events("started", "a")[0]["text"] == f"adopted, pid {second['a']}"
 
@@ -79,7 +79,7 @@ def test_guard_supervises_workers_normally_when_pidfd_system_calls_are_blocked(t
 def test_procguard_run_restarts_a_failed_worker_when_pidfd_open_is_blocked():
     script = 'echo "attempt $TORCHELASTIC_RESTART_COUNT"; test "$TORCHELASTIC_RESTART_COUNT" = 1'
     run = [sys.executable, "-m", "procguard.agent", "--standalone", "--max-restarts=1", "--no-python"]
-    command = [*blocking(PIDFD_OPEN), *run, "sh", "-c", script]
+    command = [*seccomp_prefix(PIDFD_OPEN), *run, "sh", "-c", script]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "attempt 0\nattempt 1\n"), done.stderr
     assert done.stderr.count("psutil") == 1

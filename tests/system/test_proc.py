@@ -31,14 +31,14 @@ from tests.guard.programs import no_descriptor_left
 
 def stat_line(
     command: str = "python3",
-    letter: str = "S",
+    state_code: str = "S",
     flags: int = 0x400000,
     start_code: int = 4194304,
     status: int = 0,
 ) -> bytes:
     """Return a ``/proc/PID/stat`` line with all 52 fields."""
     fields = ["0"] * 49
-    fields[3 - 3], fields[9 - 3], fields[22 - 3] = letter, str(flags), "109673"
+    fields[3 - 3], fields[9 - 3], fields[22 - 3] = state_code, str(flags), "109673"
     fields[26 - 3], fields[51 - 3] = str(start_code), "17"
     return f"4242 ({command}) {' '.join(fields)} {status}\n".encode()
 
@@ -75,10 +75,11 @@ def test_parse_stat_is_not_confused_by_spaces_or_parentheses_in_the_command_name
 
 
 @pytest.mark.parametrize(
-    ("letter", "flags"), [("R", 0x400000 | PF_EXITING), ("Z", 0x400000), ("X", 0x400000), ("D", PF_EXITING)]
+    ("state_code", "flags"),
+    [("R", 0x400000 | PF_EXITING), ("Z", 0x400000), ("X", 0x400000), ("D", PF_EXITING)],
 )
-def test_parse_stat_detects_an_exiting_process(letter: str, flags: int) -> None:
-    stat = parse_stat(stat_line(letter=letter, flags=flags, status=9))
+def test_parse_stat_detects_an_exiting_process(state_code: str, flags: int) -> None:
+    stat = parse_stat(stat_line(state_code=state_code, flags=flags, status=9))
     assert stat.exiting
     assert stat.exit_status == 9
 

@@ -47,11 +47,13 @@ def test_idle_time_accumulates_unless_a_rank_pauses_the_watchdog_or_all_ranks_wa
 
 
 @pytest.mark.parametrize(
-    ("other", "idle_s"), [(Signal.WAIT, 1.0), (Signal.PAUSE, 0.0), (Signal.RESUME, 51.0)]
+    ("other_rank_state", "idle_s"), [(Signal.WAIT, 1.0), (Signal.PAUSE, 0.0), (Signal.RESUME, 51.0)]
 )
-def test_rank_that_stops_waiting_resets_the_idle_time_only_if_the_watchdog_was_suspended(other, idle_s):
+def test_rank_that_stops_waiting_resets_the_idle_time_only_if_the_watchdog_was_suspended(
+    other_rank_state, idle_s
+):
     """The watchdog is suspended while any rank has paused it or while all ranks are waiting for peers."""
-    watchdog = armed_watchdog(Signal.WAIT, other)
+    watchdog = armed_watchdog(Signal.WAIT, other_rank_state)
     watchdog.step(Signal.RESUME, 50.0, 0)
     assert watchdog.idle_s(51.0) == idle_s
 
@@ -70,7 +72,7 @@ def test_time_passed_to_skip_counts_as_neither_idle_time_nor_waiting_time():
     assert (computing.idle_s(104.0), waiting.waited_s(104.0)) == (4.0, 4.0)
 
 
-def paced(*runs):
+def estimator_after(*runs):
     """Return an estimator that has observed each ``(step count, step time)`` pair in turn."""
     pace = StepTimeEstimator()
     for count, each_s in runs:
@@ -80,20 +82,20 @@ def paced(*runs):
 
 
 def test_the_learned_timeout_is_ten_times_the_step_time_but_at_least_the_given_minimum():
-    assert paced((3, 2.0)).timeout_s(15.0) == 20.0
-    assert paced((100, 0.1)).timeout_s(15.0) == 15.0
+    assert estimator_after((3, 2.0)).timeout_s(15.0) == 20.0
+    assert estimator_after((100, 0.1)).timeout_s(15.0) == 15.0
 
 
 def test_long_step_raises_the_learned_timeout_only_if_it_recurs():
     period = (50, 1.0), (1, 40.0)
-    assert paced(*period, (10, 1.0)).timeout_s(15.0) == 15.0
-    assert paced(*period * 2, (200, 1.0)).timeout_s(15.0) == 80.0
-    assert paced(*period * 100, (200, 1.0)).timeout_s(15.0) == 80.0
-    assert paced(*period * 2, (300, 1.0)).timeout_s(15.0) == 15.0
+    assert estimator_after(*period, (10, 1.0)).timeout_s(15.0) == 15.0
+    assert estimator_after(*period * 2, (200, 1.0)).timeout_s(15.0) == 80.0
+    assert estimator_after(*period * 100, (200, 1.0)).timeout_s(15.0) == 80.0
+    assert estimator_after(*period * 2, (300, 1.0)).timeout_s(15.0) == 15.0
 
 
 def test_slow_warmup_steps_do_not_raise_the_learned_timeout():
-    pace = paced((50, 1.0))
+    pace = estimator_after((50, 1.0))
     for _ in range(3):
         pace.observe(50.0, 1, is_warmup=True)
     assert (pace.timeout_s(15.0), pace.longest_s) == (15.0, 1.0)

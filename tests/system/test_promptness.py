@@ -37,11 +37,11 @@ def slice_ns() -> int:
 
 
 def test_request_short_time_slice_shortens_the_slice_and_keeps_the_priority() -> None:
-    def ask() -> tuple[bool, int, int, int]:
+    def request_and_read_settings() -> tuple[bool, int, int, int]:
         succeeded = request_short_time_slice()
         return succeeded, slice_ns(), os.getpriority(os.PRIO_PROCESS, 0), os.sched_getscheduler(0)
 
-    ((succeeded, slice_now, nice, policy),) = in_a_thread(ask)
+    ((succeeded, slice_now, nice, policy),) = in_a_thread(request_and_read_settings)
     if not succeeded:
         pytest.skip("this kernel grants no short slices")
     assert slice_now in (0, SLICE_NS)  # A time slice of 0 means that this kernel does not report it.
@@ -56,10 +56,10 @@ def test_request_short_time_slice_returns_false_on_an_unsupported_architecture(
 
 
 def test_request_short_time_slice_returns_false_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
-    def forbidden(*_: object) -> int:
+    def raise_permission_error(*_: object) -> int:
         raise PermissionError
 
-    monkeypatch.setattr(promptness.os, "getpriority", forbidden)
+    monkeypatch.setattr(promptness.os, "getpriority", raise_permission_error)
     assert in_a_thread(request_short_time_slice) == [False]
 
 

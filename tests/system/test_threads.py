@@ -84,13 +84,13 @@ def test_an_exception_in_a_job_without_a_future_is_logged_and_the_next_job_runs(
 def test_close_with_cancel_finishes_the_running_job_and_skips_the_rest(thread: JobThread) -> None:
     begun, go, done = threading.Event(), threading.Event(), threading.Event()
 
-    def close_within() -> None:
+    def close_from_job() -> None:
         begun.set()
         assert go.wait(DEADLINE_S)
         # When called from a job, close() does not join the thread that runs the job.
         thread.close(DEADLINE_S, cancel=True)
 
-    running = thread.submit(close_within)
+    running = thread.submit(close_from_job)
     waiting = thread.submit(done.set)
     assert begun.wait(DEADLINE_S)
     go.set()

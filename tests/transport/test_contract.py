@@ -260,7 +260,7 @@ def test_a_member_reconnects_to_a_restarted_lighthouse_with_a_new_peer_id(wire):
     first.close()
     second = wire.lighthouse()
 
-    def again() -> set[Inbound]:
+    def resend_and_drain() -> set[Inbound]:
         """Poll and resend, as a real member does, because frames can be lost while it reconnects."""
         member.wait(0.01)
         member.send(b"hello")
@@ -268,7 +268,7 @@ def test_a_member_reconnects_to_a_restarted_lighthouse_with_a_new_peer_id(wire):
         return seen
 
     seen: set[Inbound] = set()
-    poll(again, lambda seen: Subscribed(b"train\0") in seen and len(seen) == 2)
+    poll(resend_and_drain, lambda seen: Subscribed(b"train\0") in seen and len(seen) == 2)
     [frame] = seen - {Subscribed(b"train\0")}
     assert frame.payload == b"hello"
     assert frame.peer != before
@@ -333,13 +333,13 @@ def test_reconnect_restores_subscriptions(wire, lighthouse):
     member = listening(wire, lighthouse, b"train\0")
     member.reconnect()
 
-    def heard() -> list[bytes]:
+    def publish_and_receive() -> list[bytes]:
         lighthouse.drain(10)
         lighthouse.publish(b"train\0again")
         member.wait(0.05)
         return member.notices(1)
 
-    assert poll(heard, bool) == [b"train\0again"]
+    assert poll(publish_and_receive, bool) == [b"train\0again"]
 
 
 # --- notifications
@@ -459,12 +459,12 @@ def test_reading_frames_replies_or_notifications_returns_at_most_the_requested_n
     ):
         portions = []
 
-        def look(wait=wait, take=take, portions=portions):
+        def read_batch(wait=wait, take=take, portions=portions):
             wait(0.05)
             portions.append(take(3))
             return sum(map(len, portions))
 
-        assert poll(look, lambda count: count == 10) == 10
+        assert poll(read_batch, lambda count: count == 10) == 10
         assert max(map(len, portions)) <= 3
         assert [frame for portion in portions for frame in portion] == [expected % n for n in range(10)]
         assert take(0) == []
@@ -505,12 +505,12 @@ def test_a_subscriber_that_does_not_read_blocks_no_other_subscriber(wire, lighth
     for _ in range(20_000):
         lighthouse.publish(b"train\0" + bytes(1 << 12))
 
-    def heard() -> list[bytes]:
+    def publish_and_receive() -> list[bytes]:
         lighthouse.publish(b"train\0end")
         reader.wait(0.05)
         return reader.notices(100)
 
-    assert poll(heard, lambda notices: b"train\0end" in notices)
+    assert poll(publish_and_receive, lambda notices: b"train\0end" in notices)
     assert len(non_reader.notices(20_000)) < 20_000
 
 

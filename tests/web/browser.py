@@ -49,17 +49,17 @@ def page(browser: Any, **settings: Any) -> Iterator[Any]:
     fresh.set_default_timeout(DEADLINE_MS)
     fresh.problems = problems = []
 
-    def hear(message: Any) -> None:
+    def on_console_message(message: Any) -> None:
         if message.type in ("error", "warning"):
             problems.append(f"{message.type}: {message.text}")
 
-    def look(request: Any) -> None:
+    def on_request(request: Any) -> None:
         if urlsplit(request.url).hostname not in ("127.0.0.1", None):
             problems.append(f"request to another host: {request.url}")
 
-    fresh.on("console", hear)
+    fresh.on("console", on_console_message)
     fresh.on("pageerror", lambda error: problems.append(f"uncaught: {error}"))
-    fresh.on("request", look)
+    fresh.on("request", on_request)
     try:
         yield fresh
     finally:

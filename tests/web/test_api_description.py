@@ -61,13 +61,13 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         assert guard.kill(signal.SIGTERM) == 0
 
 
-def check_case(case: schemathesis.Case, url: str, is_known: bool) -> None:
+def check_case(case: schemathesis.Case, url: str, use_existing_worker: bool) -> None:
     """Send the request and validate the response against the schema.
 
     Args:
         is_known: Whether to address a worker that exists.
     """
-    if is_known and "worker_id" in case.path_parameters:
+    if use_existing_worker and "worker_id" in case.path_parameters:
         case.path_parameters["worker_id"] = "w0"
     if case.query and "follow" in case.query:
         case.query["follow"] = 0
@@ -76,20 +76,20 @@ def check_case(case: schemathesis.Case, url: str, is_known: bool) -> None:
     case.call_and_validate(base_url=url, checks=CHECKS, timeout=DEADLINE_S)
 
 
-@schema.given(is_known=st.booleans())
+@schema.given(use_existing_worker=st.booleans())
 @schema.parametrize()
 @few
 def test_every_route_responds_to_20_generated_requests_as_the_openapi_schema_specifies(
-    case: schemathesis.Case, url: str, is_known: bool
+    case: schemathesis.Case, url: str, use_existing_worker: bool
 ) -> None:
-    check_case(case, url, is_known)
+    check_case(case, url, use_existing_worker)
 
 
 @pytest.mark.chaos
-@schema.given(is_known=st.booleans())
+@schema.given(use_existing_worker=st.booleans())
 @schema.parametrize()
 @settings(few, max_examples=200)
 def test_every_route_responds_to_200_generated_requests_as_the_openapi_schema_specifies(
-    case: schemathesis.Case, url: str, is_known: bool
+    case: schemathesis.Case, url: str, use_existing_worker: bool
 ) -> None:
-    check_case(case, url, is_known)
+    check_case(case, url, use_existing_worker)

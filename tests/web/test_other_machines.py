@@ -33,7 +33,7 @@ def test_remote_requests_need_the_api_token_on_every_route_except_healthz_and_re
         here = network.address("here")
         with fake_site(host=here, token=TOKEN) as (url, _):
 
-            def visit(token: str, routes: list[tuple[str, str]]) -> dict[str, int]:
+            def remote_status_codes(token: str, routes: list[tuple[str, str]]) -> dict[str, int]:
                 words = [*network.on("there"), sys.executable, "-c", VISIT, json.dumps([url, token, routes])]
                 answer = subprocess.run(words, capture_output=True, text=True, timeout=120, check=True)
                 found: dict[str, int] = json.loads(answer.stdout)
@@ -48,13 +48,13 @@ def test_remote_requests_need_the_api_token_on_every_route_except_healthz_and_re
                 ("GET", "/openapi.json"),
                 ("GET", "/static/x"),
             ]
-            without = visit("", routes)
+            without = remote_status_codes("", routes)
             assert {route for route, status in without.items() if status != 401} == {
                 "GET /healthz",
                 "GET /readyz",
             }
-            assert set(visit("a-wrong-one", routes[:3]).values()) == {401}
-            assert not {401, 403, 500} & set(visit(TOKEN, routes).values())
+            assert set(remote_status_codes("a-wrong-one", routes[:3]).values()) == {401}
+            assert not {401, 403, 500} & set(remote_status_codes(TOKEN, routes).values())
 
 
 def _described(url: str) -> list[tuple[str, str]]:

@@ -190,14 +190,14 @@ def test_keyboard_shortcuts_filter_and_select_workers_and_open_and_close_panels(
     assert page.get_by_role("dialog").count() == 0
 
 
-@pytest.mark.parametrize(("width", "scheme"), [(1440, "light"), (360, "dark")])
+@pytest.mark.parametrize(("width", "color_scheme"), [(1440, "light"), (360, "dark")])
 def test_the_dashboard_passes_accessibility_checks_and_fits_desktop_and_phone_screens(
-    browser: Any, site: tuple[Guard, str], width: int, scheme: str
+    browser: Any, site: tuple[Guard, str], width: int, color_scheme: str
 ) -> None:
     """The axe-core checker finds no serious violations, and the page needs no horizontal scrolling."""
     from axe_playwright_python.sync_playwright import Axe
 
-    settings = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
+    settings = {"color_scheme": color_scheme, "viewport": {"width": width, "height": 800}}
     with browsers.page(browser, bypass_csp=True, reduced_motion="reduce", **settings) as page:
         for place in ("", "#w%2Fb"):
             page.goto(f"{site[1]}{place}")
@@ -300,11 +300,11 @@ def test_frequent_status_updates_of_500_workers_keep_the_page_below_50_percent_c
         session = page.context.new_cdp_session(page)
         session.send("Performance.enable", {"timeDomain": "threadTicks"})
 
-        def busy_s() -> float:
+        def page_cpu_seconds() -> float:
             metrics = session.send("Performance.getMetrics")["metrics"]
             return next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration")
 
-        before_s, begun = busy_s(), time.monotonic()
+        before_s, begun = page_cpu_seconds(), time.monotonic()
         for change in range(CHANGES_COUNT):
             guard.change()
             guard.workers[499]["rss_bytes"] = (600 + change) << 20  # a row outside the viewport
@@ -313,5 +313,5 @@ def test_frequent_status_updates_of_500_workers_keep_the_page_below_50_percent_c
         last = page.locator("[data-key='w/worker499'] .memory")
         last.scroll_into_view_if_needed()
         last.get_by_text(f"{600 + CHANGES_COUNT - 1} MiB").wait_for()
-        assert (busy_s() - before_s) / (time.monotonic() - begun) < BUSY_SHARE_MAX
+        assert (page_cpu_seconds() - before_s) / (time.monotonic() - begun) < BUSY_SHARE_MAX
         assert page.problems == []

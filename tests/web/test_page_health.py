@@ -43,16 +43,16 @@ while True:
 """
 
 
-@pytest.mark.parametrize(("width", "scheme"), [(1440, "light"), (360, "dark")])
+@pytest.mark.parametrize(("width", "color_scheme"), [(1440, "light"), (360, "dark")])
 def test_the_dashboard_shows_a_stalled_jobs_throughput_plot_replica_states_and_stack_trace(
-    browser, width, scheme
+    browser, width, color_scheme
 ):
     """The page must also pass accessibility checks and need no horizontal scrolling."""
     from axe_playwright_python.sync_playwright import Axe
 
     snapshot = as_json(Snapshot(7, 600.0, SETTINGS, (stalled_job(MARKUP)._replace(saved=SAVED),), ()))
     answer = {"address": "node1:29510", "reachable": True, "error": "", "snapshot": snapshot}
-    settings = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
+    settings = {"color_scheme": color_scheme, "viewport": {"width": width, "height": 800}}
     with fake_site(FakePageGuard()) as (url, _), browsers.page(browser, bypass_csp=True, **settings) as page:
         page.route("**/api/lighthouse", lambda route: route.fulfill(json=answer))
         page.goto(url)

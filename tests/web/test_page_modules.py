@@ -21,7 +21,7 @@ AT = 1000.0
 
 
 @pytest.fixture(scope="module")
-def call(browser: Any) -> Iterator[Call]:
+def eval_js(browser: Any) -> Iterator[Call]:
     """Yield a function that evaluates JavaScript in the browser, given ``module, expression, *arguments``.
 
     In the expression, ``it`` is the module and ``all`` is the list of arguments.
@@ -36,7 +36,7 @@ def call(browser: Any) -> Iterator[Call]:
         yield run
 
 
-def lines(call: Call, *parts: str) -> Any:
+def lines(eval_js: Call, *parts: str) -> Any:
     """Feed chunks of text to ``TerminalText`` and return the lines, including the incomplete last one."""
     feed = """((terminal) => {
         const done = [];
@@ -48,11 +48,11 @@ def lines(call: Call, *parts: str) -> Any:
         }
         return [...done, begun];
     })(new it.TerminalText())"""
-    return call("terminal_text.js", feed, *parts)
+    return eval_js("terminal_text.js", feed, *parts)
 
 
 @pytest.mark.parametrize(
-    ("parts", "shown"),
+    ("parts", "expected_lines"),
     [
         (["a\x1b[31mred\x1b[0mb\n"], [[["a", None], ["red", RED], ["b", None]], []]),
         (["a\x1b[3", "1mred"], [[["a", None], ["red", RED]]]),
@@ -65,12 +65,12 @@ def lines(call: Call, *parts: str) -> Any:
     ],
 )
 def test_log_rendering_keeps_ansi_colors_and_drops_other_escape_sequences(
-    call: Call, parts: list[str], shown: Any
+    eval_js: Call, parts: list[str], expected_lines: Any
 ) -> None:
-    assert lines(call, *parts) == shown
+    assert lines(eval_js, *parts) == expected_lines
 
 
-def test_the_log_view_keeps_auto_scrolling_after_a_multiline_message(call: Call) -> None:
+def test_the_log_view_keeps_auto_scrolling_after_a_multiline_message(eval_js: Call) -> None:
     """Auto-scrolling pauses when the user scrolls up. A tall message must not be mistaken for that."""
     follow = """(async () => {
         const log = new it.LogView();
@@ -84,7 +84,7 @@ def test_the_log_view_keeps_auto_scrolling_after_a_multiline_message(call: Call)
         log.lines.remove();
         return found;
     })()"""
-    assert call("log_view.js", follow, "left out " * 40) == [True, "another one"]
+    assert eval_js("log_view.js", follow, "left out " * 40) == [True, "another one"]
 
 
 def event(seq: int, after_s: float, kind: str, text: str, worker_id: str | None = "a") -> dict[str, Any]:
@@ -95,7 +95,7 @@ def failure(number: int, after_s: float, text: str = "killed by SIGKILL") -> dic
     return {"id": f"{number}", "worker_id": "a", "at": AT + after_s, "text": text}
 
 
-def test_the_timeline_merges_a_workers_exit_and_restart_events_into_one_failure_entry(call: Call) -> None:
+def test_the_timeline_merges_a_workers_exit_and_restart_events_into_one_failure_entry(eval_js: Call) -> None:
     """The entry records the time until the restart. An unrelated later event gets its own entry."""
     events = [
         event(1, 0.0, "ended", "killed by SIGKILL"),
@@ -105,7 +105,9 @@ def test_the_timeline_merges_a_workers_exit_and_restart_events_into_one_failure_
         event(5, 2.0, "started", "started, pid 7"),
         event(6, 60.0, "operator", "an operator says: restart a"),
     ]
-    entries = call("timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", events, [failure(1, 0.0)])
+    entries = eval_js(
+        "timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", events, [failure(1, 0.0)]
+    )
     assert [(entry["kind"], entry["text"]) for entry in entries] == [
         ("event", "restart requested by an operator"),
         ("failure", "killed by SIGKILL"),
@@ -114,11 +116,13 @@ def test_the_timeline_merges_a_workers_exit_and_restart_events_into_one_failure_
 
 
 def test_the_timeline_does_not_show_reattaching_to_a_worker_as_recovery_from_an_old_failure(
-    call: Call,
+    eval_js: Call,
 ) -> None:
     """A restarted guard reattaches to workers that are still running, which does not restart them."""
     adopted = [event(1, 82800.0, "started", "adopted, pid 7")]
-    entries = call("timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", adopted, [failure(1, 0.0)])
+    entries = eval_js(
+        "timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", adopted, [failure(1, 0.0)]
+    )
     assert [(entry["kind"], entry["text"]) for entry in entries] == [
         ("event", "adopted"),
         ("failure", "killed by SIGKILL"),
@@ -127,7 +131,7 @@ def test_the_timeline_does_not_show_reattaching_to_a_worker_as_recovery_from_an_
 
 
 def test_guard_and_lighthouse_reports_of_one_failure_are_merged_without_a_known_replica_id(
-    call: Call,
+    eval_js: Call,
 ) -> None:
     """The guard reports a failure by worker ID, and the lighthouse (the quorum server) by replica ID.
 
@@ -139,7 +143,7 @@ def test_guard_and_lighthouse_reports_of_one_failure_are_merged_without_a_known_
         return {**fields, "job": "j", "replica_id": replica_id, "departure": False}
 
     other = {"id": "b", "rank": {"job": "j", "member": {"replica_id": "1"}}}
-    entries = call(
+    entries = eval_js(
         "timeline.js",
         "it.timelineOf([], all[0], all[1], new Map([['w/b', all[2]]]))",
         *([failure(1, 0.0)], [incident("1"), incident("0")], other),
@@ -148,17 +152,19 @@ def test_guard_and_lighthouse_reports_of_one_failure_are_merged_without_a_known_
     assert (len(entries), found) == (2, {"a": "0", "b": "1"})
 
 
-def test_the_timeline_merges_repeated_identical_failures_into_one_entry(call: Call) -> None:
+def test_the_timeline_merges_repeated_identical_failures_into_one_entry(eval_js: Call) -> None:
     failures = [failure(3, 20), failure(2, 10), failure(1, 0, "exit code 1")]
     folded = "it.folded(it.timelineOf([], all, [], new Map()))"
-    entries = call("timeline.js", folded, *failures)
+    entries = eval_js("timeline.js", folded, *failures)
     assert [(entry["text"], len(entry["earlier"])) for entry in entries] == [
         ("killed by SIGKILL", 1),
         ("exit code 1", 0),
     ]
 
 
-def test_sorting_workers_by_severity_puts_failed_workers_before_running_and_finished_ones(call: Call) -> None:
+def test_sorting_workers_by_severity_puts_failed_workers_before_running_and_finished_ones(
+    eval_js: Call,
+) -> None:
     exit = {"kind": "error", "text": "exit code 1", "at": AT}
     down = {"health": "dead", "pid": None, "last_exit": exit}
     workers = [
@@ -170,7 +176,7 @@ def test_sorting_workers_by_severity_puts_failed_workers_before_running_and_fini
     rows = (
         "[...new it.Rows().update(new Map(all.map((w) => [w.worker_id, w])), [], 0, '', new Map()).values()]"
     )
-    found = call("rows.js", f"it.sorted({rows}, 'trouble', 1)", *workers)
+    found = eval_js("rows.js", f"it.sorted({rows}, 'trouble', 1)", *workers)
     assert [(row["name"], row["state"]) for row in found] == [
         ("c", "gave up"),
         ("b", "failed"),
@@ -180,7 +186,7 @@ def test_sorting_workers_by_severity_puts_failed_workers_before_running_and_fini
 
 
 def test_a_job_is_shown_as_waiting_for_a_quorum_only_after_several_seconds_in_the_same_step(
-    call: Call,
+    eval_js: Call,
 ) -> None:
     job = {"job_id": "j", "members": [{"step": 7}], "waiting": {"reason": "members_missing"}}
     on = {**job, "members": [{"step": 8}]}
@@ -188,11 +194,11 @@ def test_a_job_is_shown_as_waiting_for_a_quorum_only_after_several_seconds_in_th
         "((waits) => all.map(([job, now]) => waits.of([job], now)[0].waiting !== null))(new it.LongWaits())"
     )
     seen = [[job, 0], [job, 2], [job, 4], [on, 5], [on, 9]]
-    assert call("jobs.js", expression, *seen) == [False, False, True, False, True]
+    assert eval_js("jobs.js", expression, *seen) == [False, False, True, False, True]
 
 
-def test_the_status_headline_ignores_a_brief_failure_but_shows_a_recovery_immediately(call: Call) -> None:
+def test_the_status_headline_ignores_a_brief_failure_but_shows_a_recovery_immediately(eval_js: Call) -> None:
     good, bad = {"tone": "good", "parts": ["2 run"]}, {"tone": "bad", "parts": [{"bad": "a failed"}]}
     expression = "((calm) => all.map((one) => calm.of(one).tone))(new it.DebouncedHeadline(() => {}))"
-    assert call("summary.js", expression, good, bad, good) == ["good", "good", "good"]
-    assert call("summary.js", expression, bad, good, bad) == ["bad", "good", "good"]
+    assert eval_js("summary.js", expression, good, bad, good) == ["good", "good", "good"]
+    assert eval_js("summary.js", expression, bad, good, bad) == ["bad", "good", "good"]

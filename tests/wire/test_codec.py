@@ -55,21 +55,21 @@ ITEMS_MAX = 3
 HEARTBEAT = Heartbeat(bytes(range(16)), Incarnation(1, 2), True, False, Phase.COMPUTE, 4, 5)
 
 
-def built(kind: Any) -> st.SearchStrategy[Any]:
+def strategy_for(kind: Any) -> st.SearchStrategy[Any]:
     """Return a strategy for the values that an annotation in ``messages`` allows."""
     bounds = Meta()
     if get_origin(kind) is Annotated:
         kind, bounds = get_args(kind)
     if get_origin(kind) in (Union, types.UnionType):
-        return st.none() | st.one_of([built(k) for k in get_args(kind) if k is not type(None)])
+        return st.none() | st.one_of([strategy_for(k) for k in get_args(kind) if k is not type(None)])
     if get_origin(kind) is tuple:
         items = get_args(kind)
         if items[-1] is Ellipsis:
-            return st.lists(built(items[0]), max_size=ITEMS_MAX).map(tuple)
-        return st.tuples(*[built(item) for item in items])
+            return st.lists(strategy_for(items[0]), max_size=ITEMS_MAX).map(tuple)
+        return st.tuples(*[strategy_for(item) for item in items])
     if issubclass(kind, tuple):
         hints = get_type_hints(kind, include_extras=True)
-        return st.builds(kind, **{name: built(hints[name]) for name in kind._fields})
+        return st.builds(kind, **{name: strategy_for(hints[name]) for name in kind._fields})
     if issubclass(kind, IntEnum):
         return st.sampled_from(list(kind))
     if kind is bool:
@@ -86,7 +86,7 @@ def built(kind: Any) -> st.SearchStrategy[Any]:
     return st.binary(min_size=low, max_size=high)
 
 
-MESSAGES = st.one_of([built(kind) for kind in KINDS.values()])
+MESSAGES = st.one_of([strategy_for(kind) for kind in KINDS.values()])
 
 
 def rejection_of(frame: bytes) -> str:
@@ -120,7 +120,7 @@ def only_protocol_error(frame: bytes) -> None:
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
 def test_every_message_round_trips(kind):
-    @given(built(kind))
+    @given(strategy_for(kind))
     def check(message):
         back = decode(encode(message))
         assert back == message
@@ -256,10 +256,10 @@ def test_invalid_frames_with_a_huge_actual_or_declared_size_are_rejected_with_a_
 
 @pytest.mark.parametrize("depth", [1, 10, 500, 600, 1000, 1100, 100_000])
 @pytest.mark.parametrize(
-    "opening", [b"\x91", b"\x81\x01", b"\x92\xc0"], ids=["arrays", "maps", "right arrays"]
+    "nesting_prefix", [b"\x91", b"\x81\x01", b"\x92\xc0"], ids=["arrays", "maps", "right arrays"]
 )
-def test_deeply_nested_frames_are_rejected(depth, opening):
-    nested = opening * depth + b"\xc0"
+def test_deeply_nested_frames_are_rejected(depth, nesting_prefix):
+    nested = nesting_prefix * depth + b"\xc0"
     rejection_of(nested)
     rejection_of(b"\x93\x01\x02" + nested)
     rejection_of(b"\x99\x01\x02" + nested + b"\0" * 6)
@@ -288,9 +288,9 @@ def test_a_non_integer_version_or_kind_is_rejected(value):
     assert rejection_of(packed(PROTOCOL_VERSION, value, *HEARTBEAT)).startswith("not a message")
 
 
-@pytest.mark.parametrize("array", [None, 1, "text", b"bytes", {}, {"a": 2}, [], [1]])
-def test_a_frame_without_a_version_and_kind_is_rejected(array):
-    assert rejection_of(msgpack.packb(array)).startswith("not a message")
+@pytest.mark.parametrize("value", [None, 1, "text", b"bytes", {}, {"a": 2}, [], [1]])
+def test_a_frame_without_a_version_and_kind_is_rejected(value):
+    assert rejection_of(msgpack.packb(value)).startswith("not a message")
 
 
 @pytest.mark.parametrize("count", [0, 1, 6])
@@ -453,7 +453,7 @@ def with_an_odd_value(array: Any, data: st.DataObject) -> Any:
 def test_the_decoder_accepts_a_mutated_message_exactly_when_a_reference_validator_does(kind):
     """The reference validator is an independent implementation that checks the type annotations."""
 
-    @given(built(kind), st.data())
+    @given(strategy_for(kind), st.data())
     def check(message, data):
         fields = with_an_odd_value(msgpack.unpackb(encode(message), use_list=False)[2:], data)
         frame = packed(PROTOCOL_VERSION, KIND_OF[kind], *(fields if isinstance(fields, tuple) else [fields]))
@@ -528,7 +528,7 @@ def test_a_malformed_value_in_an_unknown_trailing_field_raises_protocol_error(un
 
 
 def test_lone_surrogates_in_a_string_are_encoded_as_question_marks_within_the_length_limit():
-    def drain(reason):
+    def message_with_text(reason):
         return Drain("job", "é", Incarnation(1, 2), StopScope.JOB, reason)
 
-    assert decode(encode(drain("caf" + "\udce9" * 4093))) == drain("caf" + "?" * 4093)
+    assert decode(encode(message_with_text("caf" + "\udce9" * 4093))) == message_with_text("caf" + "?" * 4093)

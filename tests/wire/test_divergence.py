@@ -25,9 +25,9 @@ from tests.client.fakes import participant
 from tests.job import Job
 
 
-def reporting(name: str, *sums: int, heals: bool = True, **fields: int) -> Participant:
+def reporting(name: str, *rank_checksums: int, healing_enabled: bool = True, **fields: int) -> Participant:
     """Return a quorum participant that reports the given checksums, one per rank."""
-    state = StateChecksum(heals, sums) if sums else None
+    state = StateChecksum(healing_enabled, rank_checksums) if rank_checksums else None
     return participant(
         name, **{"step": 100, "committed_in": 7, **fields}, data=append_checksum(b"a model", state)
     )
@@ -39,10 +39,10 @@ def found(*participants: Participant) -> Divergence | None:
 
 @given(st.binary(max_size=99), st.booleans(), st.lists(st.integers(0, (1 << 64) - 1), min_size=1))
 def test_a_checksum_appended_to_request_data_is_split_off_again_with_both_parts_unchanged(
-    text: bytes, heals: bool, sums: list[int]
+    request_data: bytes, healing_enabled: bool, rank_checksums: list[int]
 ) -> None:
-    state = StateChecksum(heals, tuple(sums))
-    assert split_checksum(append_checksum(text, state)) == (text, state)
+    state = StateChecksum(healing_enabled, tuple(rank_checksums))
+    assert split_checksum(append_checksum(request_data, state)) == (request_data, state)
 
 
 @pytest.mark.parametrize(
@@ -64,9 +64,9 @@ def test_a_replica_in_the_minority_is_reported_and_heals_if_healing_is_enabled()
     divergence = found(reporting("a", 1), reporting("b", 2), reporting("c", 1))
     assert divergence == Divergence(100, ("b",), ("a", "c"), ("b",))
     assert str(divergence) == "the state of b differs from that of a and c after step 100; b will heal"
-    assert found(reporting("a", 1), reporting("b", 2, heals=False), reporting("c", 1)) == Divergence(
-        100, ("b",), ("a", "c"), ()
-    )
+    assert found(
+        reporting("a", 1), reporting("b", 2, healing_enabled=False), reporting("c", 1)
+    ) == Divergence(100, ("b",), ("a", "c"), ())
 
 
 def test_a_tie_between_checksums_reports_all_replicas_as_diverged_and_heals_none() -> None:
@@ -95,7 +95,7 @@ def test_no_divergence_is_reported_for_a_replica_without_a_checksum_or_at_a_diff
 
 def test_a_replicas_checksum_combines_those_of_its_ranks_and_is_none_if_any_is_missing() -> None:
     """A mismatch in a single rank's checksum marks the whole replica as diverged."""
-    ranks = [reporting("a", 1), reporting("a", 2, heals=False)]
+    ranks = [reporting("a", 1), reporting("a", 2, healing_enabled=False)]
     assert combine_checksums(ranks) == StateChecksum(False, (1, 2))
     assert combine_checksums([*ranks, reporting("a")]) is None
     assert found(reporting("a", 1, 2), reporting("b", 1, 3), reporting("c", 1, 2)) == Divergence(

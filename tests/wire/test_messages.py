@@ -100,7 +100,7 @@ def test_incarnation_ids_sort_by_epoch_then_number_and_print_as_epoch_dot_number
 
 
 @pytest.mark.parametrize(
-    ("cause", "words"),
+    ("cause", "expected_text"),
     [
         (Cause(CauseKind.HEARTBEAT_TIMEOUT), "heartbeat timed out"),
         (Cause(CauseKind.PROCESS_EXIT), "process exited"),
@@ -114,13 +114,13 @@ def test_incarnation_ids_sort_by_epoch_then_number_and_print_as_epoch_dot_number
         ),
     ],
 )
-def test_str_of_a_failure_cause_includes_any_exit_code_signal_core_dump_and_error_text(cause, words):
-    assert str(cause) == words
+def test_str_of_a_failure_cause_includes_any_exit_code_signal_core_dump_and_error_text(cause, expected_text):
+    assert str(cause) == expected_text
 
 
-@pytest.mark.parametrize("kind", CauseKind)
-def test_str_of_every_type_of_failure_cause_contains_only_printable_characters(kind):
-    assert str(Cause(kind)).isprintable()
+@pytest.mark.parametrize("cause_kind", CauseKind)
+def test_str_of_every_type_of_failure_cause_contains_only_printable_characters(cause_kind):
+    assert str(Cause(cause_kind)).isprintable()
 
 
 def test_str_of_a_notice_gives_the_replica_id_failure_cause_and_training_step():
@@ -135,15 +135,17 @@ def test_the_left_property_of_a_notice_is_true_for_a_voluntary_exit_and_false_fo
 
 
 @given(JOB_IDS, JOB_IDS, st.binary())
-def test_a_jobs_topic_is_a_prefix_of_its_own_notices_but_never_of_another_jobs_notices(job_id, other, packed):
-    notice = notice_topic(other) + packed
-    assert notice.startswith(notice_topic(job_id)) == (job_id == other)
+def test_a_jobs_topic_is_a_prefix_of_its_own_notices_but_never_of_another_jobs_notices(
+    job_id, other_job_id, payload
+):
+    notice = notice_topic(other_job_id) + payload
+    assert notice.startswith(notice_topic(job_id)) == (job_id == other_job_id)
 
 
 @given(JOB_IDS, st.binary(min_size=1), st.binary())
-def test_a_published_notice_never_starts_with_the_private_topic_of_a_monitor_process(job_id, nonce, packed):
+def test_a_published_notice_never_starts_with_the_private_topic_of_a_monitor_process(job_id, nonce, payload):
     """Each trainer has a monitor process, which subscribes to its job's topic and to a private topic.
 
     The private topic is derived from a random nonce, and must not match the notices of any job.
     """
-    assert not (notice_topic(job_id) + packed).startswith(listener_topic(nonce))
+    assert not (notice_topic(job_id) + payload).startswith(listener_topic(nonce))

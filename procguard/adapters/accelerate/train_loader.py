@@ -100,7 +100,7 @@ class TrainLoader:
         epoch = min(self._next_epoch, elastic.epoch)  # repeat an epoch that the loop left unfinished
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
-        while self._has_batches_left or (elastic.epoch == epoch and not self._has_stopped()):
+        while self._must_finish_step or (elastic.epoch == epoch and not self._has_stopped()):
             accelerator.begin_step()  # may heal, which can change the epoch
             if elastic.epoch != epoch:
                 if not self._uses_epochs_iterator:
@@ -116,7 +116,7 @@ class TrainLoader:
             self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
 
     @property
-    def _has_batches_left(self) -> bool:
+    def _must_finish_step(self) -> bool:
         """Whether the loader must yield the rest of the step's batches, even if the epoch has changed.
 
         If healing changes the epoch, the current step is discarded. A script that uses ``epochs()`` still

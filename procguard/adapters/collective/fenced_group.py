@@ -32,7 +32,7 @@ _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
 @dataclass(frozen=True)
-class Place:
+class QuorumConfig:
     """The arguments of ``configure``: a quorum, its members, and this process's rank among them."""
 
     quorum_id: int
@@ -64,8 +64,10 @@ class GroupQuorum:
     A thread that removes a task must complete the task's future. ``timeout_s`` is the timeout per collective.
     """
 
-    def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
-        self.place = place
+    def __init__(
+        self, config: QuorumConfig, timeout_s: float, on_end: Callable[[], None] = lambda: None
+    ) -> None:
+        self.config = config
         self.timeout_s = timeout_s
         self.connect_task = Task()
         self.error: CollectiveError | None = None
@@ -164,7 +166,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         return "step" in inspect.signature(self.allreduce).parameters
 
     @abstractmethod
-    def _new_quorum(self, place: Place, timeout_s: float) -> Q: ...
+    def _new_quorum(self, config: QuorumConfig, timeout_s: float) -> Q: ...
 
     @abstractmethod
     def _close(self) -> None:
@@ -186,13 +188,13 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             return
         with self._lock:
             quorum = self._quorum
-            if quorum is None or quorum_id > quorum.place.quorum_id:
+            if quorum is None or quorum_id > quorum.config.quorum_id:
                 self._aborted.add(quorum_id)
                 if len(self._aborted) > ABORTED_COUNT_MAX:
                     self._aborted_up_to = min(self._aborted)  # quorum IDs up to this one count as aborted
                     self._aborted.remove(self._aborted_up_to)
-        if quorum is not None and quorum_id == quorum.place.quorum_id:
-            quorum.end(CollectiveAborted(f"{quorum.place} was aborted", quorum_id))
+        if quorum is not None and quorum_id == quorum.config.quorum_id:
+            quorum.end(CollectiveAborted(f"{quorum.config} was aborted", quorum_id))
 
     def errored(self) -> Exception | None:
         """Return the error that ended the current quorum, or None. ``configure`` resets it."""
@@ -207,28 +209,28 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             self._is_shut_down = True
             quorum = self._quorum
         if quorum is not None:
-            reason = f"{quorum.place} ended: the process group was shut down"
-            quorum.end(CollectiveAborted(reason, quorum.place.quorum_id))
+            reason = f"{quorum.config} ended: the process group was shut down"
+            quorum.end(CollectiveAborted(reason, quorum.config.quorum_id))
         self._close()
 
-    def _switch_quorum(self, place: Place, timeout_s: float) -> Q:
+    def _switch_quorum(self, config: QuorumConfig, timeout_s: float) -> Q:
         self._check_not_forked()
-        quorum_id = place.quorum_id
+        quorum_id = config.quorum_id
         with self._lock:
             if self._is_shut_down:
                 raise UsageError("this process group was shut down; create a new one")
             previous = self._quorum
-            if previous is not None and quorum_id <= previous.place.quorum_id:
-                raise _stale_quorum_error(previous, place)
-            quorum = self._new_quorum(place, timeout_s if self._timeout_s is None else self._timeout_s)
+            if previous is not None and quorum_id <= previous.config.quorum_id:
+                raise _stale_quorum_error(previous, config)
+            quorum = self._new_quorum(config, timeout_s if self._timeout_s is None else self._timeout_s)
             self._quorum = quorum
             is_aborted = quorum_id in self._aborted or quorum_id <= self._aborted_up_to
             self._aborted = {aborted for aborted in self._aborted if aborted > quorum_id}
         if previous is not None:
-            reason = f"{previous.place} ended: {place} replaced it"
-            previous.end(CollectiveAborted(reason, previous.place.quorum_id))
+            reason = f"{previous.config} ended: {config} replaced it"
+            previous.end(CollectiveAborted(reason, previous.config.quorum_id))
         if is_aborted:
-            quorum.end(CollectiveAborted(f"{place} was aborted", quorum_id))
+            quorum.end(CollectiveAborted(f"{config} was aborted", quorum_id))
         return quorum
 
     def _await(self, future: Future[Any], quorum: Q, what: str, timeout_s: float) -> None:
@@ -240,10 +242,10 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             future.exception(timeout_s)
         except (TimeoutError, concurrent.futures.TimeoutError):  # distinct classes before Python 3.11
             if not future.done():
-                reason = f"{what} of {quorum.place} took longer than {timeout_s:g} s"
+                reason = f"{what} of {quorum.config} took longer than {timeout_s:g} s"
                 if missing := self._describe_wait():
                     reason += f": waiting for {missing}"
-                quorum.end(CollectiveTimeout(reason, quorum.place.quorum_id))
+                quorum.end(CollectiveTimeout(reason, quorum.config.quorum_id))
         error = future.exception()  # None if the result won the race against the timeout
         if isinstance(error, CollectiveError):
             raise without_traceback(error)
@@ -287,12 +289,12 @@ def positive_seconds(timeout: timedelta) -> float:
     return timeout.total_seconds()
 
 
-def _stale_quorum_error(previous: GroupQuorum, place: Place) -> Exception:
-    if place.quorum_id < previous.place.quorum_id:
-        return CollectiveAborted(f"{place} has ended: {previous.place} replaced it", place.quorum_id)
+def _stale_quorum_error(previous: GroupQuorum, config: QuorumConfig) -> Exception:
+    if config.quorum_id < previous.config.quorum_id:
+        return CollectiveAborted(f"{config} has ended: {previous.config} replaced it", config.quorum_id)
     if previous.error is not None:
-        return type(previous.error)(f"{place} has ended: {previous.error}", place.quorum_id)
-    return UsageError(f"{place} is already configured; each quorum needs a unique id")
+        return type(previous.error)(f"{config} has ended: {previous.error}", config.quorum_id)
+    return UsageError(f"{config} is already configured; each quorum needs a unique id")
 
 
 class BufferPool(Generic[M]):

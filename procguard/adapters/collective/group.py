@@ -26,13 +26,13 @@ from numpy.typing import NDArray
 from procguard.adapters.collective.fenced_group import (
     FencedGroup,
     GroupWork,
-    Place,
+    QuorumConfig,
     Task,
     check_configure_args,
     positive_seconds,
 )
 from procguard.adapters.collective.io_thread import IoThread, RingQuorum
-from procguard.adapters.collective.links import RingPlace, prepare_socket, split_handle
+from procguard.adapters.collective.links import RingConfig, prepare_socket, split_handle
 from procguard.adapters.collective.ring import Announcement, Payload, new_pool
 from procguard.errors import CollectiveAborted, UsageError
 from procguard.system.peer_ports import bind_address, listen
@@ -71,7 +71,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         super().advertise(host)
         if bind_address(host) != self._bound and not (self._is_shut_down or self._in_forked_child()):
             if self._quorum is not None:
-                self.abort(self._quorum.place.quorum_id)
+                self.abort(self._quorum.config.quorum_id)
             self._close()
             self._listen(bind_address(host))
 
@@ -93,7 +93,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         """
         check_configure_args(handles, rank, quorum_id, split_handle)
         timeout_s = positive_seconds(timeout)
-        quorum = self._switch_quorum(RingPlace(quorum_id, rank, tuple(handles), self._secret), timeout_s)
+        quorum = self._switch_quorum(RingConfig(quorum_id, rank, tuple(handles), self._secret), timeout_s)
         self._io.wake()
         self._await(quorum.connect_task.future, quorum, "configure", timeout_s)
 
@@ -139,14 +139,14 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         quorum = self._quorum
         if quorum is None:
             raise UsageError("allreduce before configure(); configure the process group first")
-        if quorum_id not in (None, quorum.place.quorum_id):
-            raise CollectiveAborted(f"{quorum.place} replaced the previous quorum", quorum_id)
+        if quorum_id not in (None, quorum.config.quorum_id):
+            raise CollectiveAborted(f"{quorum.config} replaced the previous quorum", quorum_id)
         quorum.submit(task)
         return RingWork(self, quorum, task.future)
 
-    def _new_quorum(self, place: Place, timeout_s: float) -> RingQuorum:
-        assert isinstance(place, RingPlace)
-        return RingQuorum(place, self._io.wake, timeout_s)
+    def _new_quorum(self, config: QuorumConfig, timeout_s: float) -> RingQuorum:
+        assert isinstance(config, RingConfig)
+        return RingQuorum(config, self._io.wake, timeout_s)
 
     def _close(self) -> None:
         self._io.stop(SHUTDOWN_TIMEOUT_S)

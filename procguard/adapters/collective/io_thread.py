@@ -22,7 +22,7 @@ import threading
 from collections.abc import Callable
 
 from procguard.adapters.collective.fenced_group import GroupQuorum, Task, without_traceback
-from procguard.adapters.collective.links import RingPlace
+from procguard.adapters.collective.links import RingConfig
 from procguard.adapters.collective.rendezvous import Rendezvous
 from procguard.adapters.collective.ring import Announcement, Payload, Ring
 from procguard.errors import CollectiveError, without_frames
@@ -34,10 +34,10 @@ _log = logging.getLogger(__name__)
 class RingQuorum(GroupQuorum):
     """The task queue of one quorum."""
 
-    place: RingPlace
+    config: RingConfig
 
-    def __init__(self, place: RingPlace, wake: Callable[[], None], timeout_s: float) -> None:
-        super().__init__(place, timeout_s, on_end=wake)
+    def __init__(self, config: RingConfig, wake: Callable[[], None], timeout_s: float) -> None:
+        super().__init__(config, timeout_s, on_end=wake)
         self._wake = wake
 
     def submit(self, task: Task) -> None:
@@ -94,7 +94,7 @@ class IoThread:
                     # Fail the pending collectives, but keep the thread alive for the next quorum.
                     _log.exception("the I/O thread of a process group failed")
                     if quorum is not None:
-                        quorum.end(CollectiveError(f"I/O thread: {error!r}", quorum.place.quorum_id))
+                        quorum.end(CollectiveError(f"I/O thread: {error!r}", quorum.config.quorum_id))
         finally:
             self._close_ring()
             self._rendezvous.close()
@@ -106,7 +106,7 @@ class IoThread:
         if quorum is not self._quorum:
             self._close_ring()
             self._quorum, self._sequence = quorum, 0
-            self._rendezvous.begin(quorum.place)
+            self._rendezvous.begin(quorum.config)
         task = quorum.next_task()
         if task is not None and task.payload is not None:
             return self._reduce(quorum, task, task.payload)
@@ -117,11 +117,11 @@ class IoThread:
         self._rendezvous.poll()
 
     def _try_form_ring(self, quorum: RingQuorum) -> bool:
-        if quorum.place.world_size > 1:
+        if quorum.config.world_size > 1:
             links = self._rendezvous.links()
             if links is None:
                 return False
-            self._ring = Ring(quorum.place, links, self._wakeup, lambda: quorum.error)
+            self._ring = Ring(quorum.config, links, self._wakeup, lambda: quorum.error)
         if quorum.claim(quorum.connect_task):
             quorum.connect_task.future.set_result(None)
         return True
@@ -135,7 +135,7 @@ class IoThread:
         try:
             buffers = payload.deliver()
         except Exception as error:  # for example, an output array has become read-only
-            failure = CollectiveError(f"cannot write the result: {error}", quorum.place.quorum_id)
+            failure = CollectiveError(f"cannot write the result: {error}", quorum.config.quorum_id)
             task.future.set_exception(without_traceback(failure))
             without_frames(error)
             raise failure from error

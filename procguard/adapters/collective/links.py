@@ -17,7 +17,7 @@ import struct
 from enum import IntEnum
 from typing import NamedTuple
 
-from procguard.adapters.collective.fenced_group import Place
+from procguard.adapters.collective.fenced_group import QuorumConfig
 from procguard.errors import ProtocolError, UsageError
 from procguard.system import after_fork
 
@@ -28,7 +28,7 @@ _SIGNED = 0x8000  # set in the kind field if an HMAC-SHA256 of the greeting foll
 _SIGNATURE_BYTES = 32
 
 
-class RingPlace(Place):
+class RingConfig(QuorumConfig):
     """One rank's position in the ring."""
 
     @property
@@ -85,12 +85,12 @@ class Greeting(NamedTuple):
     world_size: int
 
 
-def greet(sock: socket.socket, kind: Kind, place: Place) -> None:
+def greet(sock: socket.socket, kind: Kind, config: QuorumConfig) -> None:
     """Send a greeting. This never blocks, because a new connection's send buffer is empty."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    flag = _SIGNED if place.secret and kind is not Kind.REFUSE else 0
-    text = _GREETING.pack(_MAGIC, VERSION, kind | flag, place.quorum_id, place.rank, place.world_size)
-    sock.send(text + hmac.digest(place.secret, text, "sha256") if flag else text)
+    flag = _SIGNED if config.secret and kind is not Kind.REFUSE else 0
+    text = _GREETING.pack(_MAGIC, VERSION, kind | flag, config.quorum_id, config.rank, config.world_size)
+    sock.send(text + hmac.digest(config.secret, text, "sha256") if flag else text)
 
 
 class GreetingReader:

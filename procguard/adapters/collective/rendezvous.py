@@ -34,7 +34,7 @@ from procguard.adapters.collective.links import (
     GreetingReader,
     Kind,
     Links,
-    RingPlace,
+    RingConfig,
     close_link,
     greet,
     prepare_socket,
@@ -62,10 +62,10 @@ def _unregister(selector: selectors.BaseSelector, sock: socket.socket) -> None:
 class _OutgoingConnection:
     """The connection to the successor, retried until it gets a reply."""
 
-    def __init__(self, place: RingPlace, selector: selectors.BaseSelector) -> None:
-        self.place = place
+    def __init__(self, config: RingConfig, selector: selectors.BaseSelector) -> None:
+        self.config = config
         self._selector = selector
-        self._name = place.name(place.successor)
+        self._name = config.name(config.successor)
         self._addresses: list[tuple[Any, ...]] = []
         self._attempts = 0
         self._reader = GreetingReader()
@@ -79,7 +79,7 @@ class _OutgoingConnection:
         self.retry_at = math.inf
         try:
             if not self._addresses:
-                host, port = split_handle(self.place.handles[self.place.successor])
+                host, port = split_handle(self.config.handles[self.config.successor])
                 self._addresses = list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
             family, kind, protocol, _, address = self._addresses[self._attempts % len(self._addresses)]
             self._attempts += 1
@@ -97,7 +97,7 @@ class _OutgoingConnection:
             if code:
                 raise OSError(code, os.strerror(code))
             self._reader = GreetingReader()
-            greet(sock, Kind.HELLO, self.place)
+            greet(sock, Kind.HELLO, self.config)
             self._selector.modify(sock, selectors.EVENT_READ, partial(self._read_reply, sock))
         except OSError as error:
             self._try_again(error)
@@ -113,14 +113,14 @@ class _OutgoingConnection:
             self._check_reply(greeting, sock)
 
     def _check_reply(self, answer: Greeting, sock: socket.socket) -> None:
-        place = self.place
+        config = self.config
         if answer.version != VERSION:
             raise self._error(f"{self._name} speaks ring version {answer.version}, this rank {VERSION}")
         if answer.kind == Kind.HELLO:  # TCP self-connect: nothing listens on the port
             return self._try_again(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens"))
-        if answer != (VERSION, Kind.WELCOME, place.quorum_id, place.successor, place.world_size):
+        if answer != (VERSION, Kind.WELCOME, config.quorum_id, config.successor, config.world_size):
             raise self._error(f"{self._name} refused: its quorum has ended or has different ranks")
-        if not self._reader.verify_signature(place.secret):
+        if not self._reader.verify_signature(config.secret):
             raise self._error(f"{self._name} failed authentication")
         self.is_answered = True
         self._selector.modify(sock, selectors.EVENT_READ, self._on_disconnected)
@@ -142,7 +142,7 @@ class _OutgoingConnection:
             raise self._error(f"{self._name} refuses connections: its process has exited or shut down")
 
     def _error(self, reason: str) -> CollectiveError:
-        return CollectiveError(f"{self.place}: {reason}", self.place.quorum_id)
+        return CollectiveError(f"{self.config}: {reason}", self.config.quorum_id)
 
     def close(self) -> None:
         if self.sock is not None:
@@ -166,16 +166,16 @@ class _Acceptor:
         self._listener = listener
         self._selector = selector
         self._connections: list[_Connection] = []  # oldest first
-        self._place: RingPlace | None = None  # from the latest quorum; kept after that quorum ends
+        self._config: RingConfig | None = None  # from the latest quorum; kept after that quorum ends
         self._resume_accepting_at = math.inf
         self._is_open = False
         self.predecessor: socket.socket | None = None
         selector.register(listener, selectors.EVENT_READ, self._accept)
 
-    def expect_predecessor(self, place: RingPlace) -> None:
+    def expect_predecessor(self, config: RingConfig) -> None:
         """Start accepting the predecessor for a new quorum. It may already have connected."""
-        self._place = place
-        self._is_open = place.world_size > 1
+        self._config = config
+        self._is_open = config.world_size > 1
         for connection in [connection for connection in self._connections if connection.greeting is not None]:
             self._handle_greeting(connection)
 
@@ -238,16 +238,16 @@ class _Acceptor:
 
     def _handle_greeting(self, connection: _Connection) -> None:
         """Accept or reject a connection, or defer the reply if the peer is in a newer quorum."""
-        place, greeting = self._place, connection.greeting
+        config, greeting = self._config, connection.greeting
         assert greeting is not None
-        if place is None or (greeting.version == VERSION and greeting.quorum_id > place.quorum_id):
+        if config is None or (greeting.version == VERSION and greeting.quorum_id > config.quorum_id):
             connection.expires_at = time.monotonic() + DEFERRED_REPLY_TIMEOUT_S
             return
-        awaited = (VERSION, Kind.HELLO, place.quorum_id, place.predecessor, place.world_size)
+        awaited = (VERSION, Kind.HELLO, config.quorum_id, config.predecessor, config.world_size)
         is_predecessor = self._is_open and self.predecessor is None and greeting == awaited
-        is_predecessor = is_predecessor and connection.reader.verify_signature(place.secret)
+        is_predecessor = is_predecessor and connection.reader.verify_signature(config.secret)
         try:
-            greet(connection.sock, Kind.WELCOME if is_predecessor else Kind.REFUSE, place)
+            greet(connection.sock, Kind.WELCOME if is_predecessor else Kind.REFUSE, config)
         except OSError:
             is_predecessor = False
         if not is_predecessor:
@@ -255,19 +255,19 @@ class _Acceptor:
         self._connections.remove(connection)
         self.predecessor = connection.sock
         self._selector.modify(
-            connection.sock, selectors.EVENT_READ, partial(self._check_predecessor, connection.sock, place)
+            connection.sock, selectors.EVENT_READ, partial(self._check_predecessor, connection.sock, config)
         )
 
-    def _check_predecessor(self, sock: socket.socket, place: RingPlace) -> None:
+    def _check_predecessor(self, sock: socket.socket, config: RingConfig) -> None:
         """Raise if the predecessor has disconnected. If it sent data instead, leave that for the ring."""
         try:
             is_alive = bool(sock.recv(1, socket.MSG_PEEK))
         except OSError:
             is_alive = False
         if not is_alive:
-            name = place.name(place.predecessor)
-            message = f"{place}: {name} left while the ring was being formed"
-            raise CollectiveError(message, place.quorum_id)
+            name = config.name(config.predecessor)
+            message = f"{config}: {name} left while the ring was being formed"
+            raise CollectiveError(message, config.quorum_id)
         self._selector.unregister(sock)
 
     def _drop(self, connection: _Connection) -> None:
@@ -285,12 +285,12 @@ class Rendezvous:
         self._acceptor = _Acceptor(listener, self._selector)
         self._outgoing: _OutgoingConnection | None = None
 
-    def begin(self, place: RingPlace) -> None:
+    def begin(self, config: RingConfig) -> None:
         """Start connecting to this rank's neighbors in a new quorum. Call ``poll`` to make progress."""
         self.end()
-        self._acceptor.expect_predecessor(place)
-        if place.world_size > 1:
-            self._outgoing = _OutgoingConnection(place, self._selector)
+        self._acceptor.expect_predecessor(config)
+        if config.world_size > 1:
+            self._outgoing = _OutgoingConnection(config, self._selector)
 
     def poll(self) -> None:
         """Wait for events and handle them. Raises ``CollectiveError`` if the ring cannot be formed."""
@@ -322,9 +322,9 @@ class Rendezvous:
         successor, reasons = self._outgoing, []
         if successor is not None and not successor.is_answered:
             error = f" (last: {successor.last_error})" if successor.last_error else ""
-            reasons.append(f"{successor.place.name(successor.place.successor)} to answer{error}")
+            reasons.append(f"{successor.config.name(successor.config.successor)} to answer{error}")
         if successor is not None and self._acceptor.predecessor is None:
-            reasons.append(f"{successor.place.name(successor.place.predecessor)} to connect")
+            reasons.append(f"{successor.config.name(successor.config.predecessor)} to connect")
         return " and ".join(reasons) or "this rank's own I/O thread"
 
     def end(self) -> None:

@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from procguard.adapters.collective.fenced_group import BufferPool, without_traceback
-from procguard.adapters.collective.links import Links, RingPlace, close_link
+from procguard.adapters.collective.links import Links, RingConfig, close_link
 from procguard.errors import CollectiveError, CollectiveMismatch, CollectiveTimeout, UsageError
 from procguard.system.wakeup import Wakeup
 
@@ -123,9 +123,9 @@ class Ring:
     """Runs all-reduces over the connections to this rank's two neighbors."""
 
     def __init__(
-        self, place: RingPlace, links: Links, wakeup: Wakeup, error: Callable[[], CollectiveError | None]
+        self, config: RingConfig, links: Links, wakeup: Wakeup, error: Callable[[], CollectiveError | None]
     ) -> None:
-        self._place = place
+        self._config = config
         self._predecessor, self._successor = links
         self._wakeup = wakeup
         self._get_error = error  # returns an error once the collective must abort
@@ -157,7 +157,7 @@ class Ring:
                 self._reduce(payload, sequence, index, flat)
 
     def _reduce(self, payload: Payload, sequence: int, part: int, flat: NDArray[Any]) -> None:
-        rank, ranks = self._place.rank, self._place.world_size
+        rank, ranks = self._config.rank, self._config.world_size
         bounds = [flat.size * index // ranks for index in range(ranks + 1)]
         segments = [flat[bounds[i] : bounds[i + 1]] for i in range(ranks)]
         scratch_bytes = (flat.size // ranks + 1) * flat.itemsize
@@ -210,9 +210,9 @@ class Ring:
         except BlockingIOError:
             return False
         except OSError as error:
-            raise self._disconnect_error(self._place.predecessor) from error
+            raise self._disconnect_error(self._config.predecessor) from error
         if not received:
-            raise self._disconnect_error(self._place.predecessor)
+            raise self._disconnect_error(self._config.predecessor)
         is_frame_due = len(self._incoming) == 2
         _consume(self._incoming, received)
         if is_frame_due and len(self._incoming) < 2 and self._received != self._frame:
@@ -236,18 +236,18 @@ class Ring:
             self._wakeup.clear()
         if left_s <= 0:
             message = f"{self._op_label()} took too long: waiting for {self.describe_wait()}"
-            raise CollectiveTimeout(message, self._place.quorum_id)
+            raise CollectiveTimeout(message, self._config.quorum_id)
         if events.get(self._successor.fileno(), 0) & ~select.POLLOUT:
             raise self._successor_disconnect_error()
 
     def describe_wait(self) -> str:
         """Describe which peers the current ring step is waiting for. Thread-safe."""
-        place, reasons = self._place, []
+        config, reasons = self._config, []
         if self._incoming:
-            reasons.append(f"{place.name(place.predecessor)} to send")
+            reasons.append(f"{config.name(config.predecessor)} to send")
         if self._outgoing:
-            reasons.append(f"{place.name(place.successor)} to receive")
-        steps = 2 * (place.world_size - 1)
+            reasons.append(f"{config.name(config.successor)} to receive")
+        steps = 2 * (config.world_size - 1)
         return f"{' and '.join(reasons) or 'this rank'} in step {self._step + 1} of {steps}"
 
     def close(self) -> None:
@@ -255,31 +255,31 @@ class Ring:
         close_link(self._successor)
 
     def _op_label(self) -> str:
-        return f"allreduce {self._sequence} of {self._place}"
+        return f"allreduce {self._sequence} of {self._config}"
 
     def _successor_disconnect_error(self) -> CollectiveError:
         # Read pending input first. With two ranks, the peer may have disconnected because of a header
         # mismatch, which is the more useful error to report.
         while self._incoming and self._pull():
             pass
-        return self._disconnect_error(self._place.successor)
+        return self._disconnect_error(self._config.successor)
 
     def _disconnect_error(self, rank: int) -> CollectiveError:
         message = (
-            f"{self._op_label()}: {self._place.name(rank)} closed its connection: its process "
+            f"{self._op_label()}: {self._config.name(rank)} closed its connection: its process "
             "exited, or it aborted the collective"
         )
-        return CollectiveError(message, self._place.quorum_id)
+        return CollectiveError(message, self._config.quorum_id)
 
     def _mismatch_error(self) -> CollectiveError:
-        name = self._place.name(self._place.predecessor)
+        name = self._config.name(self._config.predecessor)
         message = (
             f"{self._op_label()} differs between ranks: {name} sent {_describe(bytes(self._received))}, "
             f"this rank has {_describe(self._frame)}; all ranks must call the same collectives in the "
             "same order, with buffers of the same shapes and dtypes, and run the same number of backward "
             "passes outside no_sync() per step"
         )
-        return CollectiveMismatch(message, self._place.quorum_id)
+        return CollectiveMismatch(message, self._config.quorum_id)
 
 
 def _consume(views: list[memoryview], count: int) -> None:

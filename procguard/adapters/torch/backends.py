@@ -17,7 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from procguard.adapters.collective.fenced_group import Place
+from procguard.adapters.collective.fenced_group import QuorumConfig
 from procguard.adapters.torch.completion import CompletionWatcher, OnComplete, Operation, wait_briefly
 from procguard.adapters.torch.payload import Payload
 from procguard.adapters.torch.quorum import WaitHandles, short_error_message
@@ -41,13 +41,13 @@ DTYPES = (
 class GlooBackend:
     """Gloo on CPUs. It cannot abort: an operation with an unresponsive peer runs until its timeout."""
 
-    def __init__(self, store: dist.Store, place: Place, timeout_s: float, host: str) -> None:
+    def __init__(self, store: dist.Store, config: QuorumConfig, timeout_s: float, host: str) -> None:
         options = dist.ProcessGroupGloo._Options()
         options._timeout = timedelta(seconds=timeout_s)
         options._devices = _gloo_devices(host)
-        self._place = place
+        self._config = config
         self._timeout_s = timeout_s
-        self._gloo = dist.ProcessGroupGloo(store, place.rank, place.world_size, options)
+        self._gloo = dist.ProcessGroupGloo(store, config.rank, config.world_size, options)
         self._watcher = CompletionWatcher("procguard-gloo")
 
     def connect(self) -> None:
@@ -60,7 +60,7 @@ class GlooBackend:
     def _launch(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         works = [self._gloo.allreduce([flat], allreduce_options(payload.op)) for flat in payload.flats]
         futures = [work.get_future() for work in works]
-        problem = partial(_first_error, futures, self._place, self._timeout_s)
+        problem = partial(_first_error, futures, self._config, self._timeout_s)
         has_ended = partial(_all_done, payload.flats, futures)
         operation = Operation(has_ended, problem, on_complete, has_ended, partial(_wait_for, works))
         self._watcher.add(operation)
@@ -98,20 +98,20 @@ def _wait_for(works: Sequence[dist.Work], timeout_s: float) -> None:
 
 
 def _first_error(
-    futures: Sequence[torch.futures.Future[Any]], place: Place, timeout_s: float
+    futures: Sequence[torch.futures.Future[Any]], config: QuorumConfig, timeout_s: float
 ) -> Exception | None:
     for future in futures:
         try:
             future.value()
         except Exception as error:  # noqa: BLE001  # any Gloo error means that the operation failed
             if "Timed out" in str(error):
-                return timeout_error(place, timeout_s)
+                return timeout_error(config, timeout_s)
             return RuntimeError(short_error_message(error))
     return None
 
 
-def timeout_error(place: Place, timeout_s: float) -> CollectiveTimeout:
-    return CollectiveTimeout(f"allreduce of {place} took longer than {timeout_s:g} s", place.quorum_id)
+def timeout_error(config: QuorumConfig, timeout_s: float) -> CollectiveTimeout:
+    return CollectiveTimeout(f"allreduce of {config} took longer than {timeout_s:g} s", config.quorum_id)
 
 
 def allreduce_options(op: Any) -> dist.AllreduceOptions:

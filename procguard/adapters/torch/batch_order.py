@@ -19,7 +19,7 @@ EPOCH_CACHE_SIZE = 2
 """The number of epoch permutations to cache. A batch may span two epochs."""
 
 
-class Place(NamedTuple):
+class BatchPosition(NamedTuple):
     """The position of one rank's batch in the job's data."""
 
     share: int
@@ -47,12 +47,12 @@ class BatchOrder(NamedTuple):
     def epochs_before(self, share: int) -> int:
         return share * self.share_size // self.dataset_size
 
-    def batch_index(self, place: Place) -> int:
+    def batch_index(self, place: BatchPosition) -> int:
         """Return the job-wide index of this rank's batch at ``place``."""
         return (place.share * self.group_world_size + self.group_rank) * self.batches_per_step + place.part
 
     def samples(
-        self, place: Place, epoch_slice: Callable[[int, int, int], list[int]] | None = None
+        self, place: BatchPosition, epoch_slice: Callable[[int, int, int], list[int]] | None = None
     ) -> list[int]:
         """Return the dataset indices of the batch at ``place``.
 
@@ -67,11 +67,11 @@ class BatchOrder(NamedTuple):
             found += (epoch_slice or self._default_epoch_slice)(epoch, first, first + missing)
         return found
 
-    def after(self, place: Place, participants: int) -> Place:
+    def after(self, place: BatchPosition, participants: int) -> BatchPosition:
         """Predict the position of this rank's next batch, given the number of participating replicas."""
         if place.part + 1 < self.batches_per_step:
-            return Place(place.share, place.part + 1)
-        return Place(place.share + participants)
+            return BatchPosition(place.share, place.part + 1)
+        return BatchPosition(place.share + participants)
 
     def _default_epoch_slice(self, epoch: int, first: int, end: int) -> list[int]:
         if not self.shuffle:
@@ -96,11 +96,15 @@ class ReadAhead:
         after: returns the next batch's position, given the current position and the number of replicas.
     """
 
-    def __init__(self, samples: Callable[[Place], list[int]], after: Callable[[Place, int], Place]) -> None:
+    def __init__(
+        self,
+        samples: Callable[[BatchPosition], list[int]],
+        after: Callable[[BatchPosition, int], BatchPosition],
+    ) -> None:
         self._samples = samples
         self._after = after
-        self._in_flight: deque[Place] = deque()
-        self._next = Place(0)
+        self._in_flight: deque[BatchPosition] = deque()
+        self._next = BatchPosition(0)
         self._participants = 1
 
     def __iter__(self) -> Iterator[list[int]]:
@@ -110,7 +114,7 @@ class ReadAhead:
             self._next = self._after(place, self._participants)
             yield self._samples(place)
 
-    def seek(self, wanted: Place, participants: int, cached: dict[Place, Any]) -> None:
+    def seek(self, wanted: BatchPosition, participants: int, cached: dict[BatchPosition, Any]) -> None:
         """Continue prefetching from ``wanted``, skipping batches that are in flight or already cached."""
         self._participants = participants
         while wanted in self._in_flight or wanted in cached:
@@ -120,6 +124,6 @@ class ReadAhead:
     def clear_in_flight(self) -> None:
         self._in_flight.clear()
 
-    def pop_arrived(self) -> Place:
+    def pop_arrived(self) -> BatchPosition:
         """Return the position of the batch that the ``DataLoader`` has just yielded. Call once per batch."""
         return self._in_flight.popleft()

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
-from procguard.adapters.torch.batch_order import BatchOrder, Place
+from procguard.adapters.torch.batch_order import BatchOrder, BatchPosition
 from procguard.adapters.torch.global_batch import GlobalBatch
 from procguard.adapters.torch.loop import Contribution, begin_step_for_batch, loop_of
 from procguard.errors import ProcGuardError, UsageError
@@ -90,7 +90,7 @@ class BatchSchedule:
         if global_batch_size is not None:
             description += f", global_batch_size={global_batch_size}"
         weakref.finalize(self, manager.require_alike(description)).atexit = False
-        self.step_places: list[Place] = []
+        self.step_places: list[BatchPosition] = []
         self.step_shares = self.own_shares = range(0)
         self.skips_bad_batches = False
         self.contributes = False
@@ -133,7 +133,7 @@ class BatchSchedule:
         """Whether this rank has fetched all of its batches for the step."""
         return not self.batches_left
 
-    def places(self) -> Iterator[Place]:
+    def places(self) -> Iterator[BatchPosition]:
         """Yield the positions of this rank's batches until the end of the epoch.
 
         A replica that heals (loads a peer's state) jumps to that peer's epoch. The iterator may then stop
@@ -188,17 +188,17 @@ class BatchSchedule:
                 "ElasticLoader; if the step was abandoned, start another with manager.start_quorum()"
             )
 
-    def take(self) -> Place:
+    def take(self) -> BatchPosition:
         """Start a step if none is in progress, and return the position of the next batch."""
         self.begin()
         self._num_fetched += 1
         return self.step_places[self._num_fetched - 1]
 
-    def after(self, place: Place, participants: int) -> Place:
+    def after(self, place: BatchPosition, participants: int) -> BatchPosition:
         """Predict the position of this rank's next batch, given the number of participating replicas."""
         if self.global_batch is None:
             return self.order.after(place, participants)
-        return Place(self.global_batch.next_share(place.share, participants))
+        return BatchPosition(self.global_batch.next_share(place.share, participants))
 
     @property
     def _option_for_errors(self) -> str:
@@ -245,7 +245,7 @@ class BatchSchedule:
             placeholder = self.step_shares.stop + self._assigned_step % NUM_PLACEHOLDERS if bad else start
             shares = range(placeholder, placeholder + 1)
         self.step_places = [
-            Place(share, part) for share in shares for part in range(self.order.batches_per_step)
+            BatchPosition(share, part) for share in shares for part in range(self.order.batches_per_step)
         ]
 
     def _bad_batches(self) -> dict[int, str]:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch.utils.data import RandomSampler
 
-from procguard.adapters.torch.batch_order import EPOCH_CACHE_SIZE, BatchOrder, Place
+from procguard.adapters.torch.batch_order import EPOCH_CACHE_SIZE, BatchOrder, BatchPosition
 from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.errors import UsageError
 
@@ -95,7 +95,7 @@ class CustomOrder:
     def reseed(self, seed: int) -> None:
         self._seed, self._epochs = seed, {}
 
-    def samples(self, order: BatchOrder, place: Place) -> list[int]:
+    def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
         if not self._yields_batches:
             return order.samples(place, self._slice)
         epoch, batch = divmod(order.batch_index(place), self._length)

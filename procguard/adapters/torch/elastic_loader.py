@@ -15,7 +15,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from procguard.adapters.torch.batch_order import Place
+from procguard.adapters.torch.batch_order import BatchPosition
 from procguard.adapters.torch.batch_schedule import Steps
 from procguard.adapters.torch.epoch_passes import EpochPasses
 from procguard.adapters.torch.generator_order import GeneratorOrder, generator_seed
@@ -111,7 +111,7 @@ class ElasticLoader:
         self._iterator: Callable[[], Any] = lambda: None
         self._has_checked_for_enumerate = False
         self._seeds_batches = seed_micro_batches
-        self._peeked: dict[Place, Any] = {}
+        self._peeked: dict[BatchPosition, Any] = {}
         """Cache of the current step's batches, for ``peek()`` and for loops with several optimizers."""
         self._peeked_at_step = 0
 
@@ -154,10 +154,10 @@ class ElasticLoader:
         if self.is_streaming:
             raise TypeError("a stream has no length")
         order = self.sampler.order
-        return -(-order.dataset_size // (order.share_size * self._shares_per_step)) * order.batches_per_step
+        return -(-order.dataset_size // (order.share_size * self._nominal_replicas)) * order.batches_per_step
 
     @property
-    def _shares_per_step(self) -> int:
+    def _nominal_replicas(self) -> int:
         """The expected number of replicas, or ``global_batch_size`` divided by a replica's batch size."""
         fixed = self.sampler.global_batch
         return getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
@@ -200,12 +200,14 @@ class ElasticLoader:
         """
         return self._batches(start)
 
-    def _index(self, place: Place) -> int:
+    def _index(self, position: BatchPosition) -> int:
         sampler, order = self.sampler, self.sampler.order
         if self.is_streaming:
-            return sampler.manager.current_step() * order.batches_per_step + place.part
+            return sampler.manager.current_step() * order.batches_per_step + position.part
         into_epoch = sampler.step_shares.start * order.share_size % order.dataset_size
-        return into_epoch // (order.share_size * self._shares_per_step) * order.batches_per_step + place.part
+        return (
+            into_epoch // (order.share_size * self._nominal_replicas) * order.batches_per_step + position.part
+        )
 
     def _warn_if_enumerated(self) -> None:
         self._has_checked_for_enumerate = True
@@ -228,15 +230,15 @@ class ElasticLoader:
             return
         has_asked = self._loop.script_tracks_progress
         with closing(passes.places(is_next_call=is_next_call)) as places:
-            for number, place in enumerate(places):
+            for number, position in enumerate(places):
                 if not (number or is_next_call):
                     self._source.begin_pass()
-                batch = self._deliver(place)
+                batch = self._deliver(position)
                 # Calling ``manager.current_step()`` sets ``script_tracks_progress``. Restore the flag here,
                 # because the caller was the loader and not the script.
                 if is_next_call and not number:
                     self._loop.script_tracks_progress = has_asked
-                yield batch if start is None else (start + self._index(place), batch)
+                yield batch if start is None else (start + self._index(position), batch)
 
     def take(self) -> Any:
         """Return this rank's next batch, continuing into the next epoch if necessary."""
@@ -251,28 +253,28 @@ class ElasticLoader:
 
     def _peek(self) -> list[Any]:
         places = self.sampler.step_places[self.sampler.batches_in_step - self.sampler.batches_left :]
-        for place in places:
-            batch = self._read(place)
-            self._peeked[place] = batch
-        return [self._peeked[place] for place in places]
+        for position in places:
+            batch = self._read(position)
+            self._peeked[position] = batch
+        return [self._peeked[position] for position in places]
 
-    def _read(self, place: Place) -> Any:
+    def _read(self, position: BatchPosition) -> Any:
         if self._peeked_at_step != (step := self.sampler.manager.steps_begun()):
             self._peeked, self._peeked_at_step = {}, step
         is_reread = self._loop.prepared_step() is not None  # each optimizer may loop over the step's batches
-        if place in self._peeked:
-            return self._peeked[place] if is_reread else self._peeked.pop(place)
+        if position in self._peeked:
+            return self._peeked[position] if is_reread else self._peeked.pop(position)
         try:
-            batch = self._source.read(place)
-            return self._peeked.setdefault(place, batch) if is_reread else batch
+            batch = self._source.read(position)
+            return self._peeked.setdefault(position, batch) if is_reread else batch
         finally:
             if report := getattr(self.sampler.manager, "report_samples", None):
-                report(self._source.sample_ids(place))
+                report(self._source.sample_ids(position))
 
-    def _deliver(self, place: Place) -> Any:
-        batch = self._read(place)
+    def _deliver(self, position: BatchPosition) -> Any:
+        batch = self._read(position)
         if self._seeds_batches:
-            seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.batch_index(place)))
+            seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.batch_index(position)))
         return batch
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch.utils.data import Sampler
 
-from procguard.adapters.torch.batch_order import Place
+from procguard.adapters.torch.batch_order import BatchPosition
 from procguard.adapters.torch.batch_schedule import BatchSchedule, Steps, batch_order
 from procguard.adapters.torch.custom_order import CustomOrder
 from procguard.adapters.torch.generator_order import EpochPermutations
@@ -81,7 +81,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         for place in self.places():
             yield self.samples(place)
 
-    def samples(self, place: Place) -> list[int]:
+    def samples(self, place: BatchPosition) -> list[int]:
         """Return the dataset indices of a batch."""
         if (seed := self.order_seed) != self._seed and self._make_permutations is not None:
             self._seed = seed

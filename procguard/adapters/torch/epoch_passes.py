@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from procguard.adapters.torch.batch_order import Place
+from procguard.adapters.torch.batch_order import BatchPosition
 from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.resumed_state import ResumedState
@@ -88,7 +88,7 @@ class EpochPasses:
             manager.exit_if_stopped()
             manager.verify_final_weights()
 
-    def places(self, *, is_next_call: bool) -> Generator[Place, None, None]:
+    def places(self, *, is_next_call: bool) -> Generator[BatchPosition, None, None]:
         """Run one pass, and yield the position of each batch in the dataset."""
         schedule, manager, token = self._schedule, self._manager, object()
         schedule.commit_pending_updates()

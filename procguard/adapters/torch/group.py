@@ -25,7 +25,7 @@ import torch.distributed as dist
 from procguard.adapters.collective.fenced_group import (
     FencedGroup,
     GroupWork,
-    Place,
+    QuorumConfig,
     Task,
     check_configure_args,
     positive_seconds,
@@ -112,7 +112,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     # --- backend-specific methods -------------------------------------------------------------------
 
     @abstractmethod
-    def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
+    def _backend(self, store: dist.Store, config: QuorumConfig, timeout_s: float) -> Backend:
         """Create the backend after all ranks have joined the quorum's ring. May block."""
 
     def _payload(self, buffers: Sequence[Any], op: str, ranks: int, in_place: bool) -> Payload:
@@ -150,16 +150,16 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             CollectiveError: a peer is unreachable.
         """
         check_configure_args(handles, rank, quorum_id, split_handle)
-        place, timeout_s = Place(quorum_id, rank, tuple(handles)), positive_seconds(timeout)
-        quorum = self._switch_quorum(place, timeout_s)
-        if place.world_size == 1:
+        config, timeout_s = QuorumConfig(quorum_id, rank, tuple(handles)), positive_seconds(timeout)
+        quorum = self._switch_quorum(config, timeout_s)
+        if config.world_size == 1:
             quorum.finish(quorum.connect_task)
         else:
             self._connect_in_background(quorum, partial(self._rendezvous, quorum, timeout))
         try:
             self._await(quorum.connect_task.future, quorum, "configure", timeout_s)
         except CollectiveTimeout as error:
-            absent = describe_missing_ranks(place) or "torch to connect the ranks"
+            absent = describe_missing_ranks(config) or "torch to connect the ranks"
             raise CollectiveTimeout(f"{error}: waiting for {absent}", quorum_id) from None
 
     def allreduce(
@@ -178,9 +178,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         quorum = self._quorum
         if quorum is None or not quorum.connect_task.future.done():
             raise UsageError("allreduce before configure(); configure the process group first")
-        payload = self._payload(buffers, op, quorum.place.world_size, in_place)
+        payload = self._payload(buffers, op, quorum.config.world_size, in_place)
         task, is_in_place = Task(payload), payload.is_in_place
-        if step is None or quorum.place.world_size == 1:
+        if step is None or quorum.config.world_size == 1:
             waits = quorum.submit(task)
         else:
             waits = self._submit_checked(quorum, task, _announcement(payload, op, step))
@@ -218,11 +218,11 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
                     then()
 
         if quorum.error is None:
-            self._ring.announce(announcement, quorum.place.quorum_id, checked)
+            self._ring.announce(announcement, quorum.config.quorum_id, checked)
 
-    def _new_quorum(self, place: Place, timeout_s: float) -> TorchQuorum:
+    def _new_quorum(self, config: QuorumConfig, timeout_s: float) -> TorchQuorum:
         # Abort the ring when the quorum ends, so that peers find out. Gloo and NCCL do not notify peers.
-        return TorchQuorum(place, timeout_s, partial(self._ring.abort, place.quorum_id))
+        return TorchQuorum(config, timeout_s, partial(self._ring.abort, config.quorum_id))
 
     def _close(self) -> None:
         self._ring.shutdown()
@@ -230,21 +230,21 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     def _rendezvous(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Wait for all ranks, then connect the backend through a store that is replicated over the ring."""
-        place, store = quorum.place, dist.HashStore()
+        config, store = quorum.config, dist.HashStore()
         # The ring's timeout must exceed the timeouts of ``configure`` and of the collectives, so that the
         # user sees one of those timeout errors rather than an internal error from the ring.
-        await_ranks(self._ring, place, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
+        await_ranks(self._ring, config, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
         store.set_timeout(timeout)
         connected = threading.Event()
 
         def connect() -> None:
-            backend = self._backend(store, place, quorum.timeout_s)
+            backend = self._backend(store, config, quorum.timeout_s)
             quorum.attach(backend)
             backend.connect()
             connected.set()
 
         self._connect_in_background(quorum, connect)
-        sync_stores(self._ring, place, store, connected.is_set)
+        sync_stores(self._ring, config, store, connected.is_set)
         # The ring carries both store entries and announcements. To keep the two from interleaving, allow
         # collectives only after all store entries have been exchanged.
         quorum.finish(quorum.connect_task)
@@ -261,7 +261,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
                         return  # the quorum has already connected or been aborted
                     if not isinstance(error, CollectiveError):
                         error = backend_error(
-                            f"the ranks of {quorum.place} cannot connect", error, quorum.place
+                            f"the ranks of {quorum.config} cannot connect", error, quorum.config
                         )
                     quorum.end(error)
 
@@ -285,8 +285,8 @@ class ProcessGroupGloo(TorchProcessGroup):
         check_gloo_interfaces()
         super().configure(handles, rank, quorum_id, timeout)
 
-    def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
-        return GlooBackend(store, place, timeout_s, self._host)
+    def _backend(self, store: dist.Store, config: QuorumConfig, timeout_s: float) -> Backend:
+        return GlooBackend(store, config, timeout_s, self._host)
 
 
 class ProcessGroupNCCL(TorchProcessGroup):
@@ -323,9 +323,9 @@ class ProcessGroupNCCL(TorchProcessGroup):
     def track_waits(self, waiting: Waiting) -> None:
         self._waiting = waiting
 
-    def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
-        barrier = partial(_barrier, self._ring, place, timedelta(seconds=timeout_s))
-        return NcclBackend(store, place, timeout_s, self._device, barrier, self._waiting)
+    def _backend(self, store: dist.Store, config: QuorumConfig, timeout_s: float) -> Backend:
+        barrier = partial(_barrier, self._ring, config, timedelta(seconds=timeout_s))
+        return NcclBackend(store, config, timeout_s, self._device, barrier, self._waiting)
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
         """Launch ``task`` immediately, without waiting for the neighbor's announcement.
@@ -337,8 +337,8 @@ class ProcessGroupNCCL(TorchProcessGroup):
         return quorum.submit(task)
 
 
-def _barrier(ring: RingProcessGroup, place: Place, timeout: timedelta) -> None:
-    ring.allreduce([], quorum_id=place.quorum_id).wait(timeout)
+def _barrier(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta) -> None:
+    ring.allreduce([], quorum_id=config.quorum_id).wait(timeout)
 
 
 def _announcement(payload: Payload, op: str, step: int) -> Announcement:

@@ -1,8 +1,8 @@
 """Reads the batches of a map-style dataset for ``ElasticLoader``.
 
 ``DataLoader`` workers prefetch on the assumption that the set of replicas stays the same. If it changes, the
-prefetched batches that this rank may still need are kept. A ``Place`` is a batch's position in the job's
-sample order.
+prefetched batches that this rank may still need are kept. A ``BatchPosition`` is a batch's position in the
+job's sample order.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from procguard.adapters.torch.batch_order import Place, ReadAhead
+from procguard.adapters.torch.batch_order import BatchPosition, ReadAhead
 from procguard.adapters.torch.batch_schedule import Steps
 from procguard.adapters.torch.custom_order import CustomOrder
 from procguard.adapters.torch.elastic_sampler import ElasticSampler
@@ -46,9 +46,9 @@ class IndexedSource:
         dataset: Any = _SeededDataset(loader.dataset) if seed_batches else loader.dataset
         self._loader = DataLoader(dataset, batch_sampler=self._ahead, **copied)
         self._batches: Iterator[Any] | None = None
-        self._prefetched: dict[Place, Any] = {}
+        self._prefetched: dict[BatchPosition, Any] = {}
 
-    def read(self, wanted: Place) -> Any:
+    def read(self, wanted: BatchPosition) -> Any:
         epoch, step = self.sampler.epoch if self._restarts_workers else 0, self.sampler.manager.current_step()
         if self._iterator_key != (epoch, self.sampler.order_seed):
             self._iterator_key = epoch, self.sampler.order_seed
@@ -82,7 +82,7 @@ class IndexedSource:
         self._batches, self._prefetched = None, {}
         self._ahead.clear_in_flight()
 
-    def sample_ids(self, place: Place) -> list[int]:
+    def sample_ids(self, place: BatchPosition) -> list[int]:
         return self.sampler.samples(place)
 
     def state_dict(self) -> dict[str, str]:
@@ -96,7 +96,7 @@ class IndexedSource:
                 "dataset is part of manager.state_dict(); restore that instead"
             )
 
-    def _request(self, place: Place) -> list[int]:
+    def _request(self, place: BatchPosition) -> list[int]:
         order, indices = self.sampler.order, self.sampler.samples(place)
         return (
             [derived_seed(order.seed, 0, order.batch_index(place)), *indices]

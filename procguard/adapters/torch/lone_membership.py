@@ -30,7 +30,7 @@ class LoneMembership:
 
     incarnation = Incarnation(0, 1)
     # Without a lighthouse, quorums are not cached across steps, and there is no peer to fetch state from.
-    can_reuse_quorum = can_observe = is_lighthouse_unreachable = False
+    can_reuse_quorum = can_prefetch_state = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
         self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size

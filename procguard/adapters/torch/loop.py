@@ -16,7 +16,7 @@ import torch
 
 from procguard.errors import CollectiveMismatch, ProcGuardError
 
-TURN_ONE_HOT_SIZE = 16
+DISTINCT_TURNS_MAX = 16
 SKIP_TURN_WINDOW_STEPS = 32
 
 
@@ -57,9 +57,9 @@ class OptimizerTurns:
             return
         turn = (
             next((i for i, each in enumerate(self._optimizers) if each() is optimizer), -1)
-            % TURN_ONE_HOT_SIZE
+            % DISTINCT_TURNS_MAX
         )
-        counts = torch.zeros(TURN_ONE_HOT_SIZE, device=device)
+        counts = torch.zeros(DISTINCT_TURNS_MAX, device=device)
         counts[turn] = 1
         manager.allreduce(counts, "sum").wait()
         counts[turn] = 0

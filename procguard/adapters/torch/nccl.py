@@ -22,7 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from procguard.adapters.collective.fenced_group import Place
+from procguard.adapters.collective.fenced_group import QuorumConfig
 from procguard.adapters.torch.backends import allreduce_options, timeout_error
 from procguard.adapters.torch.completion import (
     CompletionWatcher,
@@ -73,7 +73,7 @@ class NcclBackend:
     def __init__(
         self,
         store: dist.Store,
-        place: Place,
+        config: QuorumConfig,
         timeout_s: float,
         device: torch.device,
         barrier: Callable[[], object],
@@ -84,12 +84,12 @@ class NcclBackend:
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = TORCH_TIMEOUT
         options.config.blocking = False
-        self._place = place
+        self._config = config
         self._timeout_s = timeout_s
         self._device = device
         self._barrier, self._waiting = barrier, waiting
         with torch.cuda.device(device), _temporary_environment(WITHOUT_WATCHDOG):
-            self._nccl = dist.ProcessGroupNCCL(store, place.rank, place.world_size, options)
+            self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
             self._completion_stream = torch.cuda.Stream(device)
             # A high priority keeps this stream out of the stream pool that NCCL draws from.
             self._result_stream = torch.cuda.Stream(device, priority=-1)
@@ -132,7 +132,7 @@ class NcclBackend:
             launched = self._launcher.submit(partial(self._launch, payload, on_complete, stream, ready, done))
             wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
         if not launched.done():
-            raise timeout_error(self._place, self._timeout_s)
+            raise timeout_error(self._config, self._timeout_s)
         launched.result()
         return WaitHandles(
             stream_wait=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing
@@ -159,7 +159,7 @@ class NcclBackend:
             try:
                 self._nccl.abort()
             except RuntimeError as error:
-                _log.warning("Aborting the NCCL communicator of %s failed: %s", self._place, error)
+                _log.warning("Aborting the NCCL communicator of %s failed: %s", self._config, error)
 
     def _launch(
         self,
@@ -192,7 +192,7 @@ class NcclBackend:
 
     def _check_open(self) -> None:
         if self._closed.done():
-            raise CollectiveAborted(f"{self._place} was aborted", self._place.quorum_id)
+            raise CollectiveAborted(f"{self._config} was aborted", self._config.quorum_id)
 
     def _has_completed(self, works: Sequence[dist.Work]) -> bool:
         """Return whether all ``works`` have finished or failed. Returns False if the lock is busy."""
@@ -208,7 +208,7 @@ class NcclBackend:
             self._check_open()
             for work in works:
                 if not work.is_completed():
-                    return timeout_error(self._place, self._timeout_s)
+                    return timeout_error(self._config, self._timeout_s)
                 work.wait()  # raises NCCL's error, if there is one
         return None
 

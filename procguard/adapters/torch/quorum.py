@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from procguard.adapters.collective.fenced_group import GroupQuorum, Place, Task
+from procguard.adapters.collective.fenced_group import GroupQuorum, QuorumConfig, Task
 from procguard.adapters.torch.completion import OnComplete
 from procguard.adapters.torch.payload import Payload
 from procguard.errors import CollectiveError, DeviceConflict, without_frames
@@ -54,13 +54,15 @@ class Backend(Protocol):
 class TorchQuorum(GroupQuorum):
     """A quorum whose tasks run on a PyTorch backend."""
 
-    def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
-        super().__init__(place, timeout_s, on_end)
+    def __init__(
+        self, config: QuorumConfig, timeout_s: float, on_end: Callable[[], None] = lambda: None
+    ) -> None:
+        super().__init__(config, timeout_s, on_end)
         self._launch_lock = threading.Lock()
         """Serializes backend calls. They can block, so ending the quorum must never take this lock."""
         self._backend: Backend | None = None
 
-    def adopt(self, backend: Backend) -> None:
+    def attach_connected(self, backend: Backend) -> None:
         """Attach an already connected backend, and mark the quorum as ready for collectives."""
         self.attach(backend)
         self.finish(self.connect_task)
@@ -102,7 +104,7 @@ class TorchQuorum(GroupQuorum):
         elif isinstance(problem, CollectiveError):
             self.end(problem)
         else:
-            self.end(backend_error(f"allreduce of {self.place} failed", problem, self.place))
+            self.end(backend_error(f"allreduce of {self.config} failed", problem, self.config))
 
     def finish(self, task: Task) -> None:
         """Deliver the result to the caller, unless the task has already failed."""
@@ -112,7 +114,7 @@ class TorchQuorum(GroupQuorum):
         try:
             task.future.set_result(None if payload is None else payload.deliver())
         except Exception as problem:  # noqa: BLE001 # reported through the task's future
-            failure = CollectiveError(f"cannot write the result: {problem}", self.place.quorum_id)
+            failure = CollectiveError(f"cannot write the result: {problem}", self.config.quorum_id)
             task.future.set_exception(failure)
             self.end(failure)
 
@@ -126,12 +128,12 @@ class TorchQuorum(GroupQuorum):
             backend.close()
 
 
-def backend_error(what: str, error: BaseException, place: Place) -> CollectiveError:
+def backend_error(what: str, error: BaseException, config: QuorumConfig) -> CollectiveError:
     text = f"{what}: {short_error_message(error)}"
     if "Duplicate GPU" in text:
         fix = "give each replica its own GPUs with CUDA_VISIBLE_DEVICES, or pass pg=ProcessGroupGloo()"
-        return DeviceConflict(f"{text}; {fix}", place.quorum_id)
-    return CollectiveError(text, place.quorum_id)
+        return DeviceConflict(f"{text}; {fix}", config.quorum_id)
+    return CollectiveError(text, config.quorum_id)
 
 
 def short_error_message(error: BaseException) -> str:

@@ -7,7 +7,8 @@ each peer, which would add seconds to every recovery if a DNS server is down. In
 While PyTorch connects, it waits for peers in C++ and cannot be interrupted if one fails. The ranks therefore
 first pass an interruptible barrier, ``await_ranks``.
 
-A ``Place`` argument holds this process's rank, the quorum ID, and the addresses of all ranks in the quorum.
+A ``QuorumConfig`` argument holds this process's rank, the quorum ID, and the addresses of all ranks in the
+quorum.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import numpy as np
 from msgspec import msgpack
 from torch.distributed import Store
 
-from procguard.adapters.collective.fenced_group import Place
+from procguard.adapters.collective.fenced_group import QuorumConfig
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import Kind, greet, split_handle
 from procguard.adapters.torch.backends import check_gloo_interfaces
@@ -32,13 +33,15 @@ PROBE_TIMEOUT_S = 0.5
 POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
 
 
-def await_ranks(ring: RingProcessGroup, place: Place, timeout: timedelta) -> None:
+def await_ranks(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta) -> None:
     """Block until all ranks have arrived. Raises the same errors as ``RingProcessGroup.configure``."""
-    ring.configure(place.handles, place.rank, place.quorum_id, timeout)  # only waits for adjacent ranks
-    ring.allreduce([np.zeros(1, np.int32)], quorum_id=place.quorum_id).wait()
+    ring.configure(config.handles, config.rank, config.quorum_id, timeout)  # only waits for adjacent ranks
+    ring.allreduce([np.zeros(1, np.int32)], quorum_id=config.quorum_id).wait()
 
 
-def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected: Callable[[], bool]) -> None:
+def sync_stores(
+    ring: RingProcessGroup, config: QuorumConfig, store: Store, is_connected: Callable[[], bool]
+) -> None:
     """Copy new entries between the stores of all ranks, until all ranks are connected.
 
     Raises ``CollectiveError`` if a rank leaves before all ranks are connected.
@@ -46,10 +49,10 @@ def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected
     known: set[str] = set()
     pause_s = POLL_S_MIN
     while True:
-        mine = {key: store.get(key) for key in _keys(store, place.rank) if key not in known}
+        mine = {key: store.get(key) for key in _keys(store, config.rank) if key not in known}
         reports = [
             msgpack.decode(payload)
-            for payload in _gather(ring, place, msgpack.encode((is_connected(), mine)))
+            for payload in _gather(ring, config, msgpack.encode((is_connected(), mine)))
         ]
         if all(connected for connected, _ in reports):
             return
@@ -62,16 +65,16 @@ def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected
             pause_s = min(pause_s * 2, POLL_S_MAX)
 
 
-def _gather(ring: RingProcessGroup, place: Place, payload: bytes) -> list[bytes]:
+def _gather(ring: RingProcessGroup, config: QuorumConfig, payload: bytes) -> list[bytes]:
     """All-gather byte strings, by summing zeroed buffers in which each rank fills its own slice."""
-    sizes = np.zeros(place.world_size, np.int64)
-    sizes[place.rank] = len(payload)
-    ring.allreduce([sizes], quorum_id=place.quorum_id).wait()
+    sizes = np.zeros(config.world_size, np.int64)
+    sizes[config.rank] = len(payload)
+    ring.allreduce([sizes], quorum_id=config.quorum_id).wait()
     ends = np.cumsum(sizes)
     starts = ends - sizes
     words = np.zeros(-(-int(ends[-1]) // 4), np.int32)
-    words.view(np.uint8)[starts[place.rank] : ends[place.rank]] = np.frombuffer(payload, np.uint8)
-    ring.allreduce([words], quorum_id=place.quorum_id).wait()
+    words.view(np.uint8)[starts[config.rank] : ends[config.rank]] = np.frombuffer(payload, np.uint8)
+    ring.allreduce([words], quorum_id=config.quorum_id).wait()
     whole = words.tobytes()
     return [whole[start:end] for start, end in zip(starts, ends, strict=True)]
 
@@ -87,29 +90,29 @@ def _keys(store: Store, rank: int) -> list[str]:
     return [key for key in known if store.check([key])]
 
 
-def describe_missing_ranks(place: Place) -> str:
+def describe_missing_ranks(config: QuorumConfig) -> str:
     """List the ranks that have not joined this quorum or do not respond.
 
     Thread-safe. Blocks for at most ``PROBE_TIMEOUT_S``.
     """
-    others = [rank for rank in range(place.world_size) if rank != place.rank]
+    others = [rank for rank in range(config.world_size) if rank != config.rank]
     threads = ThreadPoolExecutor(len(others) or 1)
-    answers = {rank: threads.submit(_has_joined, place, rank) for rank in others}
+    answers = {rank: threads.submit(_has_joined, config, rank) for rank in others}
     done = wait(answers.values(), PROBE_TIMEOUT_S).done
     threads.shutdown(wait=False)
     absent = (rank for rank, answer in answers.items() if answer not in done or not answer.result())
-    return ", ".join(f"replica rank {rank} ({place.handles[rank]})" for rank in absent)
+    return ", ".join(f"replica rank {rank} ({config.handles[rank]})" for rank in absent)
 
 
-def _has_joined(place: Place, rank: int) -> bool:
+def _has_joined(config: QuorumConfig, rank: int) -> bool:
     """Probe a rank with a deliberately invalid handshake.
 
     A rank that has joined this quorum replies with a rejection. A rank that is still in an earlier quorum
     does not reply.
     """
     try:
-        with socket.create_connection(split_handle(place.handles[rank]), PROBE_TIMEOUT_S) as sock:
-            greet(sock, Kind.HELLO, replace(place, rank=-1))
+        with socket.create_connection(split_handle(config.handles[rank]), PROBE_TIMEOUT_S) as sock:
+            greet(sock, Kind.HELLO, replace(config, rank=-1))
             return bool(sock.recv(1))
     except OSError:
         return False

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from procguard.adapters.torch.batch_order import Place
+from procguard.adapters.torch.batch_order import BatchPosition
 from procguard.adapters.torch.batch_schedule import BatchSchedule, batch_order
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.micro_batches import replica_group
@@ -78,7 +78,7 @@ class StreamSchedule(BatchSchedule):
 class StreamSource:
     """Reads and collates this rank's batches.
 
-    See ``ElasticLoader`` for the arguments. A ``Place`` identifies one micro-batch of the job.
+    See ``ElasticLoader`` for the arguments. A ``BatchPosition`` identifies one micro-batch of the job.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class StreamSource:
         loop.num_streams += 1
         manager.register_state_dict_fn(f"stream {loop.num_streams}", self.load_state_dict, self.state_dict)
 
-    def read(self, place: Place) -> Any:
+    def read(self, place: BatchPosition) -> Any:
         """Return a batch of the current step. The first call in a step is a collective."""
         step = self._manager.steps_begun()
         if self._last_read_attempt != step:
@@ -159,7 +159,7 @@ class StreamSource:
     def _is_warmup_step(self) -> bool:
         return not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
 
-    def sample_ids(self, place: Place) -> list[int]:
+    def sample_ids(self, place: BatchPosition) -> list[int]:
         return [identifier for identifier, _ in self._assigned(place)]
 
     def state_dict(self) -> dict[str, str]:
@@ -191,11 +191,11 @@ class StreamSource:
             )
         self.sampler.restore(step, position)
 
-    def _assigned(self, place: Place) -> list[tuple[int, Any]]:
+    def _assigned(self, place: BatchPosition) -> list[tuple[int, Any]]:
         numbers = self._global_batch_indices(place) if self.sampler.contributes else ()
         return [self._samples[number] for number in numbers if number in self._samples]
 
-    def _global_batch_indices(self, place: Place) -> range:
+    def _global_batch_indices(self, place: BatchPosition) -> range:
         """Return the indices of a micro-batch's samples in the global batch.
 
         Each rank's indices are contiguous, so that the rank reads from few shards.
@@ -210,7 +210,9 @@ class StreamSource:
         lanes = min(size, self._open_shards or size // order.batch_size)
         plan = self._plan(lanes, size)
         places = [
-            Place(share, part) for share in self.sampler.own_shares for part in range(order.batches_per_step)
+            BatchPosition(share, part)
+            for share in self.sampler.own_shares
+            for part in range(order.batches_per_step)
         ]
         local_indices = {number for place in places for number in self._global_batch_indices(place)}
         used_shards: set[Key] = set()

@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
-from procguard.adapters.collective.fenced_group import Place, Task, without_traceback
+from procguard.adapters.collective.fenced_group import QuorumConfig, Task, without_traceback
 from procguard.adapters.torch.completion import release_when
 from procguard.adapters.torch.futures import ManagedFuture
 from procguard.adapters.torch.quorum import TorchQuorum
@@ -71,7 +71,7 @@ class AbortableGroup:
         self._pg = pg
         self._innermost: Any = _innermost(pg)
         self._lock = threading.RLock()
-        self._quorum = TorchQuorum(Place(-1, 0, ()), 0.0)
+        self._quorum = TorchQuorum(QuorumConfig(-1, 0, ()), 0.0)
         self._last_aborted_quorum_id = -1
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
@@ -90,10 +90,10 @@ class AbortableGroup:
         with self._lock:
             self._last_aborted_quorum_id = max(self._last_aborted_quorum_id, quorum_id)
             quorum, running = self._quorum, self._running
-            if quorum.place.quorum_id != quorum_id:
+            if quorum.config.quorum_id != quorum_id:
                 return
             held = [getattr(self._innermost, "_pg", None)]
-        error = QuorumBroken(f"a member of {quorum.place} has failed", quorum_id)
+        error = QuorumBroken(f"a member of {quorum.config} has failed", quorum_id)
         quorum.end(error)
         with self._lock:
             if self._quorum is quorum:
@@ -111,7 +111,7 @@ class AbortableGroup:
 
     def _reconfigure(self, original: Callable[[Any], Any], opts: Any) -> Any:
         with self._lock:
-            self._quorum, self._running = TorchQuorum(Place(opts.uuid, 0, ()), 0.0), set()
+            self._quorum, self._running = TorchQuorum(QuorumConfig(opts.uuid, 0, ()), 0.0), set()
         self._raise_if_aborted(opts.uuid)
         _configuring.group = self
         try:

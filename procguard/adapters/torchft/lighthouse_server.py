@@ -36,7 +36,7 @@ HEARTBEAT_TIMEOUT_MS = 1_000
 CLIENT_TIMEOUT_MS = 5_000
 """The default for callers of ``LighthouseClient.heartbeat``. It equals torchft's default."""
 DISCONNECT_GRACE_MS = 300
-STANDING_LEASE_S = 0.0
+QUORUM_CACHE_TTL_S = 0.0
 """How long replicas may reuse a quorum. With 0, new replicas can join at every step, as in torchft."""
 HEARTBEATS_PER_TIMEOUT_MIN = 3
 SHUTDOWN_TIMEOUT_S = 5.0
@@ -143,7 +143,7 @@ def _options(
         thread_heartbeat_timeout_s=client_ms / 1000,
         disconnect_grace_s=min(DISCONNECT_GRACE_MS, timeout_ms / 2) / 1000,
         join_timeout_s=join_ms / 1000,
-        standing_lease_s=STANDING_LEASE_S,
+        standing_lease_s=QUORUM_CACHE_TTL_S,
     )
     return LighthouseOptions(settings, min_replicas, notice_port=0, restarted=False)
 

@@ -43,7 +43,7 @@ def by_path(state: Any) -> dict[str, Any]:
     return found
 
 
-def is_under(path: str, names: Collection[str]) -> bool:
+def matches_any_key(path: str, names: Collection[str]) -> bool:
     """Return whether one of ``names``, such as ``"model"`` or ``"model.bias"``, occurs in ``path``."""
     return any(f".{name}." in path for name in names)
 
@@ -56,7 +56,7 @@ def find_reassigned_scalar(before: Any, after: Any, ignored: Collection[str]) ->
     """
     old = by_path(before)
     for path, value in by_path(after).items():
-        if isinstance(value, (int, float, str)) and not is_under(path, ignored):
+        if isinstance(value, (int, float, str)) and not matches_any_key(path, ignored):
             previous = old.get(path)
             is_equal = type(previous) is type(value) and not isinstance(value, float) and previous == value
             if previous is not value and not is_equal:

@@ -189,7 +189,7 @@ class GroupCore:
             return
         waiting = self._newest_requests()
         if self._all_ranks_waiting():
-            last_quorums = {entry.request.goes_on for entry in waiting.values()}
+            last_quorums = {entry.request.cached_quorum for entry in waiting.values()}
             if len(last_quorums) == 1 and None not in last_quorums:
                 self._answer(GroupReusesQuorum(self._round_of(waiting)), waiting)
                 return

@@ -156,7 +156,7 @@ class LighthouseClient:
         self,
         participant: Participant,
         timeout_s: float,
-        get_incarnation_end: Callable[[], IncarnationEnded | None] = lambda: None,
+        get_eviction: Callable[[], IncarnationEnded | None] = lambda: None,
         waited_s: float = 0.0,
         get_stop_scope: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> Quorum:
@@ -181,11 +181,11 @@ class LighthouseClient:
         with self._lock:
             if self._leaving:
                 self._raise_shut_down()
-            self._check_incarnation_end(get_incarnation_end)
+            self._check_eviction(get_eviction)
             if not self._run_request(
                 requests.request_quorum(participant, timeout_s, self._clock()),
                 timeout_s,
-                get_incarnation_end,
+                get_eviction,
                 effective_stop_scope,
             ):
                 self._raise_if_rejected()
@@ -198,7 +198,7 @@ class LighthouseClient:
             return requests.quorum
 
     def lookup(
-        self, timeout_s: float, get_incarnation_end: Callable[[], IncarnationEnded | None] = lambda: None
+        self, timeout_s: float, get_eviction: Callable[[], IncarnationEnded | None] = lambda: None
     ) -> str:
         """Return the address of the server on this replica group's rank 0, or "" on a timeout.
 
@@ -210,7 +210,7 @@ class LighthouseClient:
         requests = self._requests
 
         def eviction() -> IncarnationEnded | None:
-            end = get_incarnation_end()
+            end = get_eviction()
             return end if end is not None and end.cause.is_suspicion else None
 
         with self._lock:
@@ -218,7 +218,7 @@ class LighthouseClient:
                 self._raise_shut_down()
             if requests.group_loss_cause is not None:
                 return ""
-            self._check_incarnation_end(eviction)
+            self._check_eviction(eviction)
             self._run_request(requests.lookup(self._clock()), timeout_s, eviction)
             if requests.rejection is not None:
                 raise ReplicaGroupLost(
@@ -246,7 +246,7 @@ class LighthouseClient:
         self,
         effects: tuple[Effect, ...],
         timeout_s: float,
-        get_incarnation_end: Callable[[], IncarnationEnded | None] = lambda: None,
+        get_eviction: Callable[[], IncarnationEnded | None] = lambda: None,
         get_stop_scope: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> bool:
         """Run a request to completion. Return False on a timeout or a permanent rejection."""
@@ -279,7 +279,7 @@ class LighthouseClient:
             if suspended_s := suspensions.tick(self._clock()):
                 deadline += suspended_s
                 requests.extend_deadline(suspended_s)
-            self._check_incarnation_end(get_incarnation_end)
+            self._check_eviction(get_eviction)
             for frame in self._transport.receive(MESSAGES_PER_READ):
                 self._receive(frame)
             if requests.done:
@@ -299,8 +299,8 @@ class LighthouseClient:
             reason = requests.drain.reason if requests.drain else ""
             raise QuorumForgone(text, scope, reason, all_wait=all_wait)
 
-    def _check_incarnation_end(self, get_incarnation_end: Callable[[], IncarnationEnded | None]) -> None:
-        end = get_incarnation_end()
+    def _check_eviction(self, get_eviction: Callable[[], IncarnationEnded | None]) -> None:
+        end = get_eviction()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))
 

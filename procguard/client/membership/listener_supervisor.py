@@ -39,9 +39,9 @@ from procguard.wire.listener_messages import (
     LighthouseUnavailable,
     LinkMessage,
     LogLine,
+    NewQuorumRequired,
     PeerNotices,
     Ready,
-    RegroupPublished,
 )
 from procguard.wire.messages import Cause, Incarnation, Notice, QuorumId, Regroup
 
@@ -104,7 +104,7 @@ class WatchedFd(NamedTuple):
     is_pidfd: bool
 
 
-def _exits_last(ready: tuple[selectors.SelectorKey, int]) -> bool:
+def _event_sort_key(ready: tuple[selectors.SelectorKey, int]) -> bool:
     """Sort pidfds after links, so that a listener's final messages are read before its exit is handled."""
     return ready[0].data is not None and ready[0].data.is_pidfd
 
@@ -269,7 +269,7 @@ class ListenerSupervisor:
     def run_once(self) -> None:
         self._fill_slots()
         ready = self._selector.select(self._timeout_s())
-        for key, _ in sorted(ready, key=_exits_last):
+        for key, _ in sorted(ready, key=_event_sort_key):
             if key.data is None:
                 self._wakeup.clear()
             elif key.data.slot.listener is key.data.listener:  # skip events of a stopped listener
@@ -363,7 +363,7 @@ class ListenerSupervisor:
             self._observer.on_evicted(message.epoch, message.incarnation, message.cause)
         elif isinstance(message, ExcludedFromQuorum):
             self._observer.excluded(message.quorum_id)
-        elif isinstance(message, RegroupPublished):
+        elif isinstance(message, NewQuorumRequired):
             self._observer.regroup(message.regroup)
         elif isinstance(message, Abort):
             self.abort(message)

@@ -240,7 +240,7 @@ class Membership:
         return self._proactive
 
     @property
-    def can_observe(self) -> bool:
+    def can_prefetch_state(self) -> bool:
         """Whether the lighthouse lets a new replica fetch a peer's state during startup."""
         return self._client.welcome.settings.observer_wait_s > 0
 

@@ -36,9 +36,9 @@ from procguard.wire.listener_messages import (
     LighthouseUnavailable,
     LinkMessage,
     LogLine,
+    NewQuorumRequired,
     PeerNotices,
     Ready,
-    RegroupPublished,
     StopListener,
     UncaughtError,
 )
@@ -520,7 +520,7 @@ class Session:
         if peers and self._should_forward_notices:
             yield ToTrainer(PeerNotices(batch.epoch, peers))
         if batch.regroup is not None and self._should_forward_notices:
-            yield ToTrainer(RegroupPublished(batch.regroup))
+            yield ToTrainer(NewQuorumRequired(batch.regroup))
         for notice in batch.notices:
             if (notice.replica_id, notice.incarnation) == (own, self._claim.incarnation):
                 yield from self._end_incarnation(notice.cause)

@@ -167,7 +167,7 @@ class LighthouseRendezvous:
     def finished(self, *, is_final: bool = False) -> None:
         """Report that this node's workers succeeded. With ``is_final``, they cannot be restarted."""
         with self._changed:
-            self._session.finished(Finish.FOR_GOOD if is_final else Finish.FOR_NOW, time.monotonic())
+            self._session.finished(Finish.FINAL if is_final else Finish.PROVISIONAL, time.monotonic())
             self._session.last_received_at = time.monotonic()
             self._session_thread.wake()
 
@@ -251,7 +251,7 @@ class LighthouseRendezvous:
             self._supports_exchange = bool(answer.amount)
             return answer.values if self._supports_exchange else None
 
-    def attend(self) -> None:
+    def register_without_joining(self) -> None:
         """Register with the run without joining a round, so that ``exchange_values`` can be used."""
         with self._changed:
             self._session.request_round(None, time.monotonic())

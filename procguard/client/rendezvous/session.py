@@ -152,7 +152,7 @@ class NodeSession:
     @property
     def should_stop_waiting(self) -> bool:
         """Whether a restart, an eviction or a failed run makes it pointless to wait for the other nodes."""
-        runs_again = bool(self.cancel_reason) and self._report.finish is not Finish.FOR_GOOD
+        runs_again = bool(self.cancel_reason) and self._report.finish is not Finish.FINAL
         return runs_again or self.eviction_cause is not None or self.end is RunEnd.FAILED
 
     @property

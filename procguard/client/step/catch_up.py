@@ -52,7 +52,7 @@ def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer 
         return None
     quorum = quorum._replace(participants=tuple(compatible))
     plan = recovery_plan(quorum, replica_id, group_rank, init_sync=False)
-    return Transfer(quorum, plan) if plan.healers or plan.source is not None else None
+    return Transfer(quorum, plan) if plan.destinations or plan.source is not None else None
 
 
 def plan_rehearsal(quorum: Quorum, replica_id: str, step: int) -> tuple[Quorum, RecoveryPlan]:

@@ -156,7 +156,7 @@ class StepDriver:
         self._check_owner()
         machine, member = self._machine, self._membership
         is_first = not machine.steps_begun and self._catch_up_quorum is None
-        if not (is_first and self._formation.supports_observers and member.can_observe):
+        if not (is_first and self._formation.supports_observers and member.can_prefetch_state):
             return False
         current = Round(QuorumTerms(settings=tuple(self._required_settings)), self._options.quorum_timeout)
         with self._phases.during(Phase.QUORUM):
@@ -336,7 +336,7 @@ class StepDriver:
             with self._phases.during(Phase.HEAL):
                 self._transport.disallow_checkpoint()
         assert current.quorum is not None
-        if current.error is not None and self._plan().healers:
+        if current.error is not None and self._plan().destinations:
             self._transport.abort()  # unblock the peers that are waiting to heal from this replica
         if current.is_trial:
             current.fail(ProcGuardError("this replica is quarantined"))
@@ -383,7 +383,7 @@ class StepDriver:
         current_id = current.quorum.quorum_id.packed if current.quorum else None
         if isinstance(error, CollectiveError) and error.quorum_id != current_id:
             return
-        self._fail(current, error, is_reported=True)
+        self._fail(current, error, from_training_loop=True)
 
     def request_stop(self, scope: Literal["group", "job"] = "group", reason: str = "") -> None:
         """Request a graceful stop; see ``should_stop``. Safe in any thread or signal handler.
@@ -449,11 +449,11 @@ class StepDriver:
         current = self._round
         return current is not None and current.replace_quorum(self._request)
 
-    def _fail(self, current: Round, error: Exception, *, is_reported: bool = False) -> None:
+    def _fail(self, current: Round, error: Exception, *, from_training_loop: bool = False) -> None:
         """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
         if self._in_forked_child() or current.concluded:
             return
-        self._recorder.fail(classify_error(error, is_reported=is_reported), error)
+        self._recorder.fail(classify_error(error, from_training_loop=from_training_loop), error)
         if not current.fail(error):
             return
         _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
@@ -463,7 +463,7 @@ class StepDriver:
             serves = (
                 isinstance(error, CollectiveError)
                 and current.has_awaited_quorum
-                and bool(current.plan and current.plan.healers)
+                and bool(current.plan and current.plan.destinations)
             )
             self._abort.abort_quorum(
                 current.quorum.quorum_id, f"error in step {self._committed_step()}", keep_transfers=serves

@@ -187,9 +187,9 @@ class Formation:
         self._is_in_transfer = True
         try:
             with self._phases.during(Phase.HEAL):
-                if plan.healers and current.terms.allow_heal:
+                if plan.destinations and current.terms.allow_heal:
                     self._serve_state(current, plan)
-                    transport.await_transfers(len(plan.healers), stall)
+                    transport.await_transfers(len(plan.destinations), stall)
                 self._heal(current, transfer.quorum, plan)
         finally:
             self._is_in_transfer = False
@@ -297,7 +297,7 @@ class Formation:
         return True
 
     def _failed_to_connect(self, current: Round, quorum: Quorum, error: CollectiveError) -> None:
-        failure, text = classify_error(error, is_reported=False), str(error)
+        failure, text = classify_error(error, from_training_loop=False), str(error)
         named = [
             each.replica_id for each in quorum.participants if f"({each.ranks[self._rank].handle})" in text
         ]
@@ -320,13 +320,13 @@ class Formation:
         return not different
 
     def _serve_state(self, current: Round, plan: RecoveryPlan) -> None:
-        if not plan.healers:
+        if not plan.destinations:
             return
         stall = self._options.timeout * STALL_FRACTION
         try:
             with current.queued_cuda_work.wait_and_use_side_stream():
                 state = self._state.save(stall.total_seconds(), current.snapshot)
-                self._transport.send_checkpoint(list(plan.healers), plan.step, state, stall)
+                self._transport.send_checkpoint(list(plan.destinations), plan.step, state, stall)
         except UnsupportedState:
             raise
         except CheckpointError as error:  # the quorum was aborted, or the training loop locked the state

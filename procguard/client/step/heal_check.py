@@ -65,7 +65,9 @@ class HealCheck:
         """Update the schedule for a new quorum. If this replica heals in that quorum, call this afterward."""
         self._has_loaded_checkpoint = False
         digests = [split_checksum(each.data)[1] for each in quorum.participants]
-        if plan.step and (plan.has_healers or any(each and each.healed_at == plan.step for each in digests)):
+        if plan.step and (
+            plan.has_outdated_replicas or any(each and each.healed_at == plan.step for each in digests)
+        ):
             self._scheduled_steps = range(plan.step + 1, plan.step + 1 + STEPS_TO_CHECK)
             self._heal_epoch = None if self._get_epoch is None else self._get_epoch()
         name = quorum.participants[plan.replica_rank].replica_id

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quorum
 
-HEALERS_MAX, HEALERS_MIN = 64, 4
+DESTINATIONS_MAX, DESTINATIONS_MIN = 64, 4
 """Bounds on the number of multi-rank replicas that may heal from one source in a step.
 
 The limit starts at ``DESTINATIONS_MAX``, the number of connections that a source accepts. Each failed step
@@ -47,7 +47,7 @@ class RecoveryPlan(NamedTuple):
     up_to_date: tuple[int, ...]
     source: int | None
     """The rank to heal from. None if this replica is up to date or must wait for a later step."""
-    healers: tuple[int, ...]
+    destinations: tuple[int, ...]
     """The ranks that heal from this replica."""
     waiting: tuple[int, ...]
     """The ranks that are behind and heal in a later step."""
@@ -61,7 +61,7 @@ class RecoveryPlan(NamedTuple):
     """Whether some replica's heal is postponed because that replica, or every source, sent ``DEFERRED``."""
 
     @property
-    def has_healers(self) -> bool:
+    def has_outdated_replicas(self) -> bool:
         """Whether any replica has to heal, in this step or a later one."""
         return len(self.contributors) < self.replica_world_size
 
@@ -97,7 +97,7 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
     ready = [rank for rank in behind if sources and _can_heal(participants[rank])]
     source_of = {
         rank: sources[(nth + group_rank + participants[rank].commit_failures) % len(sources)]
-        for nth, rank in enumerate(_admitted_healers(quorum, ready, len(sources)))
+        for nth, rank in enumerate(_admitted_destinations(quorum, ready, len(sources)))
     }
     me = ranks[replica_id]
     return RecoveryPlan(
@@ -106,7 +106,7 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
         step=newest[0],
         up_to_date=up_to_date,
         source=source_of.get(me),
-        healers=tuple([rank for rank, source in source_of.items() if source == me]),
+        destinations=tuple([rank for rank, source in source_of.items() if source == me]),
         waiting=tuple([rank for rank in behind if rank not in source_of]),
         contributors=contributors,
         is_initial_sync=is_initial_sync,
@@ -119,10 +119,10 @@ def _can_heal(participant: Participant) -> bool:
     return all(rank.checkpoint_metadata != DEFERRED for rank in participant.ranks)
 
 
-def _admitted_healers(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
+def _admitted_destinations(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
     participants = quorum.participants
     failures = max([participants[rank].commit_failures % BROKEN_QUORUM for rank in behind], default=0)
-    most = source_count * max(HEALERS_MIN, HEALERS_MAX >> min(failures, HEALERS_MAX))
+    most = source_count * max(DESTINATIONS_MIN, DESTINATIONS_MAX >> min(failures, DESTINATIONS_MAX))
     if participants[0].world_size == 1 or len(behind) <= most:
         return behind
     first = quorum.quorum_id.number * most % len(behind)

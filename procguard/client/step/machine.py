@@ -228,9 +228,11 @@ class StepMachine:
         """
         current, last = Round(terms, timeout, state_sum), self.round
         current.behind = last is None or last.behind  # provisional until the quorum is known
-        had_healers = last is not None and (last.plan.has_healers if last.plan else last.expects_healing)
+        had_outdated_replicas = last is not None and (
+            last.plan.has_outdated_replicas if last.plan else last.expects_healing
+        )
         current.expects_healing = (
-            current.behind or had_healers or self._has_new_state or state_sum is not None
+            current.behind or had_outdated_replicas or self._has_new_state or state_sum is not None
         )
         if last is not None and last.has_committed and last.quorum is not None:
             current.allows_standing_quorum = last.has_reduced or len(last.quorum.participants) == 1

@@ -19,11 +19,11 @@ SILENT_PEERS_MAX = 8
 """The maximum number of unresponsive peers that a step report lists."""
 
 
-def classify_error(error: Exception, *, is_reported: bool) -> Failure:
+def classify_error(error: Exception, *, from_training_loop: bool) -> Failure:
     """Classify an error as a timeout, a local failure or a peer's failure."""
     if isinstance(error, CollectiveTimeout):
         return Failure.TIMEOUT
-    return Failure.LOCAL if is_reported and not isinstance(error, CollectiveError) else Failure.PEER
+    return Failure.LOCAL if from_training_loop and not isinstance(error, CollectiveError) else Failure.PEER
 
 
 def describe(error: Exception) -> str:

@@ -93,7 +93,9 @@ class Replica(StepDriver):
             self._fail(current, UsageError(str(error)))
             raise
         except Exception as error:  # noqa: BLE001 - backend errors and read-only buffers fail the step
-            self._fail(current, without_frames(error), is_reported=not isinstance(error, ProcGuardError))
+            self._fail(
+                current, without_frames(error), from_training_loop=not isinstance(error, ProcGuardError)
+            )
             return CompletedWork(buffers, self._pg.foreign_future)
         divisor = len(self._contributors()) if op == "avg" else 1
         finish = partial(_divide, many, divisor) if divisor > 1 else None
@@ -203,7 +205,9 @@ class Replica(StepDriver):
         if included := int(count[0]):
             _divide(buffers, included)
         else:
-            self._fail(current, FloatingPointError("non-finite values on all replicas"), is_reported=True)
+            self._fail(
+                current, FloatingPointError("non-finite values on all replicas"), from_training_loop=True
+            )
 
     @cached_property
     def on_nonfinite(self) -> OnNonfinite:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from procguard.client.checkpoint.state_checksum import DeviceSums, state_sum
-from procguard.client.checkpoint.state_tree import is_under
+from procguard.client.checkpoint.state_tree import matches_any_key
 from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import Divergence
 
@@ -74,7 +74,7 @@ class StateCheck:
 
     def covers(self, path: str) -> bool:
         """Whether the checksum covers ``path``, a key path such as ``.model.parameters.bias.``."""
-        return not is_under(path, self._excluded_keys)
+        return not matches_any_key(path, self._excluded_keys)
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
         self._callbacks.append(callback)

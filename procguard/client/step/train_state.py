@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from procguard.client.checkpoint.shards import Unpacker, needs_unpacking, pack
-from procguard.client.checkpoint.state_tree import by_path, find_reassigned_scalar, is_under, transform
+from procguard.client.checkpoint.state_tree import by_path, find_reassigned_scalar, matches_any_key, transform
 from procguard.errors import CheckpointError, UsageError, without_frames
 from procguard.wire.messages import Phase
 
@@ -219,7 +219,7 @@ class TrainState:
         unpacker = Unpacker(own)
 
         def localize(path: str, value: Any) -> Any:
-            if path in own and is_under(path, self._may_differ):
+            if path in own and matches_any_key(path, self._may_differ):
                 return own[path]
             return unpacker.unpack(path, value)
 

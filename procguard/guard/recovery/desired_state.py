@@ -242,7 +242,7 @@ class DesiredState:
             self._is_shutting_down = True
             self._state.update_anyway(lambda document: replace(document, ending=True))
 
-    def closed(self) -> None:
+    def record_shutdown_complete(self) -> None:
         """Record that the shutdown begun by ``close`` is complete.
 
         Does nothing if a local worker is still running, so that the next guard stops it.
@@ -252,7 +252,7 @@ class DesiredState:
 
     # --- after the guard was killed
 
-    def finish_end(self) -> None:
+    def finish_interrupted_shutdown(self) -> None:
         """If the previous guard was killed during its shutdown, stop the workers that it left running."""
         if self._state.document.ending:
             if left := sorted(self._workers.running_locally()):
@@ -272,10 +272,12 @@ class DesiredState:
         self._workers.stop(
             [w for w, view in views.items() if view.is_alive and view.wanted is False], StopReason.OPERATOR
         )
-        back = [w for w, view in views.items() if view.is_alive and view.wanted is not False]
-        self.create_tasks([w for w in back if views[w].wanted is None])  # in case the state file was lost
+        still_running = [w for w, view in views.items() if view.is_alive and view.wanted is not False]
+        self.create_tasks(
+            [w for w in still_running if views[w].wanted is None]
+        )  # in case the state file was lost
         self._update_records(
-            back, lambda record: replace(record, left_out="", exhausted=False, start_due=None)
+            still_running, lambda record: replace(record, left_out="", exhausted=False, start_due=None)
         )
         # Remote workers do not stop with the guard, so they may have finished while no guard was running.
         self.clear_start_due([w for w, view in views.items() if view.state is WorkerState.FINISHED])

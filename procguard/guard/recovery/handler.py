@@ -303,7 +303,7 @@ class FailureHandler:
 
         with self._hold_recovery_lock():
             first(self._desired)
-            self._desired.finish_end()
+            self._desired.finish_interrupted_shutdown()
             if self.gave_up is not None:
                 _log.warning(
                     "Recovery failed under the previous guard: %s; resetting restart counts",
@@ -506,7 +506,7 @@ class FailureHandler:
 
         If the guard exits without this call, the next guard stops any workers that are still running.
         """
-        self._desired.closed()
+        self._desired.record_shutdown_complete()
 
     # --- internals
 

@@ -140,7 +140,7 @@ class Launchers:
                 self._dispatch(session.register(registration, self._clock()))
                 self._configs[worker_id] = config
             self._dispatch([LauncherConnected(worker_id)])
-            self._end_isolation()
+            self._start_reconnect_timeouts()
             self._registered_at[worker_id] = self._heard_at[worker_id] = self._wall_clock()
             self._save()
             self._loop.call_soon(self._check_timeouts)
@@ -163,7 +163,7 @@ class Launchers:
             self._heard_at[worker_id] = self._wall_clock()
             if was_lost:
                 _log.info("%s: launcher on %s reconnected", worker_id, session.registration.host)
-                self._end_isolation()
+                self._start_reconnect_timeouts()
                 self._save()
                 self._call_soon(self._check_timeouts)
             return self.answer(worker_id, heartbeat.received)
@@ -267,7 +267,7 @@ class Launchers:
             known.registration, self._timeout_s, self._clock(), lost=known.lost, commands=known.commands
         )
 
-    def _end_isolation(self) -> None:
+    def _start_reconnect_timeouts(self) -> None:
         """After a network outage, give the launchers that are still lost a deadline to reconnect."""
         now = self._clock()
         for session in self._sessions.values():

@@ -20,7 +20,7 @@ def abort_if_link_broken(job: Job, members: Sequence[Member], outbox: Outbox) ->
         _abort(job, members, f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}", outbox)
 
 
-def abort_if_failed(job: Job, members: Sequence[Member], reported_by: float, outbox: Outbox) -> bool:
+def abort_if_failed(job: Job, members: Sequence[Member], cutoff_time: float, outbox: Outbox) -> bool:
     """Abort the step if a member reported a local error at or before ``cutoff_time``.
 
     The failed member has aborted its own process group, but not every backend propagates an abort to the
@@ -30,7 +30,7 @@ def abort_if_failed(job: Job, members: Sequence[Member], reported_by: float, out
     if quorum is None or all(member.request for member in members):
         return False
     for member in members:
-        report = member.health.report if member.request and member.health.asked_at <= reported_by else None
+        report = member.health.report if member.request and member.health.asked_at <= cutoff_time else None
         if report and report.failure is Failure.LOCAL and report.quorum == quorum.quorum_id.packed:
             _abort(job, members, f"replica {member.replica_id} failed with {report.error}", outbox)
             job.health.is_aborted = True

@@ -185,7 +185,7 @@ class Launches:
             # These replicas are late, but their older release ignores rejections. Begin a new launch.
             launch, reached = self._begin(job.job_id, launch), 0
         lost = 0 if is_retry else max(0, reached - step)
-        if lost and (waiting := self._await_holders(job, launch, members, step, now)):
+        if lost and (waiting := self._wait_for_newer_state(job, launch, members, step, now)):
             return waiting
         return self._start(job, launch, members, step, lost)
 
@@ -212,7 +212,7 @@ class Launches:
         self, job: Job, launch: Launch, members: Sequence[Member], now: float
     ) -> QuorumStart | Waiting:
         record = launch.record
-        if all(map(_may_begin_a_run, members)) and _may_wait(launch, members, self._join_timeout_s, now):
+        if all(map(_is_ambiguous_arrival, members)) and _may_wait(launch, members, self._join_timeout_s, now):
             missing = tuple([each.group for each in record.finishers][:MISSING_NAMED_MAX])
             return Waiting(Reason.MEMBERS_MISSING, len(members), len(members) + 1, missing)
         launch.waiting_since = inf
@@ -222,7 +222,7 @@ class Launches:
         self._outbox.log(message, job.job_id, level=logging.WARNING)
         return QuorumStart(record.step, is_late=True, description=text)
 
-    def _await_holders(
+    def _wait_for_newer_state(
         self, job: Job, launch: Launch, members: Sequence[Member], step: int, now: float
     ) -> Waiting | None:
         """Delay the quorum if an absent replica may return with a newer state. Return None to form it now.
@@ -295,7 +295,7 @@ def _is_phase_behind(launch: Launch, last: Departure) -> bool:
     )
 
 
-def _may_begin_a_run(member: Member) -> bool:
+def _is_ambiguous_arrival(member: Member) -> bool:
     """Return whether a member of a finished job could be either a late starter or part of a new run."""
     origin = member.provenance or _NO_PROVENANCE
     return (

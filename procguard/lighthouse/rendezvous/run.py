@@ -140,7 +140,7 @@ class Run:
             self.cancel_round(self.failure)
         if report.end is not RunEnd.OPEN:
             self.finish(report.end, report.end_reason)
-        node.offer, node.can_restart = report.offer, report.finish is not Finish.FOR_GOOD
+        node.offer, node.can_restart = report.offer, report.finish is not Finish.FINAL
         if report.offer is not None:
             if is_in_round:
                 self.finished.pop(name, None)
@@ -307,7 +307,7 @@ class Run:
         """Return the surviving nodes of the previous round that are expected to rejoin but have not yet."""
         nodes = self.round.nodes if self.round else ()
         names = [node.name for node in nodes if _is_alive(node, live.get(node.name))]
-        return [n for n in names if n not in requesting and self.finished.get(n) is not Finish.FOR_GOOD]
+        return [n for n in names if n not in requesting and self.finished.get(n) is not Finish.FINAL]
 
     def _rank_of(self, name: str, node: Node) -> int | None:
         return self._ranks.get((name, node.incarnation))

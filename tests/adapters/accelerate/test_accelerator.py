@@ -132,15 +132,17 @@ def test_a_replica_that_heals_into_the_last_epoch_trains_and_checkpoints_only_th
     assert [path.name for path in (tmp_path / str(id(behind))).iterdir()] == ["2"]
 
 
-@pytest.mark.parametrize("parts", [1, 2])
-def test_loader_epochs_skips_the_completed_epochs_after_a_replica_heals(setup, monkeypatch, parts):
+@pytest.mark.parametrize("accumulation_steps", [1, 2])
+def test_loader_epochs_skips_the_completed_epochs_after_a_replica_heals(
+    setup, monkeypatch, accumulation_steps
+):
     """``loader.epochs()`` jumps to the job's current epoch instead of yielding epochs without batches."""
-    ahead = setup(gradient_accumulation_steps=parts)
+    ahead = setup(gradient_accumulation_steps=accumulation_steps)
     train(ahead, range(2))
     state = copy.deepcopy(ahead.accelerator.manager._state.save())
     train(ahead, [2])
 
-    behind, batches = setup(gradient_accumulation_steps=parts), [0]
+    behind, batches = setup(gradient_accumulation_steps=accumulation_steps), [0]
     manager = behind.accelerator.manager
     start_quorum = manager.start_quorum
 
@@ -154,7 +156,7 @@ def test_loader_epochs_skips_the_completed_epochs_after_a_replica_heals(setup, m
 
     monkeypatch.setattr(manager, "start_quorum", heal)
     train(behind, behind.loader.epochs(3), count, lambda epoch: batches.append(0))
-    assert batches[:-1] == [parts, 6]
+    assert batches[:-1] == [accumulation_steps, 6]
     assert_same(behind, ahead)
 
 
@@ -164,14 +166,14 @@ def test_automatically_named_checkpoints_respect_total_limit_and_can_be_resumed(
     Saving over an existing numbered checkpoint raises ``UsageError``.
     """
 
-    def new():
+    def new_run():
         config = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True, total_limit=2)
         return setup(project_config=config)
 
-    first = new()
+    first = new_run()
     train(first, range(3), after_epoch=lambda _: first.accelerator.save_state())
     train(first, [3])
-    second = new()
+    second = new_run()
     second.accelerator.project_configuration.iteration = 2
     with pytest.raises(UsageError, match="checkpoint_2"):
         second.accelerator.save_state()
@@ -212,13 +214,13 @@ def test_request_stop_ends_a_multi_epoch_training_loop_during_the_first_epoch(se
 
 
 def test_set_seed_gives_replicas_different_random_numbers_only_if_device_specific(setup, monkeypatch):
-    def drawn(replica, device_specific):
+    def first_random_number(replica, device_specific):
         monkeypatch.setenv("REPLICA_GROUP_ID", str(replica))
         set_seed(7, device_specific)
         return torch.rand(()).item()
 
-    assert drawn(0, False) == drawn(1, False)
-    assert drawn(0, True) == drawn(0, True) != drawn(1, True)
+    assert first_random_number(0, False) == first_random_number(1, False)
+    assert first_random_number(0, True) == first_random_number(0, True) != first_random_number(1, True)
 
 
 def test_only_the_first_prepared_data_loader_is_sharded_across_replicas(setup):

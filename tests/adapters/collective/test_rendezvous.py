@@ -18,7 +18,7 @@ import pytest
 
 from procguard.adapters.collective import RingProcessGroup
 from procguard.adapters.collective import rendezvous as collective_rendezvous
-from procguard.adapters.collective.links import Kind, Place, greet
+from procguard.adapters.collective.links import Kind, QuorumConfig, greet
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
 from tests.adapters.ring_ranks import Ranks, connect_to, error_of, is_closed_by_peer, port_of
@@ -111,7 +111,7 @@ def test_the_ring_forms_and_works_despite_clients_that_send_garbage_or_nothing_t
     ranks: Ranks,
 ) -> None:
     groups = ranks.add(3)
-    place = Place(2, 1, tuple(group.handle() for group in groups))
+    config = QuorumConfig(2, 1, tuple(group.handle() for group in groups))
     silent, noisy = [], []
     for group in groups:
         connect_to(group.handle()).close()
@@ -122,7 +122,7 @@ def test_the_ring_forms_and_works_despite_clients_that_send_garbage_or_nothing_t
         noisy += [connect_to(group.handle(), b"PGRING\r\n" + bytes(20))]
     for group in groups[:2]:  # these clients pose as rank 1, which should connect only to rank 2
         noisy.append(connect_to(group.handle()))
-        greet(noisy[-1], Kind.HELLO, place)
+        greet(noisy[-1], Kind.HELLO, config)
     ranks.configure(groups, 2)
     assert_works(ranks, groups)
     assert all(is_closed_by_peer(client) for client in noisy)
@@ -159,12 +159,12 @@ def test_accept_retries_when_out_of_file_descriptors(ranks: Ranks, monkeypatch: 
     monkeypatch.setattr(collective_rendezvous, "ACCEPT_PAUSE_S", 0.01)
     accept, failures = socket.socket.accept, iter([errno.EMFILE] * 5)
 
-    def accept_later(listener: socket.socket) -> tuple[socket.socket, Any]:
+    def flaky_accept(listener: socket.socket) -> tuple[socket.socket, Any]:
         for code in failures:
             raise OSError(code, os.strerror(code))
         return accept(listener)
 
-    monkeypatch.setattr(socket.socket, "accept", accept_later)
+    monkeypatch.setattr(socket.socket, "accept", flaky_accept)
     groups = ranks.connected(2)
     assert next(failures, None) is None
     assert_works(ranks, groups)

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from procguard.adapters.collective import RingProcessGroup
-from procguard.adapters.collective.links import Links, Place
+from procguard.adapters.collective.links import Links, QuorumConfig
 from procguard.adapters.collective.ring import Payload, Ring, new_pool
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout
 from procguard.system.wakeup import Wakeup
@@ -39,31 +39,31 @@ def ranks() -> Iterator[Ranks]:
 
 
 @pytest.mark.parametrize("op", ["sum", "avg", "max", "min"])
-@pytest.mark.parametrize("count", [1, 2, 3, 5])
+@pytest.mark.parametrize("world_size", [1, 2, 3, 5])
 def test_allreduce_matches_numpy_for_every_op_dtype_and_array_shape(
-    ranks: Ranks, count: int, op: str
+    ranks: Ranks, world_size: int, op: str
 ) -> None:
-    groups = ranks.connected(count)
+    groups = ranks.connected(world_size)
     random = np.random.default_rng(7)
     shapes = [(1,), (0,), (2,), (7, 3), (), (1001,)]
     # The inputs are multiples of 60, so their sums and averages are exact even in float16.
     inputs = [[random.integers(0, 20, shape) * 60 for shape in shapes * 5] for _ in groups]
     dtypes = DTYPES * len(shapes)
     buffers = [[np.asarray(a, d) for a, d in zip(own, dtypes, strict=True)] for own in inputs]
-    expected = [EXPECTED[op]([buffers[rank][i] for rank in range(count)]) for i in range(len(dtypes))]
-    assert ranks.reduce(groups, buffers, op) == [True] * count
+    expected = [EXPECTED[op]([buffers[rank][i] for rank in range(world_size)]) for i in range(len(dtypes))]
+    assert ranks.reduce(groups, buffers, op) == [True] * world_size
     for own in buffers:
         for array, wanted in zip(own, expected, strict=True):
             np.testing.assert_array_equal(array, wanted)
 
 
-@pytest.mark.parametrize("count", [2, 3, 5])
-def test_all_ranks_get_bitwise_identical_results(ranks: Ranks, count: int) -> None:
-    groups = ranks.connected(count)
+@pytest.mark.parametrize("world_size", [2, 3, 5])
+def test_all_ranks_get_bitwise_identical_results(ranks: Ranks, world_size: int) -> None:
+    groups = ranks.connected(world_size)
     random = np.random.default_rng(11)
     buffers = [[random.normal(size=1237).astype(np.float32), random.normal(size=5)] for _ in groups]
     expected = [np.mean([own[i] for own in buffers], axis=0) for i in range(2)]
-    assert ranks.reduce(groups, buffers, "avg") == [True] * count
+    assert ranks.reduce(groups, buffers, "avg") == [True] * world_size
     for i in range(2):
         assert len({own[i].tobytes() for own in buffers}) == 1
         np.testing.assert_allclose(buffers[0][i], expected[i], rtol=1e-4, atol=1e-6)
@@ -210,13 +210,13 @@ def test_a_collective_succeeds_even_if_a_rank_shuts_down_right_after_it(ranks: R
 
 def test_allreduce_succeeds_on_all_ranks_if_one_closes_its_sockets_while_another_still_receives() -> None:
     """Rank 2 finishes and closes its sockets while rank 0's last message to rank 1 is still delayed."""
-    place = Place(1, 0, ("a:1", "b:1", "c:1"))
+    config = QuorumConfig(1, 0, ("a:1", "b:1", "c:1"))
     (out0, held), (relay, in1), (out1, in2), (out2, in0) = (socket.socketpair() for _ in range(4))
     wakeup = Wakeup()
     links = [Links(in0, out0), Links(in1, out1), Links(in2, out2)]
     for sock in [sock for link in links for sock in link]:
         sock.setblocking(False)
-    rings = [Ring(replace(place, rank=rank), links[rank], wakeup, lambda: None) for rank in range(3)]
+    rings = [Ring(replace(config, rank=rank), links[rank], wakeup, lambda: None) for rank in range(3)]
     payloads = [Payload([np.ones(3)], "sum", new_pool()) for _ in rings]
     message_bytes = 32 + 8  # rank 0 sends four messages, each with a 32-byte header and one float64
     with ThreadPoolExecutor() as threads, held, relay, closing(wakeup):

@@ -22,7 +22,7 @@ DEADLINE_S = 20.0
 CommandHandler = Callable[[str, Mapping[str, Any]], Any]
 
 
-class MemoryWorld:
+class MockHarness:
     """A mock adapter, whose workers are callbacks."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class MemoryWorld:
         pass
 
 
-class ZmqWorld:
+class ZmqHarness:
     """A ZeroMQ adapter, whose workers are real ``procguard.client`` connections in this process."""
 
     def __init__(self) -> None:
@@ -57,11 +57,11 @@ class ZmqWorld:
             heart.close()
 
 
-World = MemoryWorld | ZmqWorld
+Harness = MockHarness | ZmqHarness
 
 
-@pytest.fixture(params=[MemoryWorld, ZmqWorld], ids=["memory", "zmq"])
-def world(request: pytest.FixtureRequest) -> Iterator[World]:
+@pytest.fixture(params=[MockHarness, ZmqHarness], ids=["memory", "zmq"])
+def harness(request: pytest.FixtureRequest) -> Iterator[Harness]:
     opened = request.param()
     opened.adapter.initialize()
     yield opened
@@ -70,8 +70,8 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 
 
 @pytest.fixture
-def adapter(world: World) -> CommunicationAdapter:
-    return world.adapter
+def adapter(harness: Harness) -> CommunicationAdapter:
+    return harness.adapter
 
 
 def eventually(look: Callable[[], Any]) -> Any:
@@ -82,21 +82,23 @@ def eventually(look: Callable[[], Any]) -> Any:
     return found
 
 
-def connected(world: World, worker_id: str, on_command: CommandHandler | None = None) -> Callable[[], object]:
+def connected(
+    harness: Harness, worker_id: str, on_command: CommandHandler | None = None
+) -> Callable[[], object]:
     """Register a worker, wait until it is connected, and return its heartbeat function."""
-    world.adapter.register_worker(worker_id)
-    beat = world.worker(worker_id, on_command)
-    assert eventually(lambda: worker_id in world.adapter.connected_workers())
+    harness.adapter.register_worker(worker_id)
+    beat = harness.worker(worker_id, on_command)
+    assert eventually(lambda: worker_id in harness.adapter.connected_workers())
     return beat
 
 
 # --- commands
 
 
-def test_a_worker_runs_a_command_and_returns_the_result(world, adapter):
+def test_a_worker_runs_a_command_and_returns_the_result(harness, adapter):
     seen = []
     connected(
-        world, "a", lambda command, arguments: seen.append((command, arguments)) or {"saved": [1, None]}
+        harness, "a", lambda command, arguments: seen.append((command, arguments)) or {"saved": [1, None]}
     )
     answer = adapter.request("a", "checkpoint", {"step": 7, "name": "\u00e9"})
     assert answer.ok
@@ -104,55 +106,55 @@ def test_a_worker_runs_a_command_and_returns_the_result(world, adapter):
     assert seen == [("checkpoint", {"step": 7, "name": "\u00e9"})]
 
 
-def test_send_command_returns_whether_the_command_succeeded(world, adapter):
+def test_send_command_returns_whether_the_command_succeeded(harness, adapter):
     def on_command(command, arguments):
         if arguments["step"] != 1:
             raise ValueError("not that step")
 
-    connected(world, "a", on_command)
+    connected(harness, "a", on_command)
     assert adapter.send_command("a", "checkpoint", step=1) is True
     assert adapter.send_command("a", "checkpoint", step=2) is False
 
 
-def test_a_worker_exception_is_returned_as_an_error(world, adapter):
+def test_a_worker_exception_is_returned_as_an_error(harness, adapter):
     def on_command(command, arguments):
         raise OSError("disk full")
 
-    connected(world, "a", on_command)
+    connected(harness, "a", on_command)
     answer = adapter.request("a", "checkpoint")
     assert not answer.ok
     assert answer.error == "OSError: disk full"
 
 
-def test_an_unserializable_result_is_returned_as_an_error(world, adapter):
-    connected(world, "a", lambda command, arguments: {1, 2})
+def test_an_unserializable_result_is_returned_as_an_error(harness, adapter):
+    connected(harness, "a", lambda command, arguments: {1, 2})
     answer = adapter.request("a", "look")
     assert not answer.ok
     assert "TypeError" in answer.error
 
 
-def test_commands_arrive_in_order_once_each(world, adapter):
+def test_commands_arrive_in_order_once_each(harness, adapter):
     seen = []
-    connected(world, "a", lambda command, arguments: seen.append(arguments["n"]))
+    connected(harness, "a", lambda command, arguments: seen.append(arguments["n"]))
     assert all(adapter.send_command("a", "count", n=n) for n in range(50))
     assert seen == list(range(50))
 
 
-def test_commands_reach_only_the_addressed_worker(world, adapter):
+def test_commands_reach_only_the_addressed_worker(harness, adapter):
     for name in ("a", "b", "c"):
-        connected(world, name, lambda command, arguments, name=name: name)
+        connected(harness, name, lambda command, arguments, name=name: name)
     assert [adapter.request(name, "who").result for name in ("b", "c", "a")] == ["b", "c", "a"]
 
 
-def test_requests_sent_concurrently_from_many_threads_each_get_their_own_result(world, adapter):
+def test_requests_sent_concurrently_from_many_threads_each_get_their_own_result(harness, adapter):
     for name in ("a", "b"):
-        connected(world, name, lambda command, arguments: arguments["n"] * 2)
+        connected(harness, name, lambda command, arguments: arguments["n"] * 2)
     answers = {}
 
-    def ask(n):
+    def send_request(n):
         answers[n] = adapter.request("ab"[n % 2], "double", {"n": n})
 
-    threads = [threading.Thread(target=ask, args=(n,)) for n in range(12)]
+    threads = [threading.Thread(target=send_request, args=(n,)) for n in range(12)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -161,8 +163,8 @@ def test_requests_sent_concurrently_from_many_threads_each_get_their_own_result(
 
 
 @pytest.mark.parametrize("arguments", [{"x": object()}, {"x": {1}}, {"x": float("nan")}, {"x": b"raw"}])
-def test_unserializable_arguments_raise_a_usage_error(world, adapter, arguments):
-    connected(world, "a")
+def test_unserializable_arguments_raise_a_usage_error(harness, adapter, arguments):
+    connected(harness, "a")
     with pytest.raises(UsageError, match=r"the arguments of 'look' cannot be sent.*JSON"):
         adapter.request("a", "look", arguments)
 
@@ -180,8 +182,8 @@ def test_a_request_to_a_worker_that_was_never_registered_returns_an_error(adapte
     assert adapter.send_command("nobody", "look") is False
 
 
-def test_commands_to_a_worker_fail_after_it_is_unregistered(world, adapter):
-    connected(world, "a")
+def test_commands_to_a_worker_fail_after_it_is_unregistered(harness, adapter):
+    connected(harness, "a")
     adapter.unregister_worker("a")
     adapter.unregister_worker("a")
     assert adapter.connected_workers() == []
@@ -191,10 +193,10 @@ def test_commands_to_a_worker_fail_after_it_is_unregistered(world, adapter):
 # --- heartbeats
 
 
-def test_a_workers_heartbeats_call_the_heartbeat_callback_with_its_id(world, adapter):
+def test_a_workers_heartbeats_call_the_heartbeat_callback_with_its_id(harness, adapter):
     heartbeats = []
     adapter.set_heartbeat_callback(heartbeats.append)
-    beat = connected(world, "a")
+    beat = connected(harness, "a")
     assert eventually(lambda: (beat(), heartbeats.count("a") >= 3)[1])
     assert set(heartbeats) == {"a"}
 
@@ -210,38 +212,38 @@ def test_send_heartbeat_works_only_for_registered_workers(adapter):
 
 
 def test_an_exception_in_the_heartbeat_callback_is_logged_and_the_adapter_keeps_working(
-    world, adapter, caplog
+    harness, adapter, caplog
 ):
     heartbeats = []
 
-    def fails(worker_id):
+    def failing_callback(worker_id):
         heartbeats.append(worker_id)
         raise RuntimeError("mine")
 
-    adapter.set_heartbeat_callback(fails)
-    beat = connected(world, "a")
+    adapter.set_heartbeat_callback(failing_callback)
+    beat = connected(harness, "a")
     assert eventually(lambda: (beat(), len(heartbeats) >= 3)[1])
     assert adapter.send_command("a", "look") is True
     assert "heartbeat callback failed" in caplog.text
 
 
-def test_sending_a_command_from_inside_the_heartbeat_callback_raises_a_usage_error(world, adapter):
+def test_sending_a_command_from_inside_the_heartbeat_callback_raises_a_usage_error(harness, adapter):
     refused = []
 
-    def asks(worker_id):
+    def command_sending_callback(worker_id):
         try:
             adapter.request(worker_id, "look")
         except UsageError as error:
             refused.append(str(error))
 
-    adapter.set_heartbeat_callback(asks)
-    beat = connected(world, "a")
+    adapter.set_heartbeat_callback(command_sending_callback)
+    beat = connected(harness, "a")
     assert eventually(lambda: (beat(), bool(refused))[1])
     assert "use another thread" in refused[0]
 
 
-def test_heartbeats_are_accepted_without_a_callback(world, adapter):
-    beat = connected(world, "a")
+def test_heartbeats_are_accepted_without_a_callback(harness, adapter):
+    beat = connected(harness, "a")
     beat()
     adapter.set_heartbeat_callback(None)
     assert adapter.send_heartbeat("a") is True
@@ -250,15 +252,15 @@ def test_heartbeats_are_accepted_without_a_callback(world, adapter):
 # --- lifecycle
 
 
-def test_a_connected_worker_still_receives_commands_after_it_is_registered_again(world, adapter):
-    connected(world, "a", lambda command, arguments: "here")
+def test_a_connected_worker_still_receives_commands_after_it_is_registered_again(harness, adapter):
+    connected(harness, "a", lambda command, arguments: "here")
     adapter.register_worker("a")
     assert eventually(lambda: adapter.request("a", "look").result == "here")
 
 
-def test_initialize_and_close_are_idempotent(world, adapter):
+def test_initialize_and_close_are_idempotent(harness, adapter):
     adapter.initialize()
-    connected(world, "a")
+    connected(harness, "a")
     for _ in range(3):
         adapter.close()
     assert adapter.connected_workers() == []
@@ -266,9 +268,9 @@ def test_initialize_and_close_are_idempotent(world, adapter):
     assert adapter.send_heartbeat("a") is False
 
 
-def test_a_with_block_initializes_the_adapter_on_entry_and_closes_it_on_exit(world):
-    world.adapter.close()
-    with world.adapter as adapter:
+def test_a_with_block_initializes_the_adapter_on_entry_and_closes_it_on_exit(harness):
+    harness.adapter.close()
+    with harness.adapter as adapter:
         adapter.register_worker("a")
         assert adapter.send_heartbeat("a") is True
     assert adapter.send_heartbeat("a") is False

@@ -239,11 +239,11 @@ def test_failures_caused_by_a_process_exit_are_not_forwarded_to_the_guard(
 
 
 def test_callback_exceptions_and_malformed_messages_do_not_stop_the_adapter(harness: AdapterHarness) -> None:
-    def fails(failures: object) -> None:
+    def failing_callback(failures: object) -> None:
         raise RuntimeError("mine")
 
-    harness.adapter.set_heartbeat_callback(fails)
-    harness.adapter.set_failure_callback(fails)
+    harness.adapter.set_heartbeat_callback(failing_callback)
+    harness.adapter.set_failure_callback(failing_callback)
     with harness.transport.changed:
         harness.transport.incoming.append(b"\xc1")
         harness.transport.published.append(b"default\0\xc1")
@@ -359,15 +359,15 @@ def test_workers_do_not_hit_the_guards_heartbeat_timeout_during_a_lighthouse_out
         monitor.stop()
 
 
-@pytest.mark.parametrize("broken", [False, True])
+@pytest.mark.parametrize("connection_raises", [False, True])
 def test_substitute_heartbeats_during_an_outage_cover_only_workers_that_had_not_failed(
-    harness: AdapterHarness, broken: bool
+    harness: AdapterHarness, connection_raises: bool
 ) -> None:
     harness.adapter.register_worker("c")
     failed_member = member("b", state=MemberState.FAILED)
     harness.transport.set_jobs(job(member("a"), failed_member, member("c", state=MemberState.SUSPECT)))
     stop_answering(harness.transport)
-    harness.transport.is_broken = broken
+    harness.transport.is_broken = connection_raises
     assert heartbeats_continue(harness)
     assert workers_with_heartbeats(harness) == {"a", "c"}
 
@@ -428,7 +428,7 @@ def test_wait_ready_returns_false_without_blocking_after_the_lighthouse_connecti
 
 
 @pytest.mark.parametrize(
-    ("seen", "is_ready"),
+    ("job_view", "is_ready"),
     [
         (job(member("a"), member("b"), quorum=["a", "b"]), True),
         (job(member("a"), member("b"), member("c"), quorum=["a", "b", "c"]), True),
@@ -442,9 +442,9 @@ def test_wait_ready_returns_false_without_blocking_after_the_lighthouse_connecti
     ],
 )
 def test_wait_ready_requires_all_workers_to_be_alive_and_in_a_quorum_formed_after_they_joined(
-    harness: AdapterHarness, seen: JobView, is_ready: bool
+    harness: AdapterHarness, job_view: JobView, is_ready: bool
 ) -> None:
-    harness.transport.set_jobs(seen)
+    harness.transport.set_jobs(job_view)
     assert harness.adapter.wait_ready(["a", "b"], 20.0 if is_ready else 0.05) is is_ready
 
 

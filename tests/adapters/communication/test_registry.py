@@ -87,13 +87,13 @@ def settings(adapter_type: str, **adapter_config: Any) -> CommunicationConfig:
 
 
 @pytest.mark.parametrize(
-    ("name", "kind"),
+    ("name", "expected_class"),
     [("mock", MockCommunicationAdapter), ("zmq", ZMQCommunicationAdapter), ("lighthouse", LighthouseAdapter)],
 )
-def test_built_in_adapters_are_created_by_name(name: str, kind: type) -> None:
+def test_built_in_adapters_are_created_by_name(name: str, expected_class: type) -> None:
     assert name in BUILT_IN_ADAPTERS
-    assert type(make(settings(name))) is kind
-    assert type(make(settings(name, host="::1", port_base=4, timeout=5))) is kind
+    assert type(make(settings(name))) is expected_class
+    assert type(make(settings(name, host="::1", port_base=4, timeout=5))) is expected_class
 
 
 def test_a_worker_receives_the_configured_heartbeat_interval_when_it_connects_over_zmq() -> None:
@@ -131,7 +131,7 @@ def test_a_custom_adapter_is_constructed_with_exactly_the_arguments_in_adapter_c
 
 
 @pytest.mark.parametrize(
-    ("place", "message"),
+    ("import_path", "message"),
     [
         (
             "no_such_module:A",
@@ -148,10 +148,10 @@ def test_a_custom_adapter_is_constructed_with_exactly_the_arguments_in_adapter_c
     ],
 )
 def test_a_custom_adapter_that_cannot_be_imported_or_instantiated_raises_a_config_error(
-    custom_modules: None, place: str, message: str
+    custom_modules: None, import_path: str, message: str
 ) -> None:
-    with pytest.raises(ConfigError, match=rf"communication\.adapter_type = '{place}'.*{message}"):
-        make(settings(place))
+    with pytest.raises(ConfigError, match=rf"communication\.adapter_type = '{import_path}'.*{message}"):
+        make(settings(import_path))
 
 
 def test_an_unknown_adapter_config_key_is_rejected_without_instantiating_the_adapter(

@@ -121,12 +121,12 @@ def test_close_fails_pending_requests(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
     begun, release = threading.Event(), threading.Event()
 
-    def do(command, arguments):
+    def blocking_handler(command, arguments):
         begun.set()
         release.wait(DEADLINE_S)
 
     answers = []
-    with Heart(do, environ=adapter.environment("a")) as heart:
+    with Heart(blocking_handler, environ=adapter.environment("a")) as heart:
         assert eventually(lambda: heart.connected)
         asking = threading.Thread(target=lambda: answers.append(adapter.request("a", "save")))
         asking.start()

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and tor
 
 
 @pytest.fixture(autouse=True)
-def writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def act_as_rank_zero(monkeypatch: pytest.MonkeyPatch) -> None:
     """Act as rank 0, as each replica does until it first joins the other replicas."""
     monkeypatch.setattr(rank_zero_only, "rank", 0)
 

@@ -124,15 +124,15 @@ def test_discarded_steps_are_not_counted_before_or_after_resuming_from_a_checkpo
     assert again.learned == dict.fromkeys(range(SAMPLES), 1)
 
 
-@pytest.mark.parametrize("last", [5, 4])
+@pytest.mark.parametrize("final_step", [5, 4])
 def test_request_stop_ends_training_within_one_step_and_leaves_a_checkpoint_of_the_final_step(
-    tmp_path: Path, last: int
+    tmp_path: Path, final_step: int
 ) -> None:
     """A stop is requested after step 4. Training ends whether the next step commits or is discarded."""
 
     class Preempted(LinearModel):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
-            if self.trainer.global_step == last:
+            if self.trainer.global_step == final_step:
                 self.trainer.strategy.manager.report_error(RuntimeError("injected"))
             return super().training_step(batch, batch_idx)
 
@@ -142,12 +142,12 @@ def test_request_stop_ends_training_within_one_step_and_leaves_a_checkpoint_of_t
 
     preempted = trainer(tmp_path, max_steps=20)
     preempted.fit(Preempted(), batches())
-    assert preempted.global_step == last
-    assert torch.load(tmp_path / "last.ckpt", weights_only=False)["procguard"]["step"] == last
+    assert preempted.global_step == final_step
+    assert torch.load(tmp_path / "last.ckpt", weights_only=False)["procguard"]["step"] == final_step
 
 
 @pytest.mark.parametrize(
-    ("when", "cause"),
+    ("exit_point", "cause"),
     [
         ("on_validation_epoch_end", KILLED),
         ("on_train_batch_start", KILLED),
@@ -156,24 +156,24 @@ def test_request_stop_ends_training_within_one_step_and_leaves_a_checkpoint_of_t
     ],
 )
 def test_a_peer_writes_the_checkpoint_if_the_writer_exits_without_writing_it(
-    tmp_path: Path, when: str, cause: Cause, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, exit_point: str, cause: Cause, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writer exits before the checkpoint is due, during the next step, or after the last step."""
     first, saved = FirstReplica(monkeypatch), tmp_path / "step=1.ckpt"
     saved.write_bytes(b"of an earlier training")
 
-    def die(*args: Any) -> None:
+    def exit_writer(*args: Any) -> None:
         if training.global_step == 1:
             assert saved.read_bytes() == b"of an earlier training"
             first.ends(cause)
 
-    monkeypatch.setattr(trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=die))
+    monkeypatch.setattr(trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=exit_writer))
     callback = lightning.Callback()
-    setattr(callback, when, die)
+    setattr(callback, exit_point, exit_writer)
     saving = ModelCheckpoint(
         tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1, enable_version_counter=False
     )
-    steps = {"max_steps": 2 if when == "on_train_batch_start" else 1, "val_check_interval": 1}
+    steps = {"max_steps": 2 if exit_point == "on_train_batch_start" else 1, "val_check_interval": 1}
     training = trainer(tmp_path, callbacks=[callback, saving], num_sanity_val_steps=0, **steps)
     training.fit(PlateauModel("val_loss"), batches(), batches())
     assert torch.load(saved, weights_only=False)["procguard"]["step"] == 1
@@ -191,7 +191,7 @@ def test_a_replica_does_not_rewrite_a_checkpoint_that_the_writer_saved_before_it
             torch.save(checkpoint | {"writer": "the first"}, path)
         first.ends(LEFT)
 
-    class Ranked(LinearModel):
+    class RankRecorder(LinearModel):
         def on_train_batch_end(self, *args: Any) -> None:
             ranks.append(self.trainer.global_rank)
 
@@ -199,7 +199,7 @@ def test_a_replica_does_not_rewrite_a_checkpoint_that_the_writer_saved_before_it
         trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=write_and_leave)
     )
     training = trainer(tmp_path, max_steps=1)
-    training.fit(Ranked(), batches())
+    training.fit(RankRecorder(), batches())
     assert torch.load(tmp_path / "last.ckpt", weights_only=False)["writer"] == "the first"
     training.save_checkpoint(tmp_path / "final.ckpt")
     assert not (tmp_path / "final.ckpt").exists()
@@ -409,11 +409,14 @@ def test_early_stopping_and_reduce_lr_on_plateau_may_monitor_only_validation_met
     So does ``ReduceLROnPlateau`` with a time-based ``val_check_interval``.
     """
 
-    def fit(schedule_by: str, stop_by: str) -> None:
+    def fit(scheduler_metric: str, early_stopping_metric: str) -> None:
         stopping = trainer(
-            tmp_path, max_epochs=1, callbacks=[EarlyStopping(stop_by)], enable_checkpointing=False
+            tmp_path,
+            max_epochs=1,
+            callbacks=[EarlyStopping(early_stopping_metric)],
+            enable_checkpointing=False,
         )
-        stopping.fit(PlateauModel(schedule_by), batches(), batches())
+        stopping.fit(PlateauModel(scheduler_metric), batches(), batches())
 
     fit("val_loss", "val_loss")
     with pytest.raises(UsageError, match="ReduceLROnPlateau monitors 'loss'"):
@@ -512,12 +515,12 @@ def test_a_replica_that_becomes_the_writer_during_validation_logs_the_validation
     metrics.parent.mkdir(parents=True)
     metrics.write_text("loss,step\n0.5,0\n")  # the CSV row that the previous writer logged
 
-    def die(*args: Any) -> None:
+    def kill_writer(*args: Any) -> None:
         training.strategy._set_replica_index(1)
         first.ends(KILLED)
 
     callback = lightning.Callback()
-    callback.on_validation_start = die
+    callback.on_validation_start = kill_writer
     options = {"enable_checkpointing": False, "num_sanity_val_steps": 0, "val_check_interval": 1}
     training = trainer(tmp_path, max_steps=1, logger=logger, callbacks=[callback], **options)
     training.fit(Validated(), batches(), batches())
@@ -607,7 +610,7 @@ def test_lightnings_timer_stops_training_by_requesting_a_coordinated_stop_of_all
 def test_all_gather_works_in_validation_step_but_raises_a_usage_error_in_training_step(
     tmp_path: Path,
 ) -> None:
-    class Contrastive(LinearModel):
+    class AllGatherModel(LinearModel):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return self.all_gather(super().training_step(batch, batch_idx))
 
@@ -616,19 +619,19 @@ def test_all_gather_works_in_validation_step_but_raises_a_usage_error_in_trainin
 
     validated: list[bool] = []
     with pytest.raises(UsageError, match="all_gather"):
-        trainer(tmp_path, max_steps=1).fit(Contrastive(), batches(), batches())
+        trainer(tmp_path, max_steps=1).fit(AllGatherModel(), batches(), batches())
     assert validated == [True, True]
 
 
-@pytest.mark.parametrize("streams", [False, True])
+@pytest.mark.parametrize("iterable_dataset", [False, True])
 def test_with_global_batch_size_each_epoch_covers_every_sample_once_despite_discarded_steps(
-    tmp_path, streams
+    tmp_path, iterable_dataset
 ):
     """Each epoch ends, and validation runs, as soon as the dataset is exhausted."""
     datasets = pytest.importorskip("datasets")
     committed, attempt = [], []
 
-    class Fixed(Validated):
+    class SampleRecorder(Validated):
         def training_step(self, batch, batch_idx):
             manager = self.trainer.strategy.manager
             attempt.append(batch["x"].tolist())
@@ -640,9 +643,9 @@ def test_with_global_batch_size_each_epoch_covers_every_sample_once_despite_disc
             committed.extend(attempt[-2] + attempt[-1])
 
     data = datasets.Dataset.from_dict({"x": range(SAMPLES)})
-    loader = DataLoader(data.to_iterable_dataset(3) if streams else data, 3)
+    loader = DataLoader(data.to_iterable_dataset(3) if iterable_dataset else data, 3)
     options = {"logger": False, "enable_checkpointing": False, "num_sanity_val_steps": 0}
-    module, strategy = Fixed(), ProcGuardStrategy(global_batch_size=6)
+    module, strategy = SampleRecorder(), ProcGuardStrategy(global_batch_size=6)
     lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=2, **options).fit(
         module, loader, batches()
     )
@@ -666,7 +669,7 @@ class OneCycle(LinearModel):
 
 
 @pytest.mark.parametrize(
-    ("strategy", "limits", "steps"),
+    ("strategy_options", "trainer_options", "steps"),
     [
         ({}, {}, 30),
         ({}, {"accumulate_grad_batches": 4}, 8),
@@ -678,14 +681,18 @@ class OneCycle(LinearModel):
     ids=str,
 )
 def test_estimated_stepping_batches_equals_the_number_of_optimizer_steps_actually_run(
-    tmp_path, strategy, limits, steps
+    tmp_path, strategy_options, trainer_options, steps
 ):
     module, quiet = (
         OneCycle(),
         dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False),
     )
     training = lightning.Trainer(
-        strategy=ProcGuardStrategy(**strategy), accelerator="cpu", max_epochs=3, **quiet, **limits
+        strategy=ProcGuardStrategy(**strategy_options),
+        accelerator="cpu",
+        max_epochs=3,
+        **quiet,
+        **trainer_options,
     )
     training.fit(module, batches(), batches())
     assert module.total == training.global_step == module.validated_at == steps

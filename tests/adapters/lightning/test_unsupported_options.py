@@ -26,7 +26,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and tor
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "error_pattern"),
     [
         ({"val_check_interval": 0.5}, r"val_check_interval=0\.5\).*_interval=100"),
         ({"limit_train_batches": 0.5}, r"limit_train_batches=0\.5\).*_batches=100"),
@@ -47,7 +47,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and tor
     ids=lambda given: "-".join(given) if isinstance(given, dict) else "",
 )
 def test_unsupported_trainer_options_raise_a_usage_error_that_suggests_an_alternative(
-    tmp_path: Path, arguments: dict[str, Any], words: str
+    tmp_path: Path, arguments: dict[str, Any], error_pattern: str
 ) -> None:
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=error_pattern):
         trainer(tmp_path, **arguments).fit(LinearModel(), batches())

@@ -37,30 +37,30 @@ def die_once(condition):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def data(ported, **options):
+def data(use_procguard, **options):
     """Return the loader. With ProcGuard, each batch is divided among the ranks of two replicas."""
-    size = BATCH // (2 * dist.get_world_size()) if ported else BATCH
+    size = BATCH // (2 * dist.get_world_size()) if use_procguard else BATCH
     return DataLoader(
         range(SAMPLES), size, shuffle=True, generator=torch.Generator().manual_seed(5), **options
     )
 
 
-def classifier(ported=True, mode="plain", loop="epochs", dies_at=9, **options):
+def classifier(use_procguard=True, mode="plain", loop="epochs", dies_at=9, **options):
     """Train with a per-epoch scheduler and loss weight, a GradScaler, and an average of the weights."""
-    model = distribute(Net(), mode) if ported else Net()
-    optimizer, loader = torch.optim.SGD(model.parameters(), 0.05, momentum=0.5), data(ported)
+    model = distribute(Net(), mode) if use_procguard else Net()
+    optimizer, loader = torch.optim.SGD(model.parameters(), 0.05, momentum=0.5), data(use_procguard)
     scheduler = lr_scheduler.StepLR(optimizer, 2, 0.5)
     scaler = torch.amp.GradScaler("cpu", growth_interval=3, enabled=mode != "fsdp")
-    if ported:
+    if use_procguard:
         manager, model, optimizer, loader = prepare(model, optimizer, loader, min_replica_size=2, **options)
         next(iter(loader))
     average = AveragedModel(model) if mode == "plain" else None
-    if ported and average is not None:
+    if use_procguard and average is not None:
         manager.register_state_dict_fn("average", average.load_state_dict, average.state_dict)
-    for epoch in loader.epochs(EPOCHS) if ported and loop == "epochs" else range(EPOCHS):
+    for epoch in loader.epochs(EPOCHS) if use_procguard and loop == "epochs" else range(EPOCHS):
         weight = 1 + epoch / 10
         for batch in loader:
-            die_once(ported and manager.current_step() == dies_at)
+            die_once(use_procguard and manager.current_step() == dies_at)
             optimizer.zero_grad()
             scaler.scale(weight * loss_of(model, batch)).backward()
             committed = scaler.step(optimizer) is not False
@@ -69,68 +69,68 @@ def classifier(ported=True, mode="plain", loop="epochs", dies_at=9, **options):
                 average.update_parameters(model)
         scheduler.step()
     result = {"weights": weights(model) + (weights(average) if average else []), "scale": scaler.get_scale()}
-    if ported:
+    if use_procguard:
         result["diverged"] = len(manager.divergences())
         manager.shutdown()
         result["is_main"] = manager.is_main_process
     return result
 
 
-def language_model(ported=True):
+def language_model(use_procguard=True):
     """Train without a loader, and add a parameter group after ``prepare``.
 
     The scheduler is created last and is stepped in each iteration.
     """
     model = Net()
     optimizer = torch.optim.AdamW(model.blocks.parameters(), 0.01)
-    if ported:
+    if use_procguard:
         manager, model, optimizer, _ = prepare(model, optimizer, None, min_replica_size=2)
     if len(optimizer.param_groups) == 1:
         optimizer.add_param_group({"params": model.head.parameters(), "lr": 0.02})
     scheduler = lr_scheduler.ExponentialLR(optimizer, 0.9)
-    for step in manager.steps(STEPS) if ported else range(STEPS):
+    for step in manager.steps(STEPS) if use_procguard else range(STEPS):
         rows = torch.arange(step, step + 4)
-        loss = loss_of(model, rows.chunk(2)[job_rank()] if ported else rows) * (1 + step / 10)
-        die_once(ported and step == 7)
+        loss = loss_of(model, rows.chunk(2)[job_rank()] if use_procguard else rows) * (1 + step / 10)
+        die_once(use_procguard and step == 7)
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         scheduler.step()
-    return {"weights": weights(model), "diverged": len(manager.divergences()) if ported else 0}
+    return {"weights": weights(model), "diverged": len(manager.divergences()) if use_procguard else 0}
 
 
-def gan(ported=True, mode="plain", index="job", **options):
+def gan(use_procguard=True, mode="plain", index="job", **options):
     """Train a GAN whose generator uses the updated critic and skips every third batch.
 
     A replica is killed between the critic's update and the generator's update.
     """
     generator, critic = nn.Sequential(Net(1), nn.Linear(1, WIDTH)), Net(2)
-    if mode == "fsdp" and ported:
+    if mode == "fsdp" and use_procguard:
         generator.blocks = []
         generator, critic = distribute(generator, mode), distribute(critic, mode)
     of_generator, of_critic = (torch.optim.Adam(each.parameters(), 0.01) for each in (generator, critic))
-    scheduler, loader = lr_scheduler.ExponentialLR(of_critic, 0.95), data(ported)
-    if ported:
+    scheduler, loader = lr_scheduler.ExponentialLR(of_critic, 0.95), data(use_procguard)
+    if use_procguard:
         manager, (generator, critic), (of_generator, of_critic), loader = prepare(
             [generator, critic], [of_generator, of_critic], loader, min_replica_size=2, **options
         )
     table = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(3))
-    for _ in loader.epochs(3) if ported else range(3):
-        for i, batch in loader.enumerate() if ported and index == "job" else enumerate(loader):
+    for _ in loader.epochs(3) if use_procguard else range(3):
+        for i, batch in loader.enumerate() if use_procguard and index == "job" else enumerate(loader):
             of_critic.zero_grad()
             (critic(table[batch].cos()) - 1).square().mean().backward()
             fake = generator(table[batch])
             critic(fake.detach()).square().mean().backward()
             of_critic.step()
             scheduler.step()
-            die_once(ported and manager.current_step() == (6 if index == "job" else 5))
+            die_once(use_procguard and manager.current_step() == (6 if index == "job" else 5))
             if i % 3:
                 of_generator.zero_grad()
                 (critic(fake) - 1).square().mean().backward()
                 of_generator.step()
     return {
         "weights": weights(generator) + weights(critic),
-        "diverged": len(manager.divergences()) if ported else 0,
+        "diverged": len(manager.divergences()) if use_procguard else 0,
     }
 
 

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("numpy", reason="numpy is not installed: pip install 'procguard[torch]'")
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.adapters.torch.batch_order import BatchOrder, Place, ReadAhead
+from procguard.adapters.torch.batch_order import BatchOrder, BatchPosition, ReadAhead
 from procguard.client.step.heal_plan import recovery_plan
 from tests.client.fakes import participant, quorum
 
@@ -80,7 +80,7 @@ class Job:
             sample
             for rank in range(self.order.group_world_size)
             for part in range(self.order.batches_per_step)
-            for sample in self.order._replace(group_rank=rank).samples(Place(number, part))
+            for sample in self.order._replace(group_rank=rank).samples(BatchPosition(number, part))
         ]
 
     def check(self) -> None:
@@ -115,10 +115,10 @@ def test_each_sample_is_trained_on_once_per_epoch_while_replicas_randomly_join_l
 
 def test_the_shuffle_order_differs_between_epochs_and_is_determined_by_the_seed() -> None:
     order = BatchOrder(dataset_size=50, batch_size=50, seed=7)
-    first, second = order.samples(Place(0)), order.samples(Place(1))
+    first, second = order.samples(BatchPosition(0)), order.samples(BatchPosition(1))
     assert first != second and sorted(first) == sorted(second) == [*range(50)]
     assert first[:5] == [3, 36, 9, 25, 32], "replicas of different versions would train on other samples"
-    assert order._replace(seed=8).samples(Place(0)) != first
+    assert order._replace(seed=8).samples(BatchPosition(0)) != first
 
 
 def test_prefetching_switches_to_the_right_batches_when_the_number_of_replicas_changes() -> None:
@@ -130,10 +130,12 @@ def test_prefetching_switches_to_the_right_batches_when_the_number_of_replicas_c
     def read(count: int) -> list[int]:
         return [next(reads)[0] for _ in range(count)]
 
-    ahead.seek(Place(1), 2, {})
+    ahead.seek(BatchPosition(1), 2, {})
     assert read(3) == [1, 3, 5]
-    ahead.seek(Place(3), 2, {})  # batches 3 and 5 are already requested, so batch 7 is next
+    ahead.seek(BatchPosition(3), 2, {})  # batches 3 and 5 are already requested, so batch 7 is next
     assert read(1) == [7]
-    ahead.seek(Place(4), 1, {Place(6): "kept"})  # one replica remains, and it needs batch 4 next
+    ahead.seek(
+        BatchPosition(4), 1, {BatchPosition(6): "kept"}
+    )  # one replica remains, and it needs batch 4 next
     assert read(4) == [4, 5, 6, 7]
     assert [ahead.pop_arrived().share for _ in range(4)] == [1, 3, 5, 7]

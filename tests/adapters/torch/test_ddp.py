@@ -25,7 +25,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from procguard.adapters.torch import DistributedDataParallel, Optimizer, ProcessGroupGloo  # noqa: E402
 from procguard.adapters.torch.trainer_manager import resume  # noqa: E402
-from tests.replicas import LONG, RULES, World  # noqa: E402
+from tests.replicas import LONG, RULES, ReplicaSet  # noqa: E402
 
 
 def make_model() -> Any:
@@ -54,9 +54,9 @@ def assert_gradients(model: Any, wanted: list[Any]) -> None:
 
 @pytest.mark.parametrize("bucket_cap_mb", [25, 1e-5])
 def test_gradients_are_averaged_across_replicas_with_one_bucket_or_many(
-    world: World, bucket_cap_mb: float
+    replica_set: ReplicaSet, bucket_cap_mb: float
 ) -> None:
-    models = [make_model() for _ in world.replicas]
+    models = [make_model() for _ in replica_set.replicas]
 
     def step(rank: int, replica: Replica) -> None:
         parallel = DistributedDataParallel(replica, models[rank], bucket_cap_mb)
@@ -64,26 +64,27 @@ def test_gradients_are_averaged_across_replicas_with_one_bucket_or_many(
         parallel(images(rank)).square().mean().backward()
         assert replica.should_commit()
 
-    world.gather()
-    world.run_on_all(step)
+    replica_set.gather()
+    replica_set.run_on_all(step)
     for model in models:
         assert_gradients(model, expected_gradients())
 
 
-def train(world: World, loop: Callable[[Any, Optimizer, Any], None], steps: int = 3) -> list[Any]:
+def train(replica_set: ReplicaSet, loop: Callable[[Any, Optimizer, Any], None], steps: int = 3) -> list[Any]:
     """Train two replicas, each step written as ``loop(parallel, optimizer, images)``; return their models."""
-    models = [make_model() for _ in world.replicas]
+    models = [make_model() for _ in replica_set.replicas]
     parallels = [
-        DistributedDataParallel(replica, model) for replica, model in zip(world.replicas, models, strict=True)
+        DistributedDataParallel(replica, model)
+        for replica, model in zip(replica_set.replicas, models, strict=True)
     ]
     optimizers = [
         Optimizer(replica, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
-        for replica, model in zip(world.replicas, models, strict=True)
+        for replica, model in zip(replica_set.replicas, models, strict=True)
     ]
     for _ in range(steps):
-        world.gather()
-        world.run_on_all(lambda rank, replica: loop(parallels[rank], optimizers[rank], images(rank)))
-    assert [replica.current_step() for replica in world.replicas] == [steps] * 2
+        replica_set.gather()
+        replica_set.run_on_all(lambda rank, replica: loop(parallels[rank], optimizers[rank], images(rank)))
+    assert [replica.current_step() for replica in replica_set.replicas] == [steps] * 2
     return models
 
 
@@ -125,14 +126,14 @@ def in_two_passes(model: Any, optimizer: Any, batch: Any) -> None:
 
 @pytest.mark.parametrize("loop", [plain_loop, keeping_gradients, clipping, in_two_passes])
 def test_common_training_loops_on_two_replicas_give_the_same_weights_as_one_process(
-    world: World, loop: Callable[[Any, Any, Any], None]
+    replica_set: ReplicaSet, loop: Callable[[Any, Any, Any], None]
 ) -> None:
     wanted = train_alone(loop)
-    for model in train(world, loop):
+    for model in train(replica_set, loop):
         torch.testing.assert_close(model.state_dict(), wanted.state_dict())
 
 
-def test_a_replica_can_skip_its_last_micro_batch_by_calling_reduce_gradients(world: World) -> None:
+def test_a_replica_can_skip_its_last_micro_batch_by_calling_reduce_gradients(replica_set: ReplicaSet) -> None:
     """The gradients that it accumulated under ``no_sync()`` are still averaged with those of its peer."""
 
     def loop(model: Any, optimizer: Any, batch: Any) -> None:
@@ -145,7 +146,7 @@ def test_a_replica_can_skip_its_last_micro_batch_by_calling_reduce_gradients(wor
             model.reduce_gradients()
         optimizer.step()
 
-    one, other = train(world, loop)
+    one, other = train(replica_set, loop)
     torch.testing.assert_close(one.state_dict(), other.state_dict())
     alone = make_model()
     sgd = torch.optim.SGD(alone.parameters(), lr=0.1, momentum=0.9)
@@ -156,7 +157,7 @@ def test_a_replica_can_skip_its_last_micro_batch_by_calling_reduce_gradients(wor
     torch.testing.assert_close(one.state_dict(), alone.state_dict())
 
 
-def test_optimizer_step_raises_if_the_only_backward_pass_ran_under_no_sync(world: World) -> None:
+def test_optimizer_step_raises_if_the_only_backward_pass_ran_under_no_sync(replica_set: ReplicaSet) -> None:
     """The replica that did so gets a ``UsageError``, and its peer discards the step instead of hanging."""
 
     def step(rank: int, replica: Replica) -> Any:
@@ -171,15 +172,17 @@ def test_optimizer_step_raises_if_the_only_backward_pass_ran_under_no_sync(world
         except UsageError as error:
             return str(error)
 
-    world.gather()
-    committed, error = world.run_on_all(step)
+    replica_set.gather()
+    committed, error = replica_set.run_on_all(step)
     assert committed is False
     assert "call reduce_gradients()" in error
 
 
-def test_batch_norm_statistics_are_averaged_across_replicas(world: World) -> None:
-    models = [torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.BatchNorm1d(4)) for _ in world.replicas]
-    parallels = [DistributedDataParallel(*both) for both in zip(world.replicas, models, strict=True)]
+def test_batch_norm_statistics_are_averaged_across_replicas(replica_set: ReplicaSet) -> None:
+    models = [
+        torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.BatchNorm1d(4)) for _ in replica_set.replicas
+    ]
+    parallels = [DistributedDataParallel(*both) for both in zip(replica_set.replicas, models, strict=True)]
     for model in models:
         model[1].eval()  # a BatchNorm layer in eval mode must keep its running statistics
         model[1].running_mean.fill_(0.1)
@@ -190,17 +193,17 @@ def test_batch_norm_statistics_are_averaged_across_replicas(world: World) -> Non
         parallels[rank](images(rank)).sum().backward()
         assert optimizer.step()
 
-    world.gather()
-    world.run_on_all(step)
+    replica_set.gather()
+    replica_set.run_on_all(step)
     for model in models:
         torch.testing.assert_close(model[0].running_mean, torch.full((4,), 0.15))  # mean of 0.1 and 0.2
         assert torch.equal(model[1].running_mean, torch.full((4,), 0.1))
 
 
 def test_batch_norm_statistics_are_averaged_for_two_wrapped_models_that_share_an_optimizer(
-    world: World,
+    replica_set: ReplicaSet,
 ) -> None:
-    models = [[torch.nn.BatchNorm1d(4) for _ in range(2)] for _ in world.replicas]
+    models = [[torch.nn.BatchNorm1d(4) for _ in range(2)] for _ in replica_set.replicas]
 
     def step(rank: int, replica: Replica) -> None:
         parallels = [DistributedDataParallel(replica, model) for model in models[rank]]
@@ -210,33 +213,37 @@ def test_batch_norm_statistics_are_averaged_for_two_wrapped_models_that_share_an
         sum(parallel(images(rank)).sum() for parallel in parallels).backward()
         assert optimizer.step()
 
-    world.gather()
-    world.run_on_all(step)
+    replica_set.gather()
+    replica_set.run_on_all(step)
     for model in sum(models, []):  # noqa: RUF017  # only two lists
         torch.testing.assert_close(model.running_mean, torch.full((4,), 0.15))
 
 
 @pytest.fixture
-def healing_first() -> Iterator[World]:
+def sync_quorum_replica_set() -> Iterator[ReplicaSet]:
     """Yield replicas that heal before the step (``use_async_quorum=False``)."""
-    world = World([ProcessGroupGloo(LONG) for _ in range(2)], rules=RULES._replace(use_async_quorum=False))
-    yield world
-    world.close()
+    replica_set = ReplicaSet(
+        [ProcessGroupGloo(LONG) for _ in range(2)], rules=RULES._replace(use_async_quorum=False)
+    )
+    yield replica_set
+    replica_set.close()
 
 
 def test_a_replica_that_joins_late_trains_layers_that_its_peer_unfroze_before_it_joined() -> None:
-    healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
-    with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
-        models, step = training_the_last_layers(world)
-        world.gather(0)
-        assert step(0, world.replicas[0])
+    sync_quorum_options, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
+    with closing(
+        ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)], transport, sync_quorum_options)
+    ) as replica_set:
+        models, step = training_the_last_layers(replica_set)
+        replica_set.gather(0)
+        assert step(0, replica_set.replicas[0])
         models[0].requires_grad_(True)
-        world.gather(0)
-        assert step(0, world.replicas[0])
+        replica_set.gather(0)
+        assert step(0, replica_set.replicas[0])
         before = models[0][0].weight.clone()
         for _ in range(2):
-            world.gather()
-            assert world.run_on_all(step) == [True, True]
+            replica_set.gather()
+            assert replica_set.run_on_all(step) == [True, True]
     assert not torch.equal(models[0][0].weight, before)
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
@@ -244,29 +251,33 @@ def test_a_replica_that_joins_late_trains_layers_that_its_peer_unfroze_before_it
 
 def test_a_replica_that_heals_during_a_step_does_not_update_layers_that_its_peer_has_frozen() -> None:
     """The healing replica has computed gradients for those layers, so weight decay could change them."""
-    with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
-        models, step = training_the_last_layers(world, frozen=False)
+    with closing(
+        ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))
+    ) as replica_set:
+        models, step = training_the_last_layers(replica_set, frozen=False)
         models[0][0].requires_grad_(False)
         for present in ((0,), (), ()):
-            world.gather(*present)
+            replica_set.gather(*present)
             if present:
-                assert step(0, world.replicas[0])
+                assert step(0, replica_set.replicas[0])
             else:
-                assert world.run_on_all(step) == [True, True]
+                assert replica_set.run_on_all(step) == [True, True]
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
 
 
 def test_a_replica_that_heals_during_a_step_unfreezes_and_updates_layers_that_its_peer_trains() -> None:
     """The layers start out frozen only on the healing replica. Both replicas end with the same weights."""
-    with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
-        models, step = training_the_last_layers(world, frozen=False)
-        world.gather(0)
-        assert step(0, world.replicas[0])
+    with closing(
+        ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))
+    ) as replica_set:
+        models, step = training_the_last_layers(replica_set, frozen=False)
+        replica_set.gather(0)
+        assert step(0, replica_set.replicas[0])
         models[1][0].requires_grad_(False)
         for _ in range(2):
-            world.gather()
-            assert world.run_on_all(step) == [True, True]
+            replica_set.gather()
+            assert replica_set.run_on_all(step) == [True, True]
     assert models[1][0].weight.requires_grad
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
@@ -274,53 +285,57 @@ def test_a_replica_that_heals_during_a_step_unfreezes_and_updates_layers_that_it
 
 def test_a_replica_can_join_after_its_peer_unfroze_and_refroze_a_layer() -> None:
     """Their gradient buckets still match, so the step commits and both end with the same weights."""
-    healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
-    with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
-        models, step = training_the_last_layers(world)
+    sync_quorum_options, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
+    with closing(
+        ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)], transport, sync_quorum_options)
+    ) as replica_set:
+        models, step = training_the_last_layers(replica_set)
         for is_trained in (True, False):
             models[0][0].requires_grad_(is_trained)
-            world.gather(0)
-            assert step(0, world.replicas[0])
-        world.gather()
-        assert world.run_on_all(step) == [True, True]
+            replica_set.gather(0)
+            assert step(0, replica_set.replicas[0])
+        replica_set.gather()
+        assert replica_set.run_on_all(step) == [True, True]
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
 
 
 def test_resuming_from_saved_state_restores_which_layers_are_trainable() -> None:
     """A replica that resumes at its peer's step does not heal, so its saved state must unfreeze the layer."""
-    healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
-    with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
-        models, step = training_the_last_layers(world)
+    sync_quorum_options, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
+    with closing(
+        ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)], transport, sync_quorum_options)
+    ) as replica_set:
+        models, step = training_the_last_layers(replica_set)
         for model in models:
             model.requires_grad_(True)
-        world.gather()
-        assert world.run_on_all(step) == [True, True]
+        replica_set.gather()
+        assert replica_set.run_on_all(step) == [True, True]
         models[1][0].requires_grad_(False)  # on restart, a callback would freeze the layer again
-        resume(world.replicas[1], world.replicas[1].state_dict())
-        world.gather()
-        assert world.run_on_all(step) == [True, True]
+        resume(replica_set.replicas[1], replica_set.replicas[1].state_dict())
+        replica_set.gather()
+        assert replica_set.run_on_all(step) == [True, True]
     assert models[1][0].weight.requires_grad
 
 
 def test_both_replicas_discard_the_step_if_healing_fails_and_their_frozen_layers_differ(
-    healing_first: World,
+    sync_quorum_replica_set: ReplicaSet,
 ) -> None:
-    models, step = training_the_last_layers(healing_first)
-    healing_first.gather(0)
-    assert step(0, healing_first.replicas[0])
+    models, step = training_the_last_layers(sync_quorum_replica_set)
+    sync_quorum_replica_set.gather(0)
+    assert step(0, sync_quorum_replica_set.replicas[0])
     models[0].requires_grad_(True)
-    healing_first.gather()
-    assert healing_first.run_on_all(step) == [False, False]
+    sync_quorum_replica_set.gather()
+    assert sync_quorum_replica_set.run_on_all(step) == [False, False]
 
 
 def training_the_last_layers(
-    world: World, *, frozen: bool = True
+    replica_set: ReplicaSet, *, frozen: bool = True
 ) -> tuple[list[Any], Callable[[int, Replica], bool]]:
     """Return one model per replica and a step function. ``frozen`` freezes the first layer initially."""
-    models = [make_model() for _ in world.replicas]
+    models = [make_model() for _ in replica_set.replicas]
     wrapped = []
-    for replica, model in zip(world.replicas, models, strict=True):
+    for replica, model in zip(replica_set.replicas, models, strict=True):
         model[0].requires_grad_(not frozen)
         replica.register_state_dict_fn("model", model.load_state_dict, model.state_dict)
         sgd = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.1)
@@ -335,9 +350,9 @@ def training_the_last_layers(
     return models, step
 
 
-@pytest.mark.parametrize("unscales", [False, True])
+@pytest.mark.parametrize("unscale_and_clip", [False, True])
 def test_grad_scaler_skips_the_update_on_overflow_but_the_step_counter_still_advances(
-    healing_first: World, unscales: bool
+    sync_quorum_replica_set: ReplicaSet, unscale_and_clip: bool
 ) -> None:
     """The final weights and loss scale match single-process training."""
     scalers = [torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2) for _ in range(3)]
@@ -350,7 +365,7 @@ def test_grad_scaler_skips_the_update_on_overflow_but_the_step_counter_still_adv
             optimizer.zero_grad()
             loss = model(batch).square().mean()
             scaler.scale(loss * (float("inf") if next(turns) else 1)).backward()
-            if unscales:
+            if unscale_and_clip:
                 scaler.unscale_(optimizer)
                 torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
             scaler.step(optimizer)
@@ -366,35 +381,37 @@ def test_grad_scaler_skips_the_update_on_overflow_but_the_step_counter_still_adv
             loops[id(optimizer)] = loop_with(scalers[int(batch[0, 0].item()) - 1])
         loops[id(optimizer)](model, optimizer, batch)
 
-    for model in train(healing_first, loop, len(overflows)):
+    for model in train(sync_quorum_replica_set, loop, len(overflows)):
         torch.testing.assert_close(model.state_dict(), wanted.state_dict())
     assert {scaler.get_scale() for scaler in scalers} == {4.0}, "halved once, doubled once"
 
 
-def test_grad_scaler_step_raises_a_usage_error_unless_use_async_quorum_is_false(world: World) -> None:
+def test_grad_scaler_step_raises_a_usage_error_unless_use_async_quorum_is_false(
+    replica_set: ReplicaSet,
+) -> None:
     scaler, weight = torch.amp.GradScaler("cpu"), torch.nn.Parameter(torch.ones(1))
-    optimizer = Optimizer(world.replicas[0], torch.optim.SGD([weight]))
+    optimizer = Optimizer(replica_set.replicas[0], torch.optim.SGD([weight]))
     scaler.scale(weight.sum()).backward()
     with pytest.raises(UsageError, match="use_async_quorum=False"):
         scaler.step(optimizer)
 
 
-@pytest.mark.parametrize("inside", [True, False])
+@pytest.mark.parametrize("compile_before_wrapping", [True, False])
 def test_gradients_are_averaged_with_torch_compile_inside_or_outside_the_ddp_wrapper(
-    world: World, inside: bool
+    replica_set: ReplicaSet, compile_before_wrapping: bool
 ) -> None:
     """The eager backend is sufficient, because only Dynamo's handling of the gradient hooks matters."""
-    models = [make_model() for _ in world.replicas]
+    models = [make_model() for _ in replica_set.replicas]
 
     def compiled(rank: int, replica: Replica) -> Any:
-        if inside:
+        if compile_before_wrapping:
             return DistributedDataParallel(replica, torch.compile(models[rank], backend="eager"))
         return torch.compile(DistributedDataParallel(replica, models[rank]), backend="eager")
 
-    parallels = [compiled(rank, replica) for rank, replica in enumerate(world.replicas)]
+    parallels = [compiled(rank, replica) for rank, replica in enumerate(replica_set.replicas)]
     for _ in range(2):
-        world.gather()
-        for replica in world.replicas:
+        replica_set.gather()
+        for replica in replica_set.replicas:
             replica.start_quorum()
         losses = [parallel(images(rank)).square().mean() for rank, parallel in enumerate(parallels)]
 
@@ -403,17 +420,17 @@ def test_gradients_are_averaged_with_torch_compile_inside_or_outside_the_ddp_wra
             losses[rank].backward()
             assert replica.should_commit()
 
-        world.run_on_all(step)
+        replica_set.run_on_all(step)
         for model in models:
             assert_gradients(model, expected_gradients())
 
 
 def test_a_replica_with_different_parameter_shapes_raises_and_its_peer_discards_only_one_step(
-    world: World,
+    replica_set: ReplicaSet,
 ) -> None:
     """The mismatch must raise ``UsageError`` first, because Gloo aborts the process if sizes differ."""
     models = [torch.nn.Linear(4, 4 + rank) for rank in (0, 1)]
-    parallels = [DistributedDataParallel(*both) for both in zip(world.replicas, models, strict=True)]
+    parallels = [DistributedDataParallel(*both) for both in zip(replica_set.replicas, models, strict=True)]
 
     def step(rank: int, replica: Replica) -> Any:
         replica.start_quorum()
@@ -423,15 +440,15 @@ def test_a_replica_with_different_parameter_shapes_raises_and_its_peer_discards_
             return str(error)
         return replica.should_commit()
 
-    world.gather()
-    committed, error = world.run_on_all(step)
+    replica_set.gather()
+    committed, error = replica_set.run_on_all(step)
     assert not committed
     assert (
         "replica b trains 2 parameters of 25 elements" in error
         and "start all replicas with the same" in error
     )
-    world.gather(0)
-    assert step(0, world.replicas[0]) is True
+    replica_set.gather(0)
+    assert step(0, replica_set.replicas[0]) is True
 
 
 # --- buckets ---
@@ -646,13 +663,15 @@ def test_activation_checkpointing_gives_correct_gradients() -> None:
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
 
-    def twice(call: Callable[[Any], Any]) -> Any:
+    def loss_of_two_forward_passes(call: Callable[[Any], Any]) -> Any:
         return call(images(0)).sum() + 2 * call(images(1)).sum()
 
-    twice(lambda x: torch.utils.checkpoint.checkpoint(parallel, x, use_reentrant=False)).backward()
+    loss_of_two_forward_passes(
+        lambda x: torch.utils.checkpoint.checkpoint(parallel, x, use_reentrant=False)
+    ).backward()
     got = [parameter.grad.clone() for parameter in model.parameters()]
     plain = make_model()
-    twice(plain).backward()
+    loss_of_two_forward_passes(plain).backward()
     torch.testing.assert_close(got, [parameter.grad for parameter in plain.parameters()])
     assert manager.errors == []
 
@@ -718,16 +737,16 @@ def test_a_layer_used_inside_and_after_a_reentrant_activation_checkpoint_gets_bo
     torch.testing.assert_close(layer.weight.grad, wanted.weight.grad)
 
 
-def test_a_layer_shared_by_two_reentrant_activation_checkpoints_discards_only_the_first_step(world):
+def test_a_layer_shared_by_two_reentrant_activation_checkpoints_discards_only_the_first_step(replica_set):
     """The layer gets two gradients in one backward pass, so the first step is discarded.
 
     The replica records no error for that step. The second step commits, because the wrapper switches to
     averaging gradients after the backward pass.
     """
-    layer, replica = torch.nn.Linear(2, 2), world.replicas[0]
+    layer, replica = torch.nn.Linear(2, 2), replica_set.replicas[0]
     wrapper, outcomes = DistributedDataParallel(replica, layer), []
     for _ in range(2):
-        world.gather(0)
+        replica_set.gather(0)
         replica.start_quorum()
         values = torch.ones(1, 2, requires_grad=True)
         for _ in range(2):

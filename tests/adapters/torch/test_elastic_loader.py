@@ -17,7 +17,7 @@ import pytest
 
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
-from tests.replicas import World
+from tests.replicas import ReplicaSet
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
@@ -83,13 +83,13 @@ def numbers(count: int, batch_size: int, **how: Any) -> Any:
     return DataLoader(range(count), batch_size, **how)
 
 
-@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("num_workers", [0, 2])
 def test_each_step_gets_the_right_batches_despite_replica_count_changes_and_discarded_steps(
-    workers: int,
+    num_workers: int,
 ) -> None:
     """The batches are the same with and without ``DataLoader`` workers that prefetch them."""
     random, manager = Random(3), FakeManager()
-    loader = ElasticLoader(manager, numbers(1_000, 2, num_workers=workers), batches_per_step=2)
+    loader = ElasticLoader(manager, numbers(1_000, 2, num_workers=num_workers), batches_per_step=2)
     for _ in range(150):
         if random.random() < 0.3:
             manager.participants = random.randint(1, 4)
@@ -117,12 +117,12 @@ class BadDisk:
         return number
 
 
-@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("num_workers", [0, 1])
 def test_a_batch_that_failed_to_load_is_loaded_again_when_the_step_is_retried(
-    tmp_path: Path, workers: int
+    tmp_path: Path, num_workers: int
 ) -> None:
     manager = FakeManager()
-    loader = ElasticLoader(manager, DataLoader(BadDisk(tmp_path / "failed"), 2, num_workers=workers))
+    loader = ElasticLoader(manager, DataLoader(BadDisk(tmp_path / "failed"), 2, num_workers=num_workers))
     seen = []
     while manager.committed < 8:
         try:
@@ -248,7 +248,7 @@ def test_elastic_loader_rejects_unsupported_data_loaders_datasets_and_samplers(
 
 
 def test_two_replicas_split_an_epoch_evenly_and_train_on_each_sample_once_despite_a_failed_step(
-    world: World,
+    replica_set: ReplicaSet,
 ) -> None:
     """The replicas run in threads and communicate over Gloo. The second step is discarded and retried."""
 
@@ -265,11 +265,11 @@ def test_two_replicas_split_an_epoch_evenly_and_train_on_each_sample_once_despit
             parallel(batch[:, None].float()).mean().backward()
             if optimizer.step():
                 seen += batch.tolist()
-            elif world.together.wait() == 0:
-                world.gather(steps=3)
+            elif replica_set.together.wait() == 0:
+                replica_set.gather(steps=3)
         return seen
 
-    world.gather(steps=2)
-    first, second = world.run_on_all(train)
+    replica_set.gather(steps=2)
+    first, second = replica_set.run_on_all(train)
     assert len(first) == len(second) == 12
     assert sorted(first + second) == [*range(24)]

@@ -80,7 +80,7 @@ def test_seeded_samples_and_random_numbers_do_not_depend_on_the_number_of_replic
 
 
 @pytest.mark.parametrize(
-    ("options", "named"),
+    ("options", "expected_message"),
     [
         ({"global_batch_size": 10, "group_world_size": 2}, "global_batch_size=10.*8 or 16"),
         ({"global_batch_size": 0}, "global_batch_size is 0"),
@@ -88,8 +88,8 @@ def test_seeded_samples_and_random_numbers_do_not_depend_on_the_number_of_replic
         ({"global_batch_size": 8, "batches_per_step": 2}, "batches_per_step"),
     ],
 )
-def test_an_invalid_global_batch_size_raises_a_usage_error_that_names_the_option(options, named):
-    with pytest.raises(UsageError, match=named):
+def test_an_invalid_global_batch_size_raises_a_usage_error_that_names_the_option(options, expected_message):
+    with pytest.raises(UsageError, match=expected_message):
         ElasticLoader(FakeManager(), DataLoader(range(40), 4), **options)
 
 

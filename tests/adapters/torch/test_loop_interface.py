@@ -29,12 +29,12 @@ from procguard.adapters.torch import (  # noqa: E402
     Optimizer,
     OptimizerWrapper,
 )
-from tests.replicas import World  # noqa: E402
+from tests.replicas import ReplicaSet  # noqa: E402
 
 # --- Manager collectives and futures ---
 
 
-def test_allreduce_returns_a_torch_future_that_can_be_chained(world: World) -> None:
+def test_allreduce_returns_a_torch_future_that_can_be_chained(replica_set: ReplicaSet) -> None:
     def step(rank: int, replica: Replica) -> Any:
         replica.start_quorum()
         mine = torch.full((2,), float(rank))
@@ -45,11 +45,11 @@ def test_allreduce_returns_a_torch_future_that_can_be_chained(world: World) -> N
         assert future.wait() is mine
         return gathered.value().tolist(), mine.tolist(), replica.should_commit()
 
-    world.gather()
-    assert world.run_on_all(step) == [([1.0, 1.0], [0.5, 0.5], True)] * 2
+    replica_set.gather()
+    assert replica_set.run_on_all(step) == [([1.0, 1.0], [0.5, 0.5], True)] * 2
 
 
-def test_allreduce_accepts_torch_reduce_ops_and_parameters(world: World) -> None:
+def test_allreduce_accepts_torch_reduce_ops_and_parameters(replica_set: ReplicaSet) -> None:
     def step(rank: int, replica: Replica) -> Any:
         replica.start_quorum()
         weight = torch.nn.Parameter(torch.full((2,), float(rank)))
@@ -58,19 +58,19 @@ def test_allreduce_accepts_torch_reduce_ops_and_parameters(world: World) -> None
         assert all(work.wait() for work in works)
         return weight.detach().tolist(), counts.tolist(), replica.should_commit()
 
-    world.gather()
-    assert world.run_on_all(step) == [([1.0, 1.0], [1, 20], True)] * 2
+    replica_set.gather()
+    assert replica_set.run_on_all(step) == [([1.0, 1.0], [1, 20], True)] * 2
 
 
 def test_a_failed_allreduce_leaves_the_tensor_unchanged_and_discards_the_step_without_raising(
-    world: World,
+    replica_set: ReplicaSet,
 ) -> None:
-    world.gather()
-    world.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
-    survivor = world.replicas[0]
+    replica_set.gather()
+    replica_set.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
+    survivor = replica_set.replicas[0]
     mine = torch.ones(2)
     work = survivor.allreduce(mine)
-    world.groups[1].shutdown()
+    replica_set.groups[1].shutdown()
     assert work.wait() and work.get_future().wait() is mine
     assert mine.tolist() == [1, 1] and survivor.errored() is not None
     later = survivor.allreduce(mine).get_future()
@@ -79,12 +79,12 @@ def test_a_failed_allreduce_leaves_the_tensor_unchanged_and_discards_the_step_wi
 
 
 def test_wrap_future_keeps_the_future_type_and_replaces_an_exception_with_the_default_value(
-    world: World,
+    replica_set: ReplicaSet,
 ) -> None:
     """Covers torch and ``concurrent.futures`` futures. An exception also discards the step."""
-    world.gather()
-    world.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
-    replica = world.replicas[0]
+    replica_set.gather()
+    replica_set.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
+    replica = replica_set.replicas[0]
     good: Any = torch.futures.Future()
     wrapped = replica.wrap_future(good, torch.zeros(1))
     assert isinstance(wrapped, torch.futures.Future)

@@ -22,17 +22,17 @@ from procguard.adapters.torch import DistributedDataParallel, ElasticLoader, Opt
 from procguard.client.checkpoint.transport import HTTPTransport  # noqa: E402
 from procguard.errors import CollectiveMismatch, UsageError  # noqa: E402
 from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
-from tests.replicas import LONG, RULES, World  # noqa: E402
+from tests.replicas import LONG, RULES, ReplicaSet  # noqa: E402
 
 BACKENDS = pytest.mark.parametrize(
-    ("group", "ones"), [(ProcessGroupGloo, torch.ones), (RingProcessGroup, np.ones)]
+    ("group", "make_ones"), [(ProcessGroupGloo, torch.ones), (RingProcessGroup, np.ones)]
 )
 
 
 def replicas(count=2, group=ProcessGroupGloo, **rules):
     """Return a context manager for ``count`` replicas that run in this process."""
     groups = [group(LONG) for _ in range(count)]
-    return closing(World(groups, partial(HTTPTransport, LONG), RULES._replace(**rules)))
+    return closing(ReplicaSet(groups, partial(HTTPTransport, LONG), RULES._replace(**rules)))
 
 
 def wrap(replica, net):
@@ -57,18 +57,18 @@ def alone(steps, rate=lambda step: 0.03):
 @BACKENDS
 @pytest.mark.parametrize(("count", "extra_size"), [(2, 4), (2, 100_000), (4, 4), (4, 100_000)])
 def test_an_allreduce_between_replicas_at_different_steps_fails_and_discards_the_step(
-    group, ones, count, extra_size
+    group, make_ones, count, extra_size
 ):
     """Half of the replicas are one step ahead. Tensors stay unchanged, and the error names both steps."""
 
     def loop(rank, replica):
         replica.start_quorum()
-        replica.allreduce(ones(4)).wait()
+        replica.allreduce(make_ones(4)).wait()
         world.together.wait()
         if rank >= count // 2:
             assert replica.should_commit()
             replica.start_quorum()
-        values = ones(4 if rank >= count // 2 else extra_size)
+        values = make_ones(4 if rank >= count // 2 else extra_size)
         replica.allreduce(values, "sum").wait()
         assert not replica.should_commit() and values.max() == 1
         return replica.errored()
@@ -80,10 +80,10 @@ def test_an_allreduce_between_replicas_at_different_steps_fails_and_discards_the
 
 
 @BACKENDS
-def test_mismatched_allreduce_sizes_discard_two_steps_and_raise_a_usage_error_in_the_third(group, ones):
+def test_mismatched_allreduce_sizes_discard_two_steps_and_raise_a_usage_error_in_the_third(group, make_ones):
     def step(rank, replica):
         replica.start_quorum()
-        replica.allreduce(ones(1 + rank)).wait()
+        replica.allreduce(make_ones(1 + rank)).wait()
         return replica.should_commit()
 
     with replicas(group=group) as world:
@@ -96,10 +96,10 @@ def test_mismatched_allreduce_sizes_discard_two_steps_and_raise_a_usage_error_in
 
 
 @BACKENDS
-def test_allreduce_succeeds_and_commits_if_one_replica_has_the_step_number_check_disabled(group, ones):
+def test_allreduce_succeeds_and_commits_if_one_replica_has_the_step_number_check_disabled(group, make_ones):
     def step(rank, replica):
         replica.start_quorum()
-        replica.allreduce(values := ones(1), "sum").wait()
+        replica.allreduce(values := make_ones(1), "sum").wait()
         return replica.should_commit(), values.tolist()
 
     with replicas(group=group) as world:

@@ -80,24 +80,24 @@ def test_the_seed_of_a_weighted_samplers_generator_determines_the_sample_order(s
 
 
 @pytest.mark.parametrize("first_seed", [None, 0], ids=["generator", "as earlier releases"])
-@pytest.mark.parametrize("built_in", [False, True])
+@pytest.mark.parametrize("uses_checkpoint_dir", [False, True])
 def test_a_resumed_job_keeps_its_original_sample_order_even_if_the_loader_has_a_new_seed(
-    start, tmp_path, built_in, first_seed
+    start, tmp_path, uses_checkpoint_dir, first_seed
 ):
     whole = start(shuffled(1), seed=first_seed)
     expected = [one_pass(whole) for _ in range(2)]
-    options = {"checkpoint_dir": tmp_path} if built_in else {}
+    options = {"checkpoint_dir": tmp_path} if uses_checkpoint_dir else {}
     first = start(shuffled(1), seed=first_seed, **options)
     one_pass(first)
     first.manager.shutdown()
     second = start(shuffled(2), **options)
     assert first.manager.state_dict().keys() == {"step", "batches_committed", "committed_in"}
-    if not built_in:
+    if not uses_checkpoint_dir:
         second.manager.load_state_dict(first.manager.state_dict())
     assert [one_pass(second) for _ in second.loader.epochs(2)] == expected[1:]
 
 
-class Staged(Dataset):
+class EpochDataset(Dataset):
     """A dataset whose samples all equal its ``epoch`` attribute."""
 
     epoch = 0
@@ -109,11 +109,13 @@ class Staged(Dataset):
         return self.epoch
 
 
-@pytest.mark.parametrize(("persistent", "seen"), [(False, [0, 1, 2]), (True, [0, 0, 0])])
-def test_dataset_changes_between_epochs_reach_only_non_persistent_loader_workers(start, persistent, seen):
-    run = start(DataLoader(Staged(), 4, num_workers=1, persistent_workers=persistent))
+@pytest.mark.parametrize(("persistent", "expected_epochs"), [(False, [0, 1, 2]), (True, [0, 0, 0])])
+def test_dataset_changes_between_epochs_reach_only_non_persistent_loader_workers(
+    start, persistent, expected_epochs
+):
+    run = start(DataLoader(EpochDataset(), 4, num_workers=1, persistent_workers=persistent))
     passes = [one_pass(run) for run.loader.dataset.epoch in run.loader.epochs(3)]
-    assert passes == [[[each] * 4] * 2 for each in seen]
+    assert passes == [[[each] * 4] * 2 for each in expected_epochs]
 
 
 @pytest.mark.parametrize("loop", ["epochs", "range"])
@@ -150,9 +152,9 @@ def test_the_loader_length_accounts_for_accumulation_global_batch_size_and_repli
 
 
 @pytest.mark.parametrize("loop", ["range", "set_epoch", "while", "own counter"])
-@pytest.mark.parametrize("is_late", [False, True], ids=["scheduler first", "scheduler last"])
+@pytest.mark.parametrize("scheduler_after_prepare", [False, True], ids=["scheduler first", "scheduler last"])
 def test_a_resumed_loop_ends_with_the_same_step_weights_and_lr_as_an_uninterrupted_loop(
-    start, tmp_path, loop, is_late
+    start, tmp_path, loop, scheduler_after_prepare
 ):
     """Covers four ways to write the epoch loop, and a scheduler created before or after ``prepare()``."""
 
@@ -163,7 +165,7 @@ def test_a_resumed_loop_ends_with_the_same_step_weights_and_lr_as_an_uninterrupt
         own = {"epoch": 0}
         if loop == "own counter":
             options |= {"state_dict": own.copy, "load_state_dict": own.update}
-        run = start(DataLoader(range(8), 4), *[schedule][is_late:], **options)
+        run = start(DataLoader(range(8), 4), *[schedule][scheduler_after_prepare:], **options)
         scheduler = run.scheduler or schedule(run.optimizer)
         next(iter(run.loader))
         if loop == "set_epoch":
@@ -321,8 +323,10 @@ def test_job_rank_is_the_replica_index_times_the_world_size_plus_the_rank(monkey
     assert job_rank() == 9
 
 
-@pytest.mark.parametrize(("loop", "most"), [("constant", 1), ("scheduler", 1), ("by hand", 3)])
-def test_automatic_scheduler_discovery_runs_at_most_three_times_in_40_steps(start, monkeypatch, loop, most):
+@pytest.mark.parametrize(("loop", "max_searches"), [("constant", 1), ("scheduler", 1), ("by hand", 3)])
+def test_automatic_scheduler_discovery_runs_at_most_three_times_in_40_steps(
+    start, monkeypatch, loop, max_searches
+):
     """ProcGuard finds LR schedulers by searching for objects that refer to the optimizer, which is slow."""
     searches, search = [], discovered_state._referrers
     monkeypatch.setattr(discovered_state, "_referrers", lambda each: searches.append(1) or search(each))
@@ -333,7 +337,7 @@ def test_automatic_scheduler_discovery_runs_at_most_three_times_in_40_steps(star
         step(run, torch.arange(2))
         if run.scheduler:
             run.scheduler.step()
-    assert 1 <= len(searches) <= most
+    assert 1 <= len(searches) <= max_searches
 
 
 @pytest.mark.parametrize("stop_after", [3, 4, None], ids=["boundary", "within", "finished"])

@@ -18,7 +18,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 from tests.adapters.torch import reference  # noqa: E402
 from tests.adapters.torch.jobs import require_fsdp2  # noqa: E402
 
-TABLE = {
+PARAMETER_GRID = {
     "mode": ["plain", "ddp", "fsdp", "tp"],
     "ranks": [2, 1],
     "asynchronous": [False, True],
@@ -26,7 +26,7 @@ TABLE = {
     "accumulation": [1, 2],
     "checkpointing": ["none", "reentrant", "non-reentrant"],
 }
-FURTHER = [
+EXTRA_CASES = [
     ("fsdp-bf16", 2, False, "zero_grad first", 2, "none"),
     ("fsdp-groups", 2, True, "zero_grad first", 1, "none"),
     ("fsdp+tp", 4, False, "zero_grad last", 1, "none"),
@@ -38,13 +38,13 @@ def rows():
 
     A subset that covers every pair of values runs by default. The rest have the ``chaos`` marker.
     """
-    pairs = {row: set(combinations(enumerate(row), 2)) for row in product(*TABLE.values())}
-    uncovered, subset = set().union(*pairs.values()), list(FURTHER)
+    pairs = {row: set(combinations(enumerate(row), 2)) for row in product(*PARAMETER_GRID.values())}
+    uncovered, subset = set().union(*pairs.values()), list(EXTRA_CASES)
     while uncovered:
         subset.append(max(pairs, key=lambda row: len(pairs[row] & uncovered)))
         uncovered -= pairs[subset[-1]]
     return [
-        pytest.param(*row, marks=() if row in subset else pytest.mark.chaos) for row in [*pairs, *FURTHER]
+        pytest.param(*row, marks=() if row in subset else pytest.mark.chaos) for row in [*pairs, *EXTRA_CASES]
     ]
 
 
@@ -58,11 +58,13 @@ def in_order(steps):
     return reference.train([list(range(6 * step, 6 * step + 6)) for step in range(steps)])[0]
 
 
-@pytest.mark.parametrize(tuple(TABLE), rows())
+@pytest.mark.parametrize(tuple(PARAMETER_GRID), rows())
 def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     job, mode, ranks, asynchronous, order, accumulation, checkpointing
 ):
-    options = dict(zip(TABLE, (mode, ranks, asynchronous, order, accumulation, checkpointing), strict=True))
+    options = dict(
+        zip(PARAMETER_GRID, (mode, ranks, asynchronous, order, accumulation, checkpointing), strict=True)
+    )
     survivor = job.start("kill_and_rejoin", 0, **options)
     victim = job.start("kill_and_rejoin", 1, dies=True, **options)
     job.wait(victim[-1:])
@@ -89,7 +91,7 @@ def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
 
 
 @pytest.mark.parametrize(
-    ("mode", "ranks", "shares", "tokens", "asynchronous"),
+    ("mode", "ranks", "micro_batches_per_step", "per_token_loss", "asynchronous"),
     [
         ("plain", 1, 5, False, True),
         # With one micro-batch per step, one of the two replicas gets no samples
@@ -101,9 +103,14 @@ def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     ],
 )
 def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_and_a_rejoin(
-    job, mode, ranks, shares, tokens, asynchronous
+    job, mode, ranks, micro_batches_per_step, per_token_loss, asynchronous
 ):
-    options = {"mode": mode, "shares": shares, "tokens": tokens, "asynchronous": asynchronous}
+    options = {
+        "mode": mode,
+        "shares": micro_batches_per_step,
+        "tokens": per_token_loss,
+        "asynchronous": asynchronous,
+    }
     survivor = job.start("fixed_batch", 0, ranks, **options)
     victim = job.start("fixed_batch", 1, ranks, dies=True, **options)
     job.wait(victim[-1:])
@@ -111,9 +118,9 @@ def test_with_a_fixed_global_batch_size_weights_match_one_process_after_a_kill_a
     job.kill(victim)
     results = job.results(survivor + job.start("fixed_batch", 1, ranks, **options))
 
-    size, losses = 2 * shares * (1 if mode == "tp" else ranks), results[0]["losses"]
+    size, losses = 2 * micro_batches_per_step * (1 if mode == "tp" else ranks), results[0]["losses"]
     steps = [[(size * step + i) % reference.SAMPLES for i in range(size)] for step in range(len(losses))]
-    if tokens:
+    if per_token_loss:
         expected, expected_losses = reference.train_on_tokens(steps, 2)
         assert losses == pytest.approx(expected_losses, rel=1e-4)
     else:
@@ -279,7 +286,7 @@ def test_prepare_raises_an_error_that_names_a_parameter_that_replicas_shard_diff
 
 
 @pytest.mark.parametrize(
-    ("error_case", "named"),
+    ("error_case", "expected_message"),
     [
         ("root not sharded", "blocks.1.up.weight"),
         ("ranks differ", "rank 1"),
@@ -287,7 +294,7 @@ def test_prepare_raises_an_error_that_names_a_parameter_that_replicas_shard_diff
         ("scheduler stepped twice", "scheduler.step()"),
     ],
 )
-def test_prepare_rejects_setups_that_would_change_the_training_result(job, error_case, named):
+def test_prepare_rejects_setups_that_would_change_the_training_result(job, error_case, expected_message):
     """Each of these errors raises a ``UsageError`` that names its cause.
 
     The root module is not sharded, ranks have different models, the optimizer was created before sharding, or
@@ -296,7 +303,7 @@ def test_prepare_rejects_setups_that_would_change_the_training_result(job, error
     if error_case == "scheduler stepped twice":
         require_fsdp2()
     for result in job.run("misprepared", ranks=2, error_case=error_case):
-        assert named in result["rejected"]
+        assert expected_message in result["rejected"]
 
 
 @pytest.mark.parametrize("variant", ["ddp", "fsdp", "by hand"])
@@ -310,7 +317,7 @@ def test_the_ddp_wrapper_matches_one_process_if_the_ranks_within_a_replica_avera
 
 
 @pytest.mark.parametrize(
-    ("variant", "named"),
+    ("variant", "expected_message"),
     [
         ("alone", "2 ranks"),
         ("sharded later", "replaced"),
@@ -318,11 +325,13 @@ def test_the_ddp_wrapper_matches_one_process_if_the_ranks_within_a_replica_avera
         ("outer with views", "overwrote"),
     ],
 )
-def test_the_ddp_wrapper_rejects_unsupported_multi_rank_setups_and_suggests_prepare(job, variant, named):
+def test_the_ddp_wrapper_rejects_unsupported_multi_rank_setups_and_suggests_prepare(
+    job, variant, expected_message
+):
     if variant == "sharded later":
         require_fsdp2()
     for result in job.run("rank_by_rank", ranks=2, variant=variant):
-        assert named in result["rejected"] and "prepare()" in result["rejected"]
+        assert expected_message in result["rejected"] and "prepare()" in result["rejected"]
 
 
 def test_all_gather_values_gives_every_rank_the_python_values_of_all_ranks_even_if_sizes_differ(job):

@@ -34,7 +34,9 @@ def assert_matches(job, script, ranks=1, **options):
     """Check that a run with a kill gives the same weights and loss scale as a run without ProcGuard."""
     survivor, restarted = with_kill(job, script, ranks, **options)
     results = job.results(survivor + restarted)
-    expected = getattr(scripts, script)(ported=False, **{k: v for k, v in options.items() if k == "mode"})
+    expected = getattr(scripts, script)(
+        use_procguard=False, **{k: v for k, v in options.items() if k == "mode"}
+    )
     for result in results:
         assert not result.get("diverged", 1), (result, job.logs())
         torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=2e-5)
@@ -155,7 +157,7 @@ def test_a_gan_that_schedules_updates_with_builtin_enumerate_warns_and_then_rais
 
 
 @pytest.mark.parametrize(
-    ("is_shared", "first", "ranks", "options"),
+    ("averages_metric", "stopping_replica", "ranks", "options"),
     [
         (True, 0, 2, {}),
         (False, 0, 1, {}),
@@ -163,9 +165,11 @@ def test_a_gan_that_schedules_updates_with_builtin_enumerate_warns_and_then_rais
     ],
 )
 def test_early_stopping_on_one_replica_stops_both_at_the_same_epoch_with_equal_weights(
-    job, is_shared, first, ranks, options
+    job, averages_metric, stopping_replica, ranks, options
 ):
     """This holds whether or not the script averages its stopping metric across the replicas."""
-    results = job.run("scripts.early_stop", 2, ranks, is_shared=is_shared, first=first, **options)
+    results = job.run(
+        "scripts.early_stop", 2, ranks, is_shared=averages_metric, first=stopping_replica, **options
+    )
     assert results[0]["weights"] == results[-1]["weights"] and results[-1]["epoch"] == 3
-    assert sum(each["is_main"] for each in results) == 1 and ("ends too" in job.logs()) != is_shared
+    assert sum(each["is_main"] for each in results) == 1 and ("ends too" in job.logs()) != averages_metric

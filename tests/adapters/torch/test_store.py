@@ -19,7 +19,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from torch.distributed import HashStore  # noqa: E402
 
-from procguard.adapters.collective.fenced_group import Place  # noqa: E402
+from procguard.adapters.collective.fenced_group import QuorumConfig  # noqa: E402
 from procguard.adapters.collective.group import RingProcessGroup  # noqa: E402
 from procguard.adapters.torch import group as torch_group  # noqa: E402
 from procguard.adapters.torch import store as torch_store  # noqa: E402
@@ -58,10 +58,10 @@ def test_each_store_receives_the_keys_that_other_ranks_set(rings: ring_ranks.Ran
     handles = tuple(group.handle() for group in groups)
 
     def connect(rank: int, ring: RingProcessGroup) -> None:
-        place, store = Place(1, rank, handles), stores[rank]
-        await_ranks(ring, place, LONG)
+        config, store = QuorumConfig(1, rank, handles), stores[rank]
+        await_ranks(ring, config, LONG)
         store.set(f"0/{rank}", values[rank])
-        sync_stores(ring, place, store, lambda: store.check([f"0/{other}" for other in range(3)]))
+        sync_stores(ring, config, store, lambda: store.check([f"0/{other}" for other in range(3)]))
 
     assert rings.outcomes(connect, groups) == [None] * 3
     for store in stores:
@@ -70,8 +70,8 @@ def test_each_store_receives_the_keys_that_other_ranks_set(rings: ring_ranks.Ran
 
 def test_store_synchronization_fails_if_a_peer_shuts_down(rings: ring_ranks.Ranks) -> None:
     groups = rings.connected(2)
-    place = Place(1, 0, tuple(group.handle() for group in groups))
-    sharing = rings.start(sync_stores, groups[0], place, HashStore(), lambda: False)
+    config = QuorumConfig(1, 0, tuple(group.handle() for group in groups))
+    sharing = rings.start(sync_stores, groups[0], config, HashStore(), lambda: False)
     groups[1].shutdown()
     assert isinstance(sharing.exception(DEADLINE_S), CollectiveError)
 
@@ -80,9 +80,9 @@ def test_syncing_stores_for_an_outdated_quorum_raises_and_leaves_the_current_gro
     rings: ring_ranks.Ranks,
 ) -> None:
     groups = rings.connected(2, quorum_id=2)
-    place = Place(1, 0, tuple(group.handle() for group in groups))
+    config = QuorumConfig(1, 0, tuple(group.handle() for group in groups))
     with pytest.raises(CollectiveAborted):
-        sync_stores(groups[0], place, HashStore(), lambda: False)
+        sync_stores(groups[0], config, HashStore(), lambda: False)
     assert_works(rings, groups)
 
 

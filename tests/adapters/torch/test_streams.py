@@ -257,7 +257,7 @@ class Unsendable(Numbers):
 
 
 @pytest.mark.parametrize(
-    ("dataset", "options", "named"),
+    ("dataset", "options", "expected_message"),
     [
         (UpdatedLate([30]), {}, "UpdatedLate.*before each yield"),
         (Unsendable([30]), {}, "Unsendable.*file"),
@@ -268,18 +268,20 @@ class Unsendable(Numbers):
     ],
 )
 def test_an_unresumable_or_empty_stream_or_an_invalid_stream_option_raises_a_usage_error(
-    dataset, options, named
+    dataset, options, expected_message
 ):
-    with pytest.raises(UsageError, match=named):
+    with pytest.raises(UsageError, match=expected_message):
         job_of(dataset, **options).replica(0)
 
 
-@pytest.mark.parametrize("fixed", [None, 4])
+@pytest.mark.parametrize("global_batch_size", [None, 4])
 @pytest.mark.parametrize("dataset", [Numbers([12]), epoch_of([12], 0)])
-def test_a_batch_that_keeps_failing_raises_an_error_unless_skip_bad_batches_is_set(dataset, fixed):
+def test_a_batch_that_keeps_failing_raises_an_error_unless_skip_bad_batches_is_set(
+    dataset, global_batch_size
+):
     """The error lists the batch's samples. With ``skip_bad_batches``, training continues after them."""
     for skips in (False, True):
-        job = job_of(dataset, global_batch_size=fixed, skip_bad_batches=skips)
+        job = job_of(dataset, global_batch_size=global_batch_size, skip_bad_batches=skips)
         job.step([0, 1])
         job.bad = {2: "samples 4, 5 fail"}
         if skips:

@@ -36,7 +36,7 @@ class FakeManager:
     def __init__(self) -> None:
         self.present = [participant(name) for name in "abc"]
         self.notifications: list[Notice] = []
-        self.is_notified, self.stops = True, False
+        self.notifications_enabled, self.stops = True, False
 
     def replica_id(self) -> str:
         return "c"
@@ -48,7 +48,7 @@ class FakeManager:
         return self.notifications
 
     def hears_of_peers(self) -> bool:
-        return self.is_notified
+        return self.notifications_enabled
 
     def should_stop(self) -> bool:
         return self.stops
@@ -60,9 +60,9 @@ class FakeManager:
 class FakeTime:
     """A fake ``time`` module. Each sleep advances the clock and delivers one failure notification."""
 
-    def __init__(self, member: FakeManager, *notices: Notice) -> None:
+    def __init__(self, member: FakeManager, *notifications: Notice) -> None:
         self.now = 0.0
-        self._member, self._notices = member, [*notices]
+        self._member, self._notices = member, [*notifications]
 
     def monotonic(self) -> float:
         return self.now
@@ -73,7 +73,7 @@ class FakeTime:
         del self._notices[:1]
 
 
-class Pauses:
+class PauseRecorder:
     """A fake Manager that records whether the progress timeout is paused."""
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ def seed(number: int) -> None:
 
 
 def test_evaluation_uses_the_same_seed_on_all_replicas_and_restores_the_training_rng_state() -> None:
-    manager, found = Pauses(), []
+    manager, found = PauseRecorder(), []
     for replica in (1, 2):
         seed(replica)
         next_in_training = drawn()
@@ -153,47 +153,47 @@ def test_a_restarted_replica_does_not_become_the_writer_of_a_checkpoint_that_was
     assert not WriterElection(member).must_write(), "the restarted replica a writes later checkpoints"  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("is_notified", [True, False])
+@pytest.mark.parametrize("notifications_enabled", [True, False])
 def test_a_writer_missing_from_the_quorum_is_replaced_only_if_failure_notifications_are_off(
-    is_notified: bool,
+    notifications_enabled: bool,
 ) -> None:
     member = FakeManager()
     election = WriterElection(member)  # type: ignore[arg-type]
-    member.is_notified = is_notified
+    member.notifications_enabled = notifications_enabled
     assert not election.must_write()
     member.present = [participant("c")]
-    assert election.must_write() is not is_notified
+    assert election.must_write() is not notifications_enabled
 
 
 @pytest.mark.parametrize(
-    ("notices", "must_write", "waits_s"),
+    ("notifications", "must_write", "waits_s"),
     [
         ([notice("a", cause=KILLED), notice("b", cause=LEFT)], True, 0.1),
         ([], False, 60),
     ],
 )
 def test_await_writer_returns_when_all_earlier_replicas_have_exited_or_the_timeout_expires(
-    notices: list[Notice], must_write: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
+    notifications: list[Notice], must_write: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This replica must then write the checkpoint in the first case, but not after a timeout."""
     member = FakeManager()
-    monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member, *notices))
+    monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member, *notifications))
     election = WriterElection(member)  # type: ignore[arg-type]
     election.await_writer(MINUTE)
     assert election.must_write() is must_write
     assert time.now == pytest.approx(waits_s, abs=0.06)
 
 
-@pytest.mark.parametrize(("why", "waits_s"), [("written", 0), ("not notified", 0), ("stops", 5)])
+@pytest.mark.parametrize(("reason", "waits_s"), [("written", 0), ("not notified", 0), ("stops", 5)])
 def test_await_writer_returns_early_if_there_is_no_reason_to_wait_for_the_full_timeout(
-    why: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
+    reason: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It returns immediately if the checkpoint exists or failure notifications are disabled.
 
     After a stop request, it waits only 5 of the 60 seconds, in case the other replicas are stopping too.
     """
     member = FakeManager()
-    member.stops, member.is_notified = why == "stops", why != "not notified"
+    member.stops, member.notifications_enabled = reason == "stops", reason != "not notified"
     monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member))
-    WriterElection(member, lambda: why == "written").await_writer(MINUTE)  # type: ignore[arg-type]
+    WriterElection(member, lambda: reason == "written").await_writer(MINUTE)  # type: ignore[arg-type]
     assert time.now == pytest.approx(waits_s, abs=0.06)

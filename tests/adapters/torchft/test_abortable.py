@@ -115,11 +115,11 @@ def group() -> Group:
 
 
 @pytest.fixture
-def aborting(group: Group) -> AbortableGroup:
+def abortable(group: Group) -> AbortableGroup:
     """Make ``group`` abortable, and configure it for quorum 1."""
-    aborting = AbortableGroup(group, Group)
+    abortable = AbortableGroup(group, Group)
     group.reconfigure(opts(1))
-    return aborting
+    return abortable
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def test_a_completed_collective_updates_the_callers_tensors(group: Group, aborting: AbortableGroup) -> None:
+def test_a_completed_collective_updates_the_callers_tensors(group: Group, abortable: AbortableGroup) -> None:
     gradient = torch.ones(3)
     work: Any = group.allreduce([gradient], None)
     assert not work.is_completed()
@@ -140,7 +140,7 @@ def test_a_completed_collective_updates_the_callers_tensors(group: Group, aborti
 
 
 def test_a_pending_collective_writes_to_copies_and_leaves_the_callers_tensors_unchanged(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     gradient = torch.ones(3)
     group.allreduce([gradient], None)
@@ -149,7 +149,7 @@ def test_a_pending_collective_writes_to_copies_and_leaves_the_callers_tensors_un
 
 
 def test_a_completed_allgather_updates_the_callers_nested_output_lists(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     gathered = [[torch.zeros(2), torch.zeros(2)]]
     work: Any = group.allgather(gathered, [torch.ones(2)], None)
@@ -158,14 +158,14 @@ def test_a_completed_allgather_updates_the_callers_nested_output_lists(
     assert [tensor.tolist() for tensor in gathered[0]] == [[3, 3], [3, 3]]
 
 
-def test_a_barrier_completes_although_it_has_no_tensors(group: Group, aborting: AbortableGroup) -> None:
+def test_a_barrier_completes_although_it_has_no_tensors(group: Group, abortable: AbortableGroup) -> None:
     work: Any = group.barrier()
     group.inner[0].complete(0.0)
     assert work.wait()
 
 
 def test_wait_raises_the_backends_error_and_leaves_the_tensor_unchanged(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     gradient = torch.ones(3)
     work: Any = group.allreduce([gradient], None)
@@ -176,7 +176,7 @@ def test_wait_raises_the_backends_error_and_leaves_the_tensor_unchanged(
 
 
 def test_wait_raises_timeout_error_if_the_collective_does_not_complete_in_time(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     work: Any = group.allreduce([torch.ones(3)], None)
     with pytest.raises(TimeoutError, match=r"did not complete within 0:00:00\.010000"):
@@ -184,13 +184,13 @@ def test_wait_raises_timeout_error_if_the_collective_does_not_complete_in_time(
 
 
 def test_abort_unblocks_wait_and_leaves_the_gradient_unchanged(
-    group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
+    group: Group, abortable: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     gradient = torch.ones(3)
     work: Any = group.allreduce([gradient], None)
     chained = work.get_future().then(lambda future: future.wait())
     waiting = pool.submit(work.wait)
-    aborting.abort(1)
+    abortable.abort(1)
     with pytest.raises(QuorumBroken, match=r"a member of quorum 0\.1 has failed"):
         waiting.result(DEADLINE_S)
     with pytest.raises(RuntimeError, match=r"a member of quorum 0\.1 has failed"):
@@ -202,21 +202,21 @@ def test_abort_unblocks_wait_and_leaves_the_gradient_unchanged(
 
 
 def test_an_aborted_backend_is_garbage_collected_only_after_its_pending_collective_finishes(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     gone = threading.Event()
     weakref.finalize(group._pg, gone.set)
     group.allreduce([torch.ones(3)], None)
-    aborting.abort(1)
+    abortable.abort(1)
     assert group._pg is None and not gone.is_set()
     group.inner[0].complete(0.0)
     assert gone.wait(DEADLINE_S)
 
 
 def test_new_collectives_raise_after_an_abort_until_the_group_is_reconfigured(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
-    aborting.abort(1)
+    abortable.abort(1)
     with pytest.raises(QuorumBroken):
         group.allreduce([torch.ones(3)], None)
     group.reconfigure(opts(2))
@@ -226,32 +226,32 @@ def test_new_collectives_raise_after_an_abort_until_the_group_is_reconfigured(
 
 
 def test_aborting_an_earlier_quorum_does_not_affect_the_collectives_of_the_current_quorum(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     group.reconfigure(opts(2))
     work: Any = group.allreduce([torch.ones(3)], None)
-    aborting.abort(1)
+    abortable.abort(1)
     assert group.aborts == 0
     group.inner[0].complete(1.0)
     assert work.wait()
 
 
 def test_reconfigure_raises_for_a_quorum_that_was_already_aborted(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
-    aborting.abort(2)
+    abortable.abort(2)
     with pytest.raises(QuorumBroken, match=r"quorum 0\.2"):
         group.reconfigure(opts(2))
 
 
 def test_abort_unblocks_reconfigure_while_the_backend_is_connecting_and_leaves_no_backend(
-    group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
+    group: Group, abortable: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     group.connects.clear()
     group.connecting.clear()
     configuring = pool.submit(group.reconfigure, opts(2))
     assert group.connecting.wait(DEADLINE_S)
-    aborting.abort(2)
+    abortable.abort(2)
     with pytest.raises(QuorumBroken):
         configuring.result(DEADLINE_S)
     group.connects.set()
@@ -259,7 +259,7 @@ def test_abort_unblocks_reconfigure_while_the_backend_is_connecting_and_leaves_n
 
 
 def test_abort_unblocks_reconfigure_while_it_connects_to_an_unresponsive_store(
-    group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
+    group: Group, abortable: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     asked, answer = threading.Event(), threading.Event()
 
@@ -270,14 +270,14 @@ def test_abort_unblocks_reconfigure_while_it_connects_to_an_unresponsive_store(
 
     configuring = pool.submit(group.reconfigure, opts(2, connect))
     assert asked.wait(DEADLINE_S)
-    aborting.abort(2)
+    abortable.abort(2)
     with pytest.raises(QuorumBroken):
         configuring.result(DEADLINE_S)
     answer.set()
 
 
 def test_reconfigure_propagates_a_store_connection_error_unchanged(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     def connect(address: str) -> str:
         raise ConnectionRefusedError(address)
@@ -292,24 +292,24 @@ def test_aborting_a_process_group_wrapper_aborts_the_inner_group_and_not_the_wra
     outer._pg = group
     outer.reconfigure = group.reconfigure
     outer.allreduce = group.allreduce
-    aborting = AbortableGroup(outer, Group)
+    abortable = AbortableGroup(outer, Group)
     outer.reconfigure(opts(1))
     work: Any = outer.allreduce([torch.ones(3)], None)
-    aborting.abort(1)
+    abortable.abort(1)
     with pytest.raises(QuorumBroken):
         work.wait()
     assert (group.aborts, outer.aborts, outer._pg) == (1, 0, group)
 
 
 def test_a_collective_that_fails_to_start_does_not_keep_the_backend_from_being_garbage_collected(
-    group: Group, aborting: AbortableGroup
+    group: Group, abortable: AbortableGroup
 ) -> None:
     gone = threading.Event()
     weakref.finalize(group._pg, gone.set)
     group._pg = None  # simulates torchft aborting the process group on its own
     with pytest.raises(AssertionError):
         group.allreduce([torch.ones(3)], None)
-    aborting.abort(1)
+    abortable.abort(1)
     assert gone.wait(DEADLINE_S)
 
 
@@ -329,16 +329,16 @@ def test_aborting_a_torchcomms_group_aborts_only_its_communicator_and_sets_error
     outer: Any = Group()
     outer._pg = group
     outer.reconfigure = group.reconfigure
-    aborting = AbortableGroup(outer, int)
+    abortable = AbortableGroup(outer, int)
     outer.reconfigure(opts(1))
     assert outer.errored() is None
-    aborting.abort(1)
+    abortable.abort(1)
     assert (group._comm.aborts, group.aborts, outer.aborts) == (1, 0, 0)
     assert isinstance(outer.errored(), QuorumBroken), "the aborted step must not commit"
     outer.reconfigure(opts(2))
     assert outer.errored() is None
     group._comm = object()  # simulates an older communicator that has no ``abort`` method
-    aborting.abort(2)
+    abortable.abort(2)
     assert (group.aborts, outer.aborts) == (0, 0)
 
 
@@ -362,15 +362,15 @@ def test_aborting_a_subprocess_based_group_kills_the_subprocess_and_unblocks_wai
     (ours, theirs), (future_end, _) = Pipe(), Pipe()
     group._p, group._pipe, group._future_pipe = Worker(), None, None
     group._futures_lock, group._futures = threading.Lock(), {}
-    aborting = AbortableGroup(group, int)
+    abortable = AbortableGroup(group, int)
     group.reconfigure(opts(1))
-    aborting.abort(1)  # an abort must also work before the pipe to the subprocess exists
+    abortable.abort(1)  # an abort must also work before the pipe to the subprocess exists
     group.reconfigure(opts(2))
     group._pipe, group._future_pipe = SimpleNamespace(_pipe=ours), SimpleNamespace(_pipe=future_end)
     future: torch.futures.Future[Any] = torch.futures.Future()
     group._futures = {7: SimpleNamespace(future=future)}
     waiting = pool.submit(ours.poll, DEADLINE_S)
-    aborting.abort(2)
+    abortable.abort(2)
     assert waiting.result()
     with pytest.raises(EOFError):
         ours.recv()
@@ -385,11 +385,11 @@ def test_a_backend_that_finishes_connecting_after_an_abort_is_aborted_and_reconf
 ) -> None:
     """With NCCL, a peer can fail while the backend is being created, when there is nothing to abort yet."""
     group: Any = Group()
-    aborting = AbortableGroup(group, int)
+    abortable = AbortableGroup(group, int)
     group.connects.clear()
     configuring = pool.submit(group.reconfigure, opts(1))
     assert group.connecting.wait(DEADLINE_S)
-    aborting.abort(1)
+    abortable.abort(1)
     group.connects.set()
     with pytest.raises(QuorumBroken):
         configuring.result(DEADLINE_S)
@@ -407,9 +407,9 @@ class Native:
 
 
 def test_a_native_pytorch_group_is_not_patched_and_is_aborted_through_its_own_abort_method() -> None:
-    aborting = make_abortable(Native(), Group)
-    aborting.abort(1)
-    assert (Native.aborts, aborting.begun) == (["aborted"], 0)
+    abortable = make_abortable(Native(), Group)
+    abortable.abort(1)
+    assert (Native.aborts, abortable.begun) == (["aborted"], 0)
     assert isinstance(make_abortable(Group(), Group), AbortableGroup)
     group = torch.distributed.ProcessGroup(0, 1)
     assert not isinstance(make_abortable(group, Group), AbortableGroup)
@@ -418,9 +418,9 @@ def test_a_native_pytorch_group_is_not_patched_and_is_aborted_through_its_own_ab
 def test_a_non_gloo_group_returns_its_own_work_and_uses_its_own_abort() -> None:
     """Collectives return the group's original ``Work`` object, and an abort calls the group's ``abort()``."""
     other: Any = Group()
-    aborting = AbortableGroup(other, int)
+    abortable = AbortableGroup(other, int)
     other.reconfigure(opts(1))
     work = other.allreduce([torch.ones(3)], None)
-    aborting.abort(1)
+    abortable.abort(1)
     assert isinstance(work, FakeWork)
     assert other.aborts == 1

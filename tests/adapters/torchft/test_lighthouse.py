@@ -91,7 +91,7 @@ def test_the_quorum_id_stays_the_same_until_another_replica_joins(
     first = client.quorum("a", LONG)
     assert client.quorum("a", LONG).quorum_id == first.quorum_id
     client.heartbeat("b")  # after this heartbeat, the lighthouse waits for replica "b" to join
-    both = answered(lambda: client.quorum("a", LONG), pool.submit(client.quorum, "b", LONG))
+    both = repeat_until_answered(lambda: client.quorum("a", LONG), pool.submit(client.quorum, "b", LONG))
     assert both.quorum_id > first.quorum_id
     assert names(both) == ["a", "b"]
 
@@ -133,10 +133,10 @@ def test_a_quorum_requested_with_shrink_only_does_not_admit_a_new_replica(
     client.quorum("a", LONG)
     joining = pool.submit(client.quorum, "b", LONG)
     assert names(client.quorum("a", LONG, shrink_only=True)) == ["a"]
-    assert names(answered(lambda: client.quorum("a", LONG), joining)) == ["a", "b"]
+    assert names(repeat_until_answered(lambda: client.quorum("a", LONG), joining)) == ["a", "b"]
 
 
-def answered(again: Callable[[], Quorum], waiting: Future[Quorum]) -> Quorum:
+def repeat_until_answered(again: Callable[[], Quorum], waiting: Future[Quorum]) -> Quorum:
     """Call ``again`` until a quorum also answers the ``waiting`` request, and return that quorum."""
     while not waiting.done():
         again()
@@ -187,7 +187,7 @@ def test_calls_time_out_after_the_lighthouse_shuts_down(
 
 
 @pytest.mark.parametrize(
-    ("wrong", "message"),
+    ("invalid_arguments", "message"),
     [
         ({"step": -1}, "step is -1"),
         ({"world_size": "2"}, "world_size is '2'"),
@@ -198,9 +198,9 @@ def test_calls_time_out_after_the_lighthouse_shuts_down(
     ],
 )
 def test_a_quorum_request_with_an_invalid_argument_raises_runtime_error(
-    client: LighthouseClient, wrong: dict[str, Any], message: str
+    client: LighthouseClient, invalid_arguments: dict[str, Any], message: str
 ) -> None:
-    arguments: dict[str, Any] = {"replica_id": "a", "timeout": LONG, **wrong}
+    arguments: dict[str, Any] = {"replica_id": "a", "timeout": LONG, **invalid_arguments}
     with pytest.raises(RuntimeError, match=message):
         client.quorum(**arguments)
 
@@ -236,9 +236,9 @@ def test_invalid_server_arguments_are_rejected(lighthouse: LighthouseServer) -> 
         LighthouseServer("nonsense", 1)
     with pytest.raises(RuntimeError, match="in use"):
         LighthouseServer(lighthouse.address().removeprefix("http://"), 1)
-    for wrong in ({"min_replicas": 0}, {"join_timeout_ms": 0}, {"heartbeat_timeout_ms": "5"}):
-        arguments: dict[str, Any] = {"bind": "127.0.0.1:0", "min_replicas": 1, **wrong}
-        with pytest.raises(RuntimeError, match=f"{next(iter(wrong))} is"):
+    for invalid_arguments in ({"min_replicas": 0}, {"join_timeout_ms": 0}, {"heartbeat_timeout_ms": "5"}):
+        arguments: dict[str, Any] = {"bind": "127.0.0.1:0", "min_replicas": 1, **invalid_arguments}
+        with pytest.raises(RuntimeError, match=f"{next(iter(invalid_arguments))} is"):
             LighthouseServer(**arguments)
 
 

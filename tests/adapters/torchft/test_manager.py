@@ -119,7 +119,7 @@ class Groups:
 @pytest.fixture
 def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[LighthouseServer]:
     """Yield a lighthouse that reuses quorums, like ``procguard-lighthouse``."""
-    monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.STANDING_LEASE_S", 45.0)
+    monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.QUORUM_CACHE_TTL_S", 45.0)
     server = LighthouseServer("127.0.0.1:0", 1, join_timeout_ms=60_000)
     yield server
     server.shutdown()
@@ -272,16 +272,18 @@ def test_at_equal_steps_a_replica_that_did_not_commit_the_step_heals_from_one_th
 
 
 @pytest.mark.parametrize(
-    ("wrong", "message"),
+    ("invalid_arguments", "message"),
     [
         ({"bind": "nonsense"}, "bind is 'nonsense'"),
         ({"world_size": 0}, "world_size is 0"),
         ({"replica_id": ""}, "is not a valid name"),
     ],
 )
-def test_invalid_manager_arguments_are_rejected(groups: Groups, wrong: dict[str, Any], message: str) -> None:
+def test_invalid_manager_arguments_are_rejected(
+    groups: Groups, invalid_arguments: dict[str, Any], message: str
+) -> None:
     with pytest.raises(RuntimeError, match=message):
-        groups.start("a", **wrong)
+        groups.start("a", **invalid_arguments)
 
 
 def test_creating_a_manager_server_raises_if_the_lighthouse_is_unreachable(groups: Groups) -> None:
@@ -344,23 +346,23 @@ def test_looking_up_a_replica_by_its_manager_address_returns_none_after_it_shuts
 
 
 @pytest.fixture
-def standing(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> Groups:
+def caching_groups(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> Groups:
     """Enable failure notifications, which allow a replica to reuse its last quorum."""
     monkeypatch.setenv("PROCGUARD_PROACTIVE_RECOVERY", "1")
     return groups
 
 
 def test_a_replica_keeps_committing_steps_with_its_cached_quorum_after_the_lighthouse_stops(
-    standing: Groups, monkeypatch: pytest.MonkeyPatch
+    caching_groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first = form_standing_quorum(standing)
-    standing.lighthouse.shutdown()
+    first = form_standing_quorum(caching_groups)
+    caching_groups.lighthouse.shutdown()
     # Keeps teardown from waiting for the stopped lighthouse
     monkeypatch.setattr(membership, "LEAVE_TIMEOUT_S", 0.1)
     for step in range(5, 8):
-        result = standing.request_quorum("a", step=step).result(60)
+        result = caching_groups.request_quorum("a", step=step).result(60)
         assert (result.quorum_id, result.max_step, result.heal) == (first.quorum_id, step, False)
-        assert standing.vote("a", 0, step, True).result(60)
+        assert caching_groups.vote("a", 0, step, True).result(60)
 
 
 def form_standing_quorum(groups: Groups) -> QuorumResult:
@@ -381,55 +383,60 @@ def formation(groups: Groups, rank: int = 0) -> int:
 
 @pytest.mark.parametrize("change", [{"shrink_only": True}, {"commit_failures": 1}, {"step": 9}])
 def test_a_request_with_changed_arguments_bypasses_the_cached_quorum(
-    standing: Groups, change: dict[str, Any]
+    caching_groups: Groups, change: dict[str, Any]
 ) -> None:
     """A request with ``shrink_only``, a commit failure or an unexpected step goes to the lighthouse."""
-    form_standing_quorum(standing)
-    standing.request_quorum("a", **{"step": 5, **change}).result(60)
-    assert formation(standing) == 2
+    form_standing_quorum(caching_groups)
+    caching_groups.request_quorum("a", **{"step": 5, **change}).result(60)
+    assert formation(caching_groups) == 2
 
 
 def test_a_quorum_of_several_replicas_is_reused_only_if_the_previous_step_ran_a_collective(
-    standing: Groups,
+    caching_groups: Groups,
 ) -> None:
     group = AbortRecorder()
     for name in "ab":
-        standing.start(name)
-        standing.clients[name, 0].take_seat(0, group)
-    standing.together(a=4, b=4)
+        caching_groups.start(name)
+        caching_groups.clients[name, 0].take_seat(0, group)
+    caching_groups.together(a=4, b=4)
     for step, collectives in ((4, 0), (5, 1)):
         group.begun += collectives
         for name in "ab":
-            assert standing.vote(name, 0, step, True).result(60)
-        before = formation(standing)
-        standing.together(a=step + 1, b=step + 1)
-        assert (formation(standing) == before) is bool(collectives)
+            assert caching_groups.vote(name, 0, step, True).result(60)
+        before = formation(caching_groups)
+        caching_groups.together(a=step + 1, b=step + 1)
+        assert (formation(caching_groups) == before) is bool(collectives)
 
 
 def test_a_quorum_is_not_cached_if_one_replica_takes_a_minute_between_quorum_requests(
-    standing: Groups,
+    caching_groups: Groups,
 ) -> None:
     """Such long intervals are normal with LocalSGD.
 
     With a cached quorum, the peers would not wait for the slow replica and would time out in a collective.
     """
     for name in "ab":
-        standing.start(name)
+        caching_groups.start(name)
     later_s = 0.0
-    standing.clients["b", 0]._member(0)._clock = lambda: time.monotonic() + later_s
-    standing.together(a=4, b=4)
+    caching_groups.clients["b", 0]._member(0)._clock = lambda: time.monotonic() + later_s
+    caching_groups.together(a=4, b=4)
     for step in (4, 5):
         for name in "ab":
-            assert standing.vote(name, 0, step, True).result(60)
+            assert caching_groups.vote(name, 0, step, True).result(60)
         later_s += 60
-        standing.together(a=step + 1, b=step + 1)
-        assert formation(standing) == 0, "the quorum is not reused"
+        caching_groups.together(a=step + 1, b=step + 1)
+        assert formation(caching_groups) == 0, "the quorum is not reused"
 
 
-def test_both_ranks_of_a_replica_reuse_the_cached_quorum_in_later_steps(standing: Groups) -> None:
-    standing.start("a", ranks=2)
+def test_both_ranks_of_a_replica_reuse_the_cached_quorum_in_later_steps(caching_groups: Groups) -> None:
+    caching_groups.start("a", ranks=2)
     for step in (4, 5, 6):
-        both = results(standing.request_quorum("a", 0, step=step), standing.request_quorum("a", 1, step=step))
+        both = results(
+            caching_groups.request_quorum("a", 0, step=step), caching_groups.request_quorum("a", 1, step=step)
+        )
         assert [result.max_step for result in both] == [step, step]
-        assert results(standing.vote("a", 0, step, True), standing.vote("a", 1, step, True)) == [True, True]
-    assert formation(standing, 0) == formation(standing, 1) == 1
+        assert results(caching_groups.vote("a", 0, step, True), caching_groups.vote("a", 1, step, True)) == [
+            True,
+            True,
+        ]
+    assert formation(caching_groups, 0) == formation(caching_groups, 1) == 1

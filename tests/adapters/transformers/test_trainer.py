@@ -26,7 +26,7 @@ from procguard.errors import UsageError
 from procguard.wire.messages import Cause
 from tests.adapters.first_replica import FAST_TIME, KILLED, LEFT, FirstReplica
 from tests.lighthouse.running import Lighthouse
-from tests.replicas import LONG, World
+from tests.replicas import LONG, ReplicaSet
 
 # Avoids importing them, which takes seconds
 if None in map(importlib.util.find_spec, ("transformers", "accelerate")):
@@ -126,7 +126,7 @@ def job(lighthouse, monkeypatch):
 
 
 @pytest.fixture
-def first(monkeypatch: pytest.MonkeyPatch) -> FirstReplica:
+def writer_peer(monkeypatch: pytest.MonkeyPatch) -> FirstReplica:
     """Add a fake peer to every quorum. It comes first, so it is the writer."""
     return FirstReplica(monkeypatch)
 
@@ -149,13 +149,13 @@ def test_each_sample_is_trained_on_once_per_epoch_despite_discarded_steps_and_a_
     assert again.learned == dict.fromkeys(range(SAMPLES), 1)
 
 
-@pytest.mark.parametrize("last", [5, 4])
-def test_a_requested_stop_ends_training_with_a_checkpoint(tmp_path: Path, last: int) -> None:
+@pytest.mark.parametrize("last_committed_step", [5, 4])
+def test_a_requested_stop_ends_training_with_a_checkpoint(tmp_path: Path, last_committed_step: int) -> None:
     """The stop takes effect even if no further step commits."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            if state.global_step == last:
+            if state.global_step == last_committed_step:
                 trainer.fails = True
 
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -164,13 +164,13 @@ def test_a_requested_stop_ends_training_with_a_checkpoint(tmp_path: Path, last: 
 
     trainer = Trainer(tmp_path, callbacks=[Preempted()], max_steps=20, save_steps=1000)
     trainer.train()
-    assert trainer.state.global_step == last
-    assert (tmp_path / f"checkpoint-{last}" / "procguard_state.json").exists()
+    assert trainer.state.global_step == last_committed_step
+    assert (tmp_path / f"checkpoint-{last_committed_step}" / "procguard_state.json").exists()
 
 
-@pytest.mark.parametrize("best", [1, 5])
+@pytest.mark.parametrize("best_step", [1, 5])
 def test_a_stop_keeps_the_latest_checkpoint_as_well_as_the_best_despite_save_total_limit_1(
-    tmp_path: Path, best: int
+    tmp_path: Path, best_step: int
 ) -> None:
     """A finished run keeps only the best checkpoint, but a stopped run needs the latest one to resume."""
 
@@ -180,22 +180,24 @@ def test_a_stop_keeps_the_latest_checkpoint_as_well_as_the_best_despite_save_tot
                 trainer.manager.request_stop()
 
     callbacks = [Preempted()]
-    trainer = Trainer(tmp_path, callbacks=callbacks, max_steps=20, greater_is_better=best == 1, **KEEPS_BEST)
+    trainer = Trainer(
+        tmp_path, callbacks=callbacks, max_steps=20, greater_is_better=best_step == 1, **KEEPS_BEST
+    )
     trainer.train()
-    assert {path.name for path in tmp_path.iterdir()} == {f"checkpoint-{best}", "checkpoint-5"}
+    assert {path.name for path in tmp_path.iterdir()} == {f"checkpoint-{best_step}", "checkpoint-5"}
     state = json.loads((tmp_path / "checkpoint-5" / "trainer_state.json").read_text())
-    assert state["best_model_checkpoint"] == str(tmp_path / f"checkpoint-{best}")
+    assert state["best_model_checkpoint"] == str(tmp_path / f"checkpoint-{best_step}")
 
 
 def test_a_stopping_replica_saves_nothing_if_the_writer_is_alive_but_missed_the_last_step(
-    tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, writer_peer: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writer may have missed the step because it is busy writing the checkpoint."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             trainer.fails = state.global_step == 1
-            first.present = not trainer.fails
+            writer_peer.present = not trainer.fails
 
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             trainer.manager.request_stop()
@@ -209,7 +211,7 @@ def test_a_stopping_replica_saves_nothing_if_the_writer_is_alive_but_missed_the_
 
 
 def test_train_can_be_called_twice_on_a_replica_that_is_not_the_writer(
-    tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, writer_peer: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
     trainer = Trainer(tmp_path, max_steps=1)
@@ -218,11 +220,11 @@ def test_train_can_be_called_twice_on_a_replica_that_is_not_the_writer(
     assert trainer.state.global_step == 1
 
 
-@pytest.mark.parametrize("best", [1, 2])
+@pytest.mark.parametrize("best_step", [1, 2])
 def test_a_replica_that_is_not_the_writer_neither_deletes_checkpoints_nor_saves_the_model(
     tmp_path: Path,
-    best: int,
-    first: FirstReplica,
+    best_step: int,
+    writer_peer: FirstReplica,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -232,9 +234,9 @@ def test_a_replica_that_is_not_the_writer_neither_deletes_checkpoints_nor_saves_
         (tmp_path / f"checkpoint-{step}").mkdir()
     weights = tmp_path / "checkpoint-2" / "model.safetensors"
     weights.write_bytes(b"half of it")
-    trainer = Trainer(tmp_path, max_steps=2, greater_is_better=best == 1, **KEEPS_BEST)
+    trainer = Trainer(tmp_path, max_steps=2, greater_is_better=best_step == 1, **KEEPS_BEST)
     trainer.train()
-    assert trainer.state.best_model_checkpoint == str(tmp_path / f"checkpoint-{best}")
+    assert trainer.state.best_model_checkpoint == str(tmp_path / f"checkpoint-{best_step}")
     assert weights.exists()
     trainer.save_model(str(tmp_path / "final"))
     assert not (tmp_path / "final").exists()
@@ -254,7 +256,7 @@ def test_the_token_count_that_normalizes_the_loss_is_averaged_across_replicas(tm
         _, tokens = trainer.get_batch_samples(None, 1, trainer.args.device)
         return float(tokens)
 
-    with closing(World([ProcessGroupGloo(LONG) for _ in range(2)])) as world:
+    with closing(ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)])) as world:
         world.gather()
         assert world.run_on_all(count) == [4.0, 4.0]
 
@@ -275,19 +277,19 @@ class Tokens:
     [("on_evaluate", KILLED), ("on_step_begin", KILLED), ("at the end", KILLED), ("at the end", LEFT)],
 )
 def test_this_replica_writes_the_checkpoint_if_the_writer_exits_without_writing_it(
-    tmp_path: Path, when: str, cause: Cause, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, when: str, cause: Cause, writer_peer: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The writer exits before the checkpoint is due, during the next step, or after the last step."""
     complete = tmp_path / "checkpoint-1" / "procguard_state.json"
 
-    def die(args: Any = None, state: Any = None, control: Any = None, **kwargs: Any) -> None:
+    def exit_writer(args: Any = None, state: Any = None, control: Any = None, **kwargs: Any) -> None:
         if trainer.state.global_step == 1:
             assert not complete.exists()
-            first.ends(cause)
+            writer_peer.ends(cause)
 
     callback = TrainerCallback()
-    setattr(callback, when, die)
-    monkeypatch.setattr(trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=die))
+    setattr(callback, when, exit_writer)
+    monkeypatch.setattr(trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=exit_writer))
     steps = {"max_steps": 2 if when == "on_step_begin" else 1, "eval_strategy": "steps", "eval_steps": 1}
     trainer = Trainer(tmp_path, callbacks=[callback], label_names=["number"], **steps)
     trainer.train()
@@ -317,11 +319,11 @@ def test_a_replica_discards_its_checkpoint_if_another_replica_completes_the_same
 ) -> None:
     trainer, theirs = Trainer(tmp_path, max_steps=1), tmp_path / "checkpoint-1" / "procguard_state.json"
 
-    def overtaken(directory: str) -> None:
+    def peer_completes_checkpoint(directory: str) -> None:
         theirs.parent.mkdir()
         theirs.write_text(json.dumps(trainer.manager.state_dict()))
 
-    monkeypatch.setattr(trainer, "_save_rng_state", overtaken)
+    monkeypatch.setattr(trainer, "_save_rng_state", peer_completes_checkpoint)
     trainer.train()
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == [theirs]
 
@@ -364,26 +366,28 @@ def test_the_checksum_that_compares_replicas_ignores_the_log_history_but_covers_
     trainer.create_optimizer_and_scheduler(1)
     trainer._epochs = Epochs(trainer, 1)
 
-    def compared() -> int:
+    def compute_checksum() -> int:
         return state_sum(
             given["state_dict"]() | {"mine": time.monotonic_ns()}, given["may_differ"], lambda *args: []
         )
 
-    before = compared()
+    before = compute_checksum()
     trainer.state.log_history.append({"loss": 0.5})
-    assert compared() == before
+    assert compute_checksum() == before
     trainer.model.layer.weight.data += 1
-    assert compared() != before
+    assert compute_checksum() != before
 
 
 def test_only_a_callback_that_changes_its_attributes_and_has_no_state_dict_causes_a_warning(tmp_path, caplog):
     """Healing cannot restore the state of such a callback. The warning is logged once and names it."""
 
-    class Constant(TrainerCallback):
+    class ConstantStateCallback(TrainerCallback):
         def on_train_begin(self, *args, model, **kwargs):
             self.model, self.limit = model, float("nan")
 
-    Trainer(tmp_path, callbacks=[Constant(), EarlyStoppingCallback(9)], max_steps=12, **KEEPS_BEST).train()
+    Trainer(
+        tmp_path, callbacks=[ConstantStateCallback(), EarlyStoppingCallback(9)], max_steps=12, **KEEPS_BEST
+    ).train()
     (warning,) = [each.message for each in caplog.records if "state_dict()" in each.message]
     assert "EpochRecorder" in warning and "epochs" in warning
 
@@ -413,7 +417,7 @@ def test_every_evaluation_in_a_run_draws_the_same_random_numbers(tmp_path: Path,
 
 
 def test_a_replica_takes_over_logging_immediately_if_the_writer_fails_during_an_evaluation(
-    tmp_path: Path, first: FirstReplica
+    tmp_path: Path, writer_peer: FirstReplica
 ) -> None:
     """``is_world_process_zero`` is already true when the results of that evaluation are logged."""
     logs: list[bool] = []
@@ -421,7 +425,7 @@ def test_a_replica_takes_over_logging_immediately_if_the_writer_fails_during_an_
     class Logger(TrainerCallback):  # type: ignore[misc]
         def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if state.global_step == 2:
-                first.ends(KILLED)
+                writer_peer.ends(KILLED)
 
         def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             logs.append(state.is_world_process_zero)
@@ -484,22 +488,22 @@ def test_a_subclass_that_calls_the_inherited_training_step_twice_or_never_raises
 ) -> None:
     """Such an override breaks gradient averaging. The error shows the supported order of base classes."""
 
-    class Wrong(Trainer):
+    class BadOverrideTrainer(Trainer):
         def training_step(self, *args: Any) -> Any:
             for _ in range(passes):
                 super().training_step(*args)
             return torch.tensor(0.0)
 
     with pytest.raises(UsageError, match=r"class Both\(ProcGuardTrainer, Mine\)"):
-        Wrong(tmp_path, accumulation_steps, max_steps=2, save_strategy="no").train()
+        BadOverrideTrainer(tmp_path, accumulation_steps, max_steps=2, save_strategy="no").train()
 
 
 def test_training_uses_the_loader_from_an_overridden_get_train_dataloader(tmp_path: Path) -> None:
-    class Own(Trainer):
+    class CustomLoaderTrainer(Trainer):
         def get_train_dataloader(self) -> Any:
             return DataLoader([{"number": 7}] * 6, 2)
 
-    trainer = Own(tmp_path, max_steps=2)
+    trainer = CustomLoaderTrainer(tmp_path, max_steps=2)
     trainer.train()
     assert trainer.recent[-1] == [7, 7]
 
@@ -509,7 +513,7 @@ def test_get_train_dataloader_yields_a_batch_before_train_is_called(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "remedy"),
+    ("name", "value", "suggestion"),
     [
         ("optim", "galore_adamw_layerwise", "'adamw_torch'"),
         ("optim", "adalomo", "'adamw_torch'"),
@@ -518,9 +522,9 @@ def test_get_train_dataloader_yields_a_batch_before_train_is_called(tmp_path: Pa
     ],
 )
 def test_an_unsupported_training_argument_raises_an_error_that_suggests_an_alternative(
-    tmp_path: Path, name: str, value: Any, remedy: str
+    tmp_path: Path, name: str, value: Any, suggestion: str
 ) -> None:
-    with pytest.raises(UsageError, match=f"{name}='?{value}.*{remedy}"):
+    with pytest.raises(UsageError, match=f"{name}='?{value}.*{suggestion}"):
         Trainer(tmp_path, **{name: value}).train()
 
 
@@ -553,7 +557,7 @@ def test_with_a_fixed_global_batch_size_a_mid_epoch_resume_trains_on_each_sample
         options["train_sampling_strategy"] = kind
     seen = []
 
-    class Fixed(ProcGuardTrainer):
+    class SampleRecordingTrainer(ProcGuardTrainer):
         def training_step(self, model, inputs, count):
             seen.extend(inputs["number"].tolist())
             return super().training_step(model, {"number": inputs["number"]}, count)
@@ -563,7 +567,7 @@ def test_with_a_fixed_global_batch_size_a_mid_epoch_resume_trains_on_each_sample
             str(tmp_path), max_steps=steps, per_device_train_batch_size=3, **options
         )
         loader = {"shuffle_buffer": 4} if kind == "stream" else None
-        Fixed(LinearModel(), arguments, train_dataset=data, global_batch_size=6, loader=loader).train(
-            steps == 5
-        )
+        SampleRecordingTrainer(
+            LinearModel(), arguments, train_dataset=data, global_batch_size=6, loader=loader
+        ).train(steps == 5)
     assert seen != sorted(seen) == [*range(SAMPLES)]

@@ -23,11 +23,11 @@ def nvml(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("listed", "expected"),
+    ("visible_devices", "expected"),
     [("3, 1", ["3", "1"]), ("", []), ("-1", []), ("0,7,1", ["0"]), ("GPU-a,GPU-b", ["GPU-a", "GPU-b"])],
 )
-def test_cuda_visible_devices_selects_gpus_up_to_the_first_invalid_entry(nvml, listed, expected):
-    assert devices.visible_gpus({"CUDA_VISIBLE_DEVICES": listed}) == expected
+def test_cuda_visible_devices_selects_gpus_up_to_the_first_invalid_entry(nvml, visible_devices, expected):
+    assert devices.visible_gpus({"CUDA_VISIBLE_DEVICES": visible_devices}) == expected
 
 
 def test_nproc_per_node_uses_the_nvml_gpu_count_and_raises_if_gpu_is_requested_without_a_driver(nvml):

@@ -11,8 +11,8 @@ from procguard.agent.files.logs import Std
 from procguard.errors import UsageError
 
 
-def options(*words: str, **variables: str) -> dict[str, Any]:
-    return dict(parse([*words, "train.py"], variables).options)
+def options(*argv: str, **variables: str) -> dict[str, Any]:
+    return dict(parse([*argv, "train.py"], variables).options)
 
 
 def test_arguments_after_the_script_are_passed_to_the_script() -> None:
@@ -24,10 +24,10 @@ def test_arguments_after_the_script_are_passed_to_the_script() -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [["--max-restarts", "3"], ["--max_restarts=3"], ["--max-r", "3"], ["--max_rest", "3"]]
+    "argv", [["--max-restarts", "3"], ["--max_restarts=3"], ["--max-r", "3"], ["--max_rest", "3"]]
 )
-def test_an_option_can_be_spelled_with_dashes_or_underscores_and_can_be_abbreviated(words: list[str]) -> None:
-    assert options(*words)["max_restarts"] == 3
+def test_an_option_can_be_spelled_with_dashes_or_underscores_and_can_be_abbreviated(argv: list[str]) -> None:
+    assert options(*argv)["max_restarts"] == 3
 
 
 def test_short_options_are_parsed_and_a_double_dash_separates_them_from_the_script() -> None:
@@ -45,7 +45,7 @@ def test_pet_environment_variables_set_the_options_that_the_command_line_omits()
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
         (["--nnodes", "4:1"], "--nnodes: '4:1'"),
         (["--nnodes", "two"], "--nnodes: 'two'"),
@@ -61,9 +61,9 @@ def test_pet_environment_variables_set_the_options_that_the_command_line_omits()
         (["--bogus"], "--bogus"),
     ],
 )
-def test_a_usage_error_names_the_option_and_the_value(words: list[str], message: str) -> None:
+def test_a_usage_error_names_the_option_and_the_value(argv: list[str], message: str) -> None:
     with pytest.raises(UsageError) as raised:
-        options(*words)
+        options(*argv)
     assert message in str(raised.value)
 
 

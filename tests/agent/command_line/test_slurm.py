@@ -91,10 +91,12 @@ def test_a_failing_scontrol_is_a_usage_error(error: Exception) -> None:
         slurm.defaults({"standalone": False}, frozenset(), STEP, run_command)
 
 
-def variables(left: str, *, stop_before_end: float = 120.0, most: int = 3, **known: str) -> dict[str, str]:
+def variables(
+    time_left: str, *, stop_before_end: float = 120.0, max_nodes: int = 3, **known: str
+) -> dict[str, str]:
     """Return the environment variables that ``--from-slurm`` sets, given the output of ``squeue``."""
-    found = {"nnodes": (1, most), "standalone": False, "stop_before_end": stop_before_end}
-    return slurm.variables(found, {**STEP, **known}, NOW, lambda command: left)
+    found = {"nnodes": (1, max_nodes), "standalone": False, "stop_before_end": stop_before_end}
+    return slurm.variables(found, {**STEP, **known}, NOW, lambda command: time_left)
 
 
 def test_the_time_to_stop_training_is_the_slurm_job_end_time_minus_a_margin() -> None:
@@ -109,9 +111,9 @@ def test_the_time_to_stop_training_is_the_slurm_job_end_time_minus_a_margin() ->
 def test_single_node_runs_get_their_replica_group_id_and_job_id_from_slurm_unless_already_set() -> None:
     """If each Slurm task is a separate single-node run, it becomes one data-parallel replica group."""
     named = {"REPLICA_GROUP_ID": "2", "PROCGUARD_JOB_ID": "slurm-1234"}
-    assert variables("UNLIMITED", most=1) == named
-    assert variables("UNLIMITED", most=1, PROCGUARD_JOB_ID="mine") == {"REPLICA_GROUP_ID": "2"}
-    assert variables("UNLIMITED", most=1, REPLICA_GROUP_ID="7") == {}, (
+    assert variables("UNLIMITED", max_nodes=1) == named
+    assert variables("UNLIMITED", max_nodes=1, PROCGUARD_JOB_ID="mine") == {"REPLICA_GROUP_ID": "2"}
+    assert variables("UNLIMITED", max_nodes=1, REPLICA_GROUP_ID="7") == {}, (
         "an explicit ID may be meant to span Slurm jobs"
     )
 

@@ -29,16 +29,16 @@ print(json.dumps([sitecustomize.MINE, os.environ["PYTHONPATH"], hidden, threadin
 """
 
 
-@pytest.mark.parametrize(("setting", "modes"), [("on", [0o700] * 2), ("off", [])])
+@pytest.mark.parametrize(("diagnosis_option", "directory_modes"), [("on", [0o700] * 2), ("off", [])])
 def test_the_hook_uses_owner_only_temporary_directories_and_leaves_the_import_setup_unchanged(
-    run, tmp_path, setting, modes
+    run, tmp_path, diagnosis_option, directory_modes
 ):
     """The script still sees its own ``sitecustomize`` and ``PYTHONPATH``, and no additional thread."""
     (tmp_path / "own").mkdir()
     (tmp_path / "own/sitecustomize.py").write_text("MINE = 7")
     path = f"{tmp_path}/own:{REPOSITORY}"
-    output, errors = run(INSPECT, f"--diagnosis={setting}", PYTHONPATH=path).communicate()
-    assert json.loads(output) == [7, path, [], 1, modes], errors
+    output, errors = run(INSPECT, f"--diagnosis={diagnosis_option}", PYTHONPATH=path).communicate()
+    assert json.loads(output) == [7, path, [], 1, directory_modes], errors
     assert not list(tmp_path.glob("procguard_hook_*"))
 
 
@@ -92,7 +92,7 @@ SLEEP, HOLD_GIL = "time.sleep(1000)", "ctypes.PyDLL(None).sleep(1000)"
 
 
 @pytest.mark.parametrize(
-    ("work", "start", "text"),
+    ("hanging_code", "start_code", "expected_text"),
     [
         (
             HOLD_GIL,
@@ -105,16 +105,18 @@ SLEEP, HOLD_GIL = "time.sleep(1000)", "ctypes.PyDLL(None).sleep(1000)"
     ids=["gil", "thread at exit", "atexit"],
 )
 def test_the_failure_report_gives_the_source_line_of_a_hang_in_a_thread_or_an_atexit_handler(
-    run, work, start, text
+    run, hanging_code, start_code, expected_text
 ):
-    program = HANGS.format(work=work, start=start)
+    program = HANGS.format(work=hanging_code, start=start_code)
     cause = root_cause(run, program, "--progress-timeout=0.5")
-    assert text in cause
+    assert expected_text in cause
     assert re.search(r"\(train.py:(\d+)", cause)[1] == str(marked_line(program))
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_the_failure_report_gives_the_source_line_at_which_a_child_process_of_a_worker_hangs(run, method):
+@pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
+def test_the_failure_report_gives_the_source_line_at_which_a_child_process_of_a_worker_hangs(
+    run, start_method
+):
     program = f"""\
 import multiprocessing, time
 def work(started):
@@ -122,7 +124,7 @@ def work(started):
     time.sleep(1000)  # <-
 if __name__ == "__main__":
     from procguard.client import report_progress
-    context = multiprocessing.get_context({method!r})
+    context = multiprocessing.get_context({start_method!r})
     started = context.Event()
     child = context.Process(target=work, args=[started])
     child.start(); started.wait(); report_progress(1)
@@ -133,7 +135,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize(
-    ("handler", "after", "text"),
+    ("handler", "code_after_handler", "expected_text"),
     [
         ("print(error); sys.exit(1)", "", "raised KeyError in step (train.py:3)"),
         ("logging.exception('failed')", "raise SystemExit(1)", "raised KeyError in step (train.py:3)"),
@@ -144,13 +146,13 @@ if __name__ == "__main__":
     ],
 )
 def test_a_caught_exception_is_reported_as_the_root_cause_only_if_the_script_exits_because_of_it(
-    run, handler, after, text
+    run, handler, code_after_handler, expected_text
 ):
     program = (
         "import logging, os, sys\ndef step():\n    raise KeyError(7)\n"
-        f"try:\n    step()\nexcept KeyError as error:\n    {handler}\n{after}"
+        f"try:\n    step()\nexcept KeyError as error:\n    {handler}\n{code_after_handler}"
     )
-    assert text in root_cause(run, program)
+    assert expected_text in root_cause(run, program)
 
 
 def test_failure_report_headline_names_no_rank_if_all_ranks_hang(run):
@@ -196,21 +198,21 @@ def test_blocking_store_and_work_calls_are_recognized_as_waiting_for_other_ranks
     store = type("TCPStore", (type("Store", (), {"__module__": "torch._C._distributed_c10d"}),), {})()
     owner, items = SimpleNamespace(store=store), {}
 
-    def wait_in(text):
-        linecache.cache["<script>"] = (len(text), None, text.splitlines(), "<script>")
+    def detect_wait(source):
+        linecache.cache["<script>"] = (len(source), None, source.splitlines(), "<script>")
         scope = {"os": os, "owner": owner, "items": items}
         frame = SimpleNamespace(f_code=SimpleNamespace(co_filename="<script>"), f_globals=scope, f_locals={})
-        return waits.detect_wait_for_ranks([(frame, len(text.splitlines()))])
+        return waits.detect_wait_for_ranks([(frame, len(source.splitlines()))])
 
-    assert wait_in("works[0].wait()") == wait_in("value = owner.store.get('key')") == {}
-    assert wait_in("while not owner.store.check(['key']):\n    time.sleep(1)") == {}
-    assert wait_in("if owner.store.check(['key']):\n    time.sleep(1)") is None
-    assert wait_in("while not items.get(1):\n    time.sleep(1)") is None
-    assert wait_in("os.wait()") is wait_in("items.get()") is wait_in("time.sleep(1)") is None
+    assert detect_wait("works[0].wait()") == detect_wait("value = owner.store.get('key')") == {}
+    assert detect_wait("while not owner.store.check(['key']):\n    time.sleep(1)") == {}
+    assert detect_wait("if owner.store.check(['key']):\n    time.sleep(1)") is None
+    assert detect_wait("while not items.get(1):\n    time.sleep(1)") is None
+    assert detect_wait("os.wait()") is detect_wait("items.get()") is detect_wait("time.sleep(1)") is None
 
 
 @pytest.mark.parametrize(
-    ("now", "age_s", "is_exiting", "when"),
+    ("enqueued_and_completed", "age_s", "is_exiting", "expected_label"),
     [
         ((8, 7), 600, False, "recently"),  # the rank is blocked in its next collective
         ((8, 8), 1, False, "earlier"),
@@ -219,20 +221,20 @@ def test_blocking_store_and_work_calls_are_recognized_as_waiting_for_other_ranks
     ],
 )
 def test_a_logged_exception_is_marked_as_old_once_the_rank_completes_a_later_collective(
-    monkeypatch, now, age_s, is_exiting, when
+    monkeypatch, enqueued_and_completed, age_s, is_exiting, expected_label
 ):
     """For a rank that is exiting, the exception is also marked as old once 60 s have passed.
 
     An old exception is no longer considered a likely cause of the failure.
     """
-    positions = iter([{"0": (7, 6)}, {"0": now}])
+    positions = iter([{"0": (7, 6)}, {"0": enqueued_and_completed}])
     log = exceptions.ExceptionLog(lambda: next(positions), lambda: None)
     monkeypatch.setattr(exceptions, "RECENT_S", 60 - age_s)
     try:
         raise KeyError(7)
     except KeyError as error:
         log._log(error)
-    assert log.latest(None, is_exiting=is_exiting)["exception"]["when"] == when
+    assert log.latest(None, is_exiting=is_exiting)["exception"]["when"] == expected_label
 
 
 def test_exception_from_a_process_pool_is_reported_with_its_line_in_the_child_process(run):
@@ -249,17 +251,17 @@ def test_a_rank_with_only_unnamed_process_groups_is_not_reported_as_having_destr
     The default group counts as destroyed only if it is uninitialized but has flight recorder entries.
     """
 
-    def entries(*names):
+    def fake_trace_dump(*names):
         common = {"is_p2p": False, "pg_id": 0, "collective_seq_id": 1, "profiling_name": "gloo:barrier"}
         common |= {"input_dtypes": [], "input_sizes": [], "retired": True}
         return lambda *_: pickle.dumps({"entries": [{**common, "process_group": (n, "")} for n in names]})
 
     c10d = SimpleNamespace(get_rank=None, is_initialized=lambda: False, destroy_process_group=None)
-    native = SimpleNamespace(_dump_fr_trace_json=lambda *_: "{}", _dump_fr_trace=entries(""))
+    native = SimpleNamespace(_dump_fr_trace_json=lambda *_: "{}", _dump_fr_trace=fake_trace_dump(""))
     monkeypatch.setitem(sys.modules, "torch.distributed.distributed_c10d", c10d)
     monkeypatch.setitem(sys.modules, "torch._C._distributed_c10d", native)
     state = Inspector("unused").state()
     assert (state["groups"], state["has_left"]) == (None, False)
-    native._dump_fr_trace = entries("", "0")
+    native._dump_fr_trace = fake_trace_dump("", "0")
     state = Inspector("unused").state()
     assert (list(state["groups"]), state["has_left"]) == (["0"], True)

@@ -246,15 +246,18 @@ def test_parsing_an_exception_chain_separates_communication_errors_from_applicat
     exception is reported.
     """
 
-    def state(*errors):
+    def parse_exception_chain(*errors):
         chain = [{"error": error, "stack": [list(LOADING[0])], "wait": None} for error in errors]
         return parse(
             {"exception": {"chain": chain, "traceback": "", "when": "uncaught", "at": 0}}, waiting(0)
         )
 
-    assert (state(LOST, "OSError: wrapped").error, state(LOST, "OSError: wrapped").caught) == (LOST, None)
-    assert state("KeyError: 7", TIMED_OUT).cause.error == "KeyError: 7"
-    assert state("KeyError: 7", "OSError: wrapped").error == "OSError: wrapped"
+    assert (
+        parse_exception_chain(LOST, "OSError: wrapped").error,
+        parse_exception_chain(LOST, "OSError: wrapped").caught,
+    ) == (LOST, None)
+    assert parse_exception_chain("KeyError: 7", TIMED_OUT).cause.error == "KeyError: 7"
+    assert parse_exception_chain("KeyError: 7", "OSError: wrapped").error == "OSError: wrapped"
 
 
 def test_for_random_rank_states_the_summary_names_ranks_if_and_only_if_some_rank_is_blamed():

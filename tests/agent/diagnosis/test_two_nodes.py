@@ -48,18 +48,25 @@ SEEDS = [pytest.param(seed, marks=pytest.mark.chaos if seed >= 3 else ()) for se
 
 
 @pytest.fixture(scope="module")
-def address():
+def lighthouse_address():
     with Lighthouse("--port=0") as lighthouse:
         yield lighthouse.listening().address
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_both_nodes_report_the_rank_and_source_line_of_an_injected_hang_or_crash(run, address, seed):
+def test_both_nodes_report_the_rank_and_source_line_of_an_injected_hang_or_crash(
+    run, lighthouse_address, seed
+):
     rng, kind = random.Random(seed), KINDS[seed % len(KINDS)]
     sizes = (2, 2) if seed >= 3 else (1, 2)
     culprit, step = rng.randrange(sum(sizes)), rng.randrange(3, 40)
     line = next(number for number, text in enumerate(SCRIPT.splitlines(), 1) if f"# {kind}" in text)
-    options = ("--nnodes=2", f"--rdzv-endpoint={address}", f"--rdzv-id=seed{seed}", "--progress-timeout=3")
+    options = (
+        "--nnodes=2",
+        f"--rdzv-endpoint={lighthouse_address}",
+        f"--rdzv-id=seed{seed}",
+        "--progress-timeout=3",
+    )
     arguments = tuple(map(str, (kind, culprit, step, int(seed >= 14))))
     agents = [
         run(SCRIPT, *options, f"--node-rank={node}", f"--nproc-per-node={size}", arguments=arguments)
@@ -79,14 +86,21 @@ def test_both_nodes_report_the_rank_and_source_line_of_an_injected_hang_or_crash
             assert f"did not enter all_reduce #{step + 1};" in errors
 
 
-def test_a_node_whose_workers_succeeded_also_reports_the_rank_that_failed_on_the_other_node(run, address):
+def test_a_node_whose_workers_succeeded_also_reports_the_rank_that_failed_on_the_other_node(
+    run, lighthouse_address
+):
     program = """\
 import os, sys, time
 if os.environ["RANK"] == "1":
     time.sleep(1)
     sys.exit(3)
 """
-    options = ("--nnodes=2", f"--rdzv-endpoint={address}", "--rdzv-id=succeeded", "--max-restarts=1")
+    options = (
+        "--nnodes=2",
+        f"--rdzv-endpoint={lighthouse_address}",
+        "--rdzv-id=succeeded",
+        "--max-restarts=1",
+    )
     for agent in [run(program, *options, f"--node-rank={node}") for node in range(2)]:
         _, errors = agent.communicate()
         assert len(re.findall(r"(restart|cause): rank 1 .*\(train.py:4\)", errors)) == 2, errors

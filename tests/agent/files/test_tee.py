@@ -23,7 +23,7 @@ def tee() -> Iterator[Tee]:
     made.close()
 
 
-def shown(tee: Tee, path: Path, *parts: bytes, filters: tuple[bytes, ...] = ()) -> bytes:
+def console_output(tee: Tee, path: Path, *parts: bytes, filters: tuple[bytes, ...] = ()) -> bytes:
     """Write ``parts`` to a followed file and return the console output."""
     path.write_bytes(b"")
     console = path.with_suffix(".console")
@@ -40,22 +40,25 @@ def shown(tee: Tee, path: Path, *parts: bytes, filters: tuple[bytes, ...] = ()) 
 
 
 def test_partial_writes_are_joined_into_whole_lines(tee: Tee, tmp_path: Path) -> None:
-    assert shown(tee, tmp_path / "a", b"on", b"e\ntwo\nthr", b"ee") == b"[w0]:one\n[w0]:two\n[w0]:three\n"
+    assert (
+        console_output(tee, tmp_path / "a", b"on", b"e\ntwo\nthr", b"ee")
+        == b"[w0]:one\n[w0]:two\n[w0]:three\n"
+    )
 
 
 def test_each_update_of_a_progress_bar_is_shown_on_its_own_line(tee: Tee, tmp_path: Path) -> None:
-    assert shown(tee, tmp_path / "a", b"10%\r20%\r\n") == b"[w0]:10%\n[w0]:20%\n"
+    assert console_output(tee, tmp_path / "a", b"10%\r20%\r\n") == b"[w0]:10%\n[w0]:20%\n"
 
 
 def test_a_line_longer_than_the_line_length_limit_is_copied_without_losing_bytes(
     tee: Tee, tmp_path: Path
 ) -> None:
     text = b"x" * (3 * LINE_BYTES_MAX)
-    assert shown(tee, tmp_path / "a", text).replace(b"[w0]:", b"").replace(b"\n", b"") == text
+    assert console_output(tee, tmp_path / "a", text).replace(b"[w0]:", b"").replace(b"\n", b"") == text
 
 
 def test_only_lines_that_match_a_filter_are_copied(tee: Tee, tmp_path: Path) -> None:
-    found = shown(tee, tmp_path / "a", b"loss 1\nw0\nstep\n", filters=(b"loss", b"step"))
+    found = console_output(tee, tmp_path / "a", b"loss 1\nw0\nstep\n", filters=(b"loss", b"step"))
     assert found == b"[w0]:loss 1\n[w0]:step\n"
 
 
@@ -103,11 +106,11 @@ def test_a_nonblocking_console_receives_all_output(tee: Tee, tmp_path: Path) -> 
     os.set_blocking(writing, False)
     tee.follow(path, "", [Sink(writing)])
 
-    def end() -> None:
+    def flush_and_close() -> None:
         tee.flush_and_close_files(DEADLINE_S)
         os.close(writing)
 
-    threading.Thread(target=end, daemon=True).start()
+    threading.Thread(target=flush_and_close, daemon=True).start()
     with os.fdopen(reading, "rb") as console:
         assert console.read() == MORE_THAN_A_PIPE_HOLDS
 

@@ -183,10 +183,10 @@ def test_a_replica_stopped_because_its_peer_finished_is_restarted_if_the_peer_tr
 
 @pytest.mark.parametrize("code", [-9, 1, 143, 200])
 @pytest.mark.parametrize(
-    ("reset_on_progress", "step", "starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)]
+    ("reset_on_progress", "step", "expected_starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)]
 )
 def test_an_agent_that_crashes_is_restarted_up_to_the_restart_limit(
-    job, code, reset_on_progress, step, starts
+    job, code, reset_on_progress, step, expected_starts
 ):
     """With ``reset_on_progress``, the restart count is reset whenever the agent has reported a step."""
     launcher = Launcher(job, "a", reset_on_progress=reset_on_progress)
@@ -195,7 +195,7 @@ def test_an_agent_that_crashes_is_restarted_up_to_the_restart_limit(
         if launcher.exit_code is None:
             launcher.agent_exits("a", code, has_final_result=False, step=step)
     run(launcher)
-    assert launcher.count(StartAgent("a")) == starts
+    assert launcher.count(StartAgent("a")) == expected_starts
 
 
 def test_steps_lost_in_a_rollback_are_logged_immediately_and_again_when_the_job_ends(job, launcher):
@@ -222,9 +222,9 @@ def test_a_restarted_lighthouse_learns_from_the_launcher_that_the_job_has_finish
     assert job.answer("b").directive.is_late
 
 
-@pytest.mark.parametrize(("finisher_code", "expected"), [(0, [0, 0]), (5, [5, 93])])
+@pytest.mark.parametrize(("finished_replica_exit_code", "expected"), [(0, [0, 0]), (5, [5, 93])])
 def test_a_node_whose_replica_missed_the_end_of_training_waits_for_the_result_of_the_other_node(
-    job, finisher_code, expected
+    job, finished_replica_exit_code, expected
 ):
     """Both nodes exit with 0 if the replica that finished exits with 0. Otherwise both fail."""
     nodes = two_nodes(job)
@@ -234,13 +234,15 @@ def test_a_node_whose_replica_missed_the_end_of_training_waits_for_the_result_of
     nodes[1].agent_exits("b", 93)
     run(*nodes, seconds=30)
     assert nodes[1].exit_code is None
-    nodes[0].agent_exits("a", finisher_code, reason=LeaveReason.FINISHED, step=40)
+    nodes[0].agent_exits("a", finished_replica_exit_code, reason=LeaveReason.FINISHED, step=40)
     run(*nodes, seconds=2)
     assert [node.exit_code for node in nodes] == expected
 
 
-@pytest.mark.parametrize("second_run", [True, False])
-def test_a_node_that_starts_after_the_job_finished_trains_only_if_all_nodes_are_relaunched(job, second_run):
+@pytest.mark.parametrize("all_nodes_relaunched", [True, False])
+def test_a_node_that_starts_after_the_job_finished_trains_only_if_all_nodes_are_relaunched(
+    job, all_nodes_relaunched
+):
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
@@ -251,9 +253,9 @@ def test_a_node_that_starts_after_the_job_finished_trains_only_if_all_nodes_are_
     first, late = two_nodes(job, ("second", "late"))
     run(late, seconds=10)
     assert not late.effects
-    run(*([first] * second_run), late, seconds=60)
+    run(*([first] * all_nodes_relaunched), late, seconds=60)
     job.start("b", launch="late")
-    assert job.request("b").directive.is_late is not second_run
+    assert job.request("b").directive.is_late is not all_nodes_relaunched
 
 
 def test_replacing_one_node_after_the_job_finished_does_not_rerun_the_job(job):

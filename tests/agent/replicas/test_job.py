@@ -77,7 +77,7 @@ def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeyp
 
 
 @pytest.mark.parametrize(
-    ("workers", "listed", "expected"),
+    ("workers", "visible_devices", "expected"),
     [
         ("2", "4,5,6,7", ["4,5", "6,7"]),
         ("gpu", "GPU-a,GPU-b,GPU-c,GPU-d", ["GPU-a,GPU-b", "GPU-c,GPU-d"]),
@@ -86,12 +86,12 @@ def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeyp
     ],
 )
 def test_without_nvml_cuda_visible_devices_is_split_among_the_groups_if_it_lists_enough_gpus(
-    monkeypatch, tmp_path, workers, listed, expected
+    monkeypatch, tmp_path, workers, visible_devices, expected
 ):
     """If there are fewer GPUs than workers, the groups get no ``CUDA_VISIBLE_DEVICES`` of their own."""
     monkeypatch.setattr(devices, "NVML", str(tmp_path / "missing"))
     monkeypatch.setattr(devices, "AMD_TOPOLOGY_DIR", tmp_path / "missing")
-    environment = {"CUDA_VISIBLE_DEVICES": listed}
+    environment = {"CUDA_VISIBLE_DEVICES": visible_devices}
     job = parse_job(parse(["--replicas=2", f"--nproc-per-node={workers}", "train.py"], {}), environment)
     groups = [group_environment(job, placement, LIGHTHOUSE, environment) for placement in job.placements]
     assert ([group.get("CUDA_VISIBLE_DEVICES") for group in groups], job.workers) == (expected, 2)

@@ -50,19 +50,19 @@ class Training:
     def __init__(self, run, directory):
         self.directory = directory
         self.launcher = run(SCRIPT, "--replicas=2", "--nproc-per-node=2", f"--master-port={free_ports()}")
-        self.await_both()
+        self.wait_for_both_replicas()
 
     def last(self, name):
         """Return a rank's PID, step and number of replicas."""
         path = self.directory / f"{name}.json"
         return json.loads(path.read_text()) if path.exists() else [0, 0, 0]
 
-    def await_both(self, without=()):
+    def wait_for_both_replicas(self, excluded_pids=()):
         """Wait until both replicas train together, and none of the given PIDs is still one of their ranks."""
 
         def is_training(name):
             pid, _, replicas = self.last(name)
-            return replicas == 2 and pid not in without
+            return replicas == 2 and pid not in excluded_pids
 
         until(lambda: all(map(is_training, RANKS)), "both replicas train")
 
@@ -81,13 +81,13 @@ def test_the_job_survives_repeated_failures_and_finishes_despite_a_stuck_replica
     """Workers are killed or raise, and are restarted. Finally one is frozen, and the job exits with 0."""
     for _ in range(4):
         os.kill(pid := training.last("11")[0], signal.SIGKILL)
-        training.await_both(without=[pid])
+        training.wait_for_both_replicas(excluded_pids=[pid])
     pid = training.last("10")[0]
     (training.directory / "raise-10").touch()
-    training.await_both(without=[pid])
+    training.wait_for_both_replicas(excluded_pids=[pid])
     pid = training.last("10")[0]
     psutil.Process(pid).parent().terminate()
-    training.await_both(without=[pid])
+    training.wait_for_both_replicas(excluded_pids=[pid])
     os.kill(training.last("11")[0], signal.SIGSTOP)
     step = training.last("00")[1]
     until(lambda: training.last("00")[1] > step + 5, "replica 0 continues alone")
@@ -102,7 +102,7 @@ def test_after_all_ranks_are_killed_the_job_restarts_and_reports_the_steps_that_
     pids = [training.last(name)[0] for name in RANKS]
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    training.await_both(without=pids)
+    training.wait_for_both_replicas(excluded_pids=pids)
     code, errors = training.end("stop")
     assert code == 143, errors
     assert "steps in total" in errors

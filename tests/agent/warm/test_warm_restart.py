@@ -168,16 +168,18 @@ while True:  # as Accelerate does in every step
 """
 
 
-@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("uses_preload_list", [False, True])
 def test_modules_with_import_side_effects_are_not_preloaded_but_imported_by_each_warm_worker(
-    run, tmp_path, is_listed
+    run, tmp_path, uses_preload_list
 ):
     """The side effects include seeding the RNG, logging, and creating a lock or a temporary directory."""
     (tmp_path / "site-packages").mkdir()
     for name, text in SIDE_EFFECTS.items():
         (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
     (tmp_path / "near.py").touch()
-    option = f"--preload={','.join(SIDE_EFFECTS.keys() - {'unlisted'})}" if is_listed else "--warm-restart"
+    option = (
+        f"--preload={','.join(SIDE_EFFECTS.keys() - {'unlisted'})}" if uses_preload_list else "--warm-restart"
+    )
     options = (option, "--nproc-per-node=2", "--max-restarts=2", "--log-dir=logs")
     job = run(OBSERVER, *options, PYTHONPATH=f"{tmp_path}/site-packages:{REPOSITORY}")
     cold = states(tmp_path, 0)
@@ -185,7 +187,7 @@ def test_modules_with_import_side_effects_are_not_preloaded_but_imported_by_each
     os.kill(cold[0]["pid"], signal.SIGKILL)
     warm = states(tmp_path, 1)
     for state in warm:
-        assert state["preloaded"] == ["early_drawer", "optional"] * is_listed + ["numpy"]
+        assert state["preloaded"] == ["early_drawer", "optional"] * uses_preload_list + ["numpy"]
         for key in ("split", "found", "path", "is_unlocked"):
             assert state[key] == cold[0][key]
     assert len({state["own"] for state in cold + warm}) == 4

@@ -63,11 +63,11 @@ def test_the_median_step_time_is_not_affected_by_one_long_stall() -> None:
 
 
 @pytest.mark.parametrize(
-    ("numbers", "replicas", "percent"),
+    ("step_numbers", "replicas", "expected_percent"),
     [([1, 2, 3, 4], 4, 100), ([1, 2, 3, 4], 3, 75), ([1, 2, 1, 2], 4, 50), ([1], 2, 12.5), ([], 4, 0)],
 )
 def test_goodput_is_proportional_to_the_participating_replicas_and_excludes_repeated_steps(
-    numbers, replicas, percent
+    step_numbers, replicas, expected_percent
 ) -> None:
-    steps = [step(at, number) | {"replicas": replicas} for at, number in enumerate(numbers, 1)]
-    assert goodput(steps, start=0, end=4, step_s=1, groups=4) == percent
+    steps = [step(at, number) | {"replicas": replicas} for at, number in enumerate(step_numbers, 1)]
+    assert goodput(steps, start=0, end=4, step_s=1, groups=4) == expected_percent

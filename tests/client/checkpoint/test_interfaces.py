@@ -27,11 +27,11 @@ INTERFACES = {
 
 
 @pytest.fixture
-def advertised(monkeypatch):
+def advertised_host(monkeypatch):
     """Return a function that creates a transport with the given settings and returns its advertised host."""
     monkeypatch.setattr(transport, "local_interfaces", lambda: INTERFACES)
 
-    def advertised(default="10.0.1.5", given=None, **values):
+    def advertised_host(default="10.0.1.5", given=None, **values):
         for key, name in {"heal": "PROCGUARD_HEAL", "nccl": "NCCL_SOCKET", "gloo": "GLOO_SOCKET"}.items():
             monkeypatch.setenv(f"{name}_IFNAME", values.get(key, ""))
         made = transport.HTTPTransport(LONG, given)
@@ -40,7 +40,7 @@ def advertised(monkeypatch):
             made.advertise(default)
             return urlsplit(made.metadata()).hostname
 
-    return advertised
+    return advertised_host
 
 
 @pytest.mark.parametrize(
@@ -64,18 +64,18 @@ def advertised(monkeypatch):
     ],
 )
 def test_the_advertised_address_belongs_to_the_interface_that_environment_variables_select(
-    advertised, settings, expected
+    advertised_host, settings, expected
 ):
     """``PROCGUARD_HEAL_IFNAME`` has priority, then ``NCCL_SOCKET_IFNAME``, then ``GLOO_SOCKET_IFNAME``.
 
     An explicit host argument overrides all three.
     """
-    assert advertised(**settings) == expected
+    assert advertised_host(**settings) == expected
 
 
-def test_the_error_for_an_unknown_interface_lists_the_available_interfaces(advertised):
+def test_the_error_for_an_unknown_interface_lists_the_available_interfaces(advertised_host):
     with pytest.raises(ConfigError, match=r"PROCGUARD_HEAL_IFNAME='bond0'.*eth0"):
-        advertised(heal="bond0")
+        advertised_host(heal="bond0")
 
 
 def test_a_state_transfer_logs_its_size_throughput_and_network_interface(caplog):

@@ -25,7 +25,7 @@ LONG = timedelta(seconds=60)
 SIZE = 1 << 15
 
 
-class Counting(HTTPTransport):
+class CountingTransport(HTTPTransport):
     """A transport that counts the bytes it fetches and calls ``before_fetch`` before each fetch."""
 
     fetched = 0
@@ -41,7 +41,7 @@ class Counting(HTTPTransport):
 @pytest.fixture
 def nodes():
     """Yield two lists of transports: three ranks of the source, and three ranks of a recovering replica."""
-    nodes = [[Counting(LONG, "127.0.0.1") for _ in range(3)] for _ in range(2)]
+    nodes = [[CountingTransport(LONG, "127.0.0.1") for _ in range(3)] for _ in range(2)]
     yield nodes
     for transport in (*nodes[0], *nodes[1]):
         transport.shutdown(wait=False)
@@ -99,9 +99,11 @@ def test_ranks_do_not_time_out_while_they_wait_for_a_slow_rank_on_the_same_node(
     np.testing.assert_equal(heal(nodes, states, timedelta(seconds=2)), states)
 
 
-@pytest.mark.parametrize("node", [0, 1])
-def test_all_recovering_ranks_fail_promptly_if_one_source_rank_or_recovering_rank_is_aborted(nodes, node):
-    nodes[1][2].before_fetch = nodes[node][2].abort
+@pytest.mark.parametrize("aborted_node", [0, 1])
+def test_all_recovering_ranks_fail_promptly_if_one_source_rank_or_recovering_rank_is_aborted(
+    nodes, aborted_node
+):
+    nodes[1][2].before_fetch = nodes[aborted_node][2].abort
     began = time.monotonic()
     assert all(isinstance(each, CheckpointError) for each in heal(nodes, [state_of(0)] * 3))
     assert time.monotonic() - began < LONG.total_seconds() / 2

@@ -55,9 +55,9 @@ def test_checksum_of_a_fixed_state_equals_a_known_constant() -> None:
 
 
 @given(st.integers(0, int(5.3 * FLOATS) - 1), st.integers(0, 31))
-def test_checksum_detects_every_flipped_bit(where: int, bit: int) -> None:
+def test_checksum_detects_every_flipped_bit(index: int, bit: int) -> None:
     changed = weights()
-    changed.view("u4")[where] ^= np.uint32(1 << bit)
+    changed.view("u4")[index] ^= np.uint32(1 << bit)
     assert checksum(changed) != checksum(weights())
 
 

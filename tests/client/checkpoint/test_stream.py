@@ -492,18 +492,18 @@ def test_decode_prefaults_each_part_of_a_large_array_before_it_reads_data_into_i
     prepared: list[tuple[int, int]] = []
     filled: list[tuple[tuple[int, int], list[tuple[int, int]]]] = []
 
-    def place(view: memoryview) -> tuple[int, int]:
+    def address_range(view: memoryview) -> tuple[int, int]:
         address = np.frombuffer(view, "u1").ctypes.data
         return address, address + len(view)
 
     def read_into(view: memoryview) -> None:
-        filled.append((place(view), merged(prepared)))
+        filled.append((address_range(view), merged(prepared)))
         stream.readinto(view)
 
     length = len(stream.getvalue())
-    state = decode(read_into, length, length, lambda view: prepared.append(place(view)))
+    state = decode(read_into, length, length, lambda view: prepared.append(address_range(view)))
     assert identical(state[0], array)
-    whole = place(memoryview(state[0]))
+    whole = address_range(memoryview(state[0]))
     assert merged(prepared) == [whole], "only large arrays are prefaulted"
     pieces = [(end, so_far) for (start, end), so_far in filled if whole[0] <= start < whole[1]]
     assert len(pieces) == PREPARE_AHEAD_BYTES // READ_BYTES + 4
@@ -555,7 +555,7 @@ def test_decode_rejects_a_header_that_describes_a_malformed_structure(structure:
 
 
 @pytest.mark.parametrize(
-    "node",
+    "array_description",
     [
         ["ndarray", "<f4", [3], False],
         ["ndarray", "<f4", [-1, -2], False],
@@ -580,10 +580,10 @@ def test_decode_rejects_a_header_that_describes_a_malformed_structure(structure:
     ],
     ids=repr,
 )
-def test_arrays_with_an_invalid_dtype_or_shape_are_rejected(node: Any) -> None:
+def test_arrays_with_an_invalid_dtype_or_shape_are_rejected(array_description: Any) -> None:
     for length in (8, 0):
         with pytest.raises(CheckpointError):
-            state_of(forged(node, [length], buffer(bytes(length))))
+            state_of(forged(array_description, [length], buffer(bytes(length))))
 
 
 def test_a_shape_with_too_many_dimensions_is_rejected_quickly() -> None:

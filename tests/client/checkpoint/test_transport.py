@@ -45,7 +45,7 @@ LARGE = {"w": np.zeros(48 << 20, np.uint8)}
 
 
 @pytest.fixture
-def transport() -> Iterator[Callable[..., HTTPTransport]]:
+def make_transport() -> Iterator[Callable[..., HTTPTransport]]:
     """Yield a factory for transports that are shut down after the test."""
     with contextlib.ExitStack() as stack:
 
@@ -58,14 +58,14 @@ def transport() -> Iterator[Callable[..., HTTPTransport]]:
 
 
 @pytest.fixture
-def source(transport: Callable[..., HTTPTransport]) -> HTTPTransport:
-    return transport()
+def source(make_transport: Callable[..., HTTPTransport]) -> HTTPTransport:
+    return make_transport()
 
 
 @pytest.fixture
-def healing(transport: Callable[..., HTTPTransport]) -> HTTPTransport:
+def receiver_transport(make_transport: Callable[..., HTTPTransport]) -> HTTPTransport:
     """Return the transport of the replica that receives the state."""
-    return transport()
+    return make_transport()
 
 
 @pytest.fixture
@@ -169,33 +169,33 @@ def assert_equal(received: Any, sent: dict[str, Any]) -> None:
 
 
 def test_a_receiver_gets_an_equal_and_independent_copy_of_the_state(
-    source: CheckpointTransport, healing: CheckpointTransport
+    source: CheckpointTransport, receiver_transport: CheckpointTransport
 ) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
-    received = healing.recv_checkpoint(0, url, 7, LONG)
+    received = receiver_transport.recv_checkpoint(0, url, 7, LONG)
     assert_equal(received, STATE)
     received["w"][:] = 0  # modifying the received array must not change the source's state
-    assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
+    assert_equal(receiver_transport.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
 def test_a_large_state_is_fetched_by_several_receivers_concurrently(
-    source: HTTPTransport, transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
+    source: HTTPTransport, make_transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
 ) -> None:
     state = {"w": np.random.default_rng(1).integers(0, 255, 20 << 20, np.uint8), "small": [np.ones(3)] * 50}
     url = source.metadata()
     source.send_checkpoint([1, 2], 7, state, LONG)
     count = checkpoint_source.TRANSFER_COUNT_MAX + 2  # more receivers than the source serves concurrently
-    fetches = [in_thread(transport().recv_checkpoint, 0, url, 7, LONG) for _ in range(count)]
+    fetches = [in_thread(make_transport().recv_checkpoint, 0, url, 7, LONG) for _ in range(count)]
     for fetch in fetches:
         assert np.array_equal(fetch.result(DEADLINE_S)["w"], state["w"])
 
 
 def test_a_fetch_that_starts_before_send_checkpoint_waits_and_then_succeeds(
-    source: HTTPTransport, in_thread: Callable[..., Future[Any]], healing: HTTPTransport
+    source: HTTPTransport, in_thread: Callable[..., Future[Any]], receiver_transport: HTTPTransport
 ) -> None:
     url = source.metadata()
-    early = in_thread(healing.recv_checkpoint, 0, url, 7, LONG)
+    early = in_thread(receiver_transport.recv_checkpoint, 0, url, 7, LONG)
     until(lambda: source._source._server.connections or early.done())
     assert not early.done()
     source.send_checkpoint([1], 7, STATE, LONG)
@@ -203,37 +203,37 @@ def test_a_fetch_that_starts_before_send_checkpoint_waits_and_then_succeeds(
 
 
 def test_the_url_of_the_previous_round_is_still_served_but_older_ones_are_rejected(
-    source: HTTPTransport, healing: HTTPTransport
+    source: HTTPTransport, receiver_transport: HTTPTransport
 ) -> None:
     urls = [source.metadata() for _ in range(3)]
     assert len({token_of(url) for url in urls}) == 3
     source.send_checkpoint([1], 7, STATE, LONG)
     for url in urls[1:]:
-        assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
+        assert_equal(receiver_transport.recv_checkpoint(0, url, 7, LONG), STATE)
     with pytest.raises(CheckpointError, match="403"):
-        healing.recv_checkpoint(0, urls[0], 7, LONG)
+        receiver_transport.recv_checkpoint(0, urls[0], 7, LONG)
 
 
 def test_the_source_serves_the_state_of_the_latest_send_checkpoint_call(
-    source: HTTPTransport, healing: HTTPTransport
+    source: HTTPTransport, receiver_transport: HTTPTransport
 ) -> None:
     source.send_checkpoint([1], 7, STATE, LONG)
     source.disallow_checkpoint()
     url = source.metadata()
     source.send_checkpoint([1], 8, {"new": 1}, LONG)
-    assert healing.recv_checkpoint(0, url, 8, LONG) == {"new": 1}
+    assert receiver_transport.recv_checkpoint(0, url, 8, LONG) == {"new": 1}
 
 
 def test_the_url_host_is_the_host_argument_else_the_advertised_address_else_the_machine_name(
-    transport: Callable[..., HTTPTransport],
+    make_transport: Callable[..., HTTPTransport],
 ) -> None:
-    unknown = transport(host=None)
+    unknown = make_transport(host=None)
     assert urllib.parse.urlsplit(unknown.metadata()).hostname == socket.gethostname().lower()
     unknown.advertise("10.1.2.3")
     assert urllib.parse.urlsplit(unknown.metadata()).hostname == "10.1.2.3"
     unknown.advertise("fe80::1")
     assert "//[fe80::1]:" in unknown.metadata()
-    explicit = transport(host="trainer-0.example")
+    explicit = make_transport(host="trainer-0.example")
     explicit.advertise("10.1.2.3")
     assert urllib.parse.urlsplit(explicit.metadata()).hostname == "trainer-0.example"
 
@@ -248,33 +248,35 @@ def has_ipv6() -> bool:
 
 @pytest.mark.skipif(not has_ipv6(), reason="no IPv6 on this machine")
 def test_a_state_is_fetched_over_ipv6(
-    transport: Callable[..., HTTPTransport], healing: HTTPTransport
+    make_transport: Callable[..., HTTPTransport], receiver_transport: HTTPTransport
 ) -> None:
-    source = transport(host="::1")
+    source = make_transport(host="::1")
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
-    assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
+    assert_equal(receiver_transport.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
 # --- rejected requests ---
 
 
-def test_a_request_with_a_wrong_token_is_rejected(source: HTTPTransport, healing: HTTPTransport) -> None:
+def test_a_request_with_a_wrong_token_is_rejected(
+    source: HTTPTransport, receiver_transport: HTTPTransport
+) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     place = url.removesuffix(token_of(url))
     for token in ("", "guess", token_of(url)[:-1], token_of(url) + "x", "%00", "a/b"):
         with pytest.raises(CheckpointError, match="403"):
-            healing.recv_checkpoint(0, place + token, 7, LONG)
+            receiver_transport.recv_checkpoint(0, place + token, 7, LONG)
 
 
 def test_a_request_for_the_wrong_step_is_rejected_and_names_both_steps(
-    source: HTTPTransport, healing: HTTPTransport
+    source: HTTPTransport, receiver_transport: HTTPTransport
 ) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     with pytest.raises(CheckpointError, match=r"409.*serves step 7, not step 6"):
-        healing.recv_checkpoint(0, url, 6, LONG)
+        receiver_transport.recv_checkpoint(0, url, 6, LONG)
 
 
 def test_a_source_without_a_state_returns_503_after_the_wait_time_given_in_the_request(
@@ -285,22 +287,22 @@ def test_a_source_without_a_state_returns_503_after_the_wait_time_given_in_the_r
 
 
 def test_the_receiver_asks_the_source_to_wait_for_less_time_than_its_own_timeout(
-    healing: HTTPTransport,
+    receiver_transport: HTTPTransport,
 ) -> None:
     """A request header specifies how long the source may wait for a state to become available."""
     with FakeSource(b"", closes=True) as fake:
         with pytest.raises(CheckpointError):
-            healing.recv_checkpoint(0, fake.url, 7, LONG)
+            receiver_transport.recv_checkpoint(0, fake.url, 7, LONG)
         assert b"ProcGuard-Step: 7\r\nProcGuard-Wait: 54.000\r\n" in fake.request
 
 
 def test_a_fetch_error_names_the_step_rank_and_address_but_not_the_token(
-    source: HTTPTransport, healing: HTTPTransport
+    source: HTTPTransport, receiver_transport: HTTPTransport
 ) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     with pytest.raises(CheckpointError) as caught:
-        healing.recv_checkpoint(3, url, 6, LONG)
+        receiver_transport.recv_checkpoint(3, url, 6, LONG)
     port = urllib.parse.urlsplit(url).port
     assert f"cannot fetch step 6 from replica rank 3 at http://127.0.0.1:{port}: 409" in str(caught.value)
     assert "(tried 127.0.0.1; received 0 bytes)" in str(caught.value)
@@ -325,30 +327,30 @@ def test_send_checkpoint_raises_for_an_unsupported_state(source: HTTPTransport) 
     ],
 )
 def test_a_malformed_source_url_is_rejected_without_leaking_the_token(
-    healing: HTTPTransport, metadata: str
+    receiver_transport: HTTPTransport, metadata: str
 ) -> None:
     with pytest.raises(CheckpointError, match="metadata is no") as caught:
-        healing.recv_checkpoint(0, metadata, 7, LONG)
+        receiver_transport.recv_checkpoint(0, metadata, 7, LONG)
     assert "secret" not in str(caught.value)
 
 
 @pytest.mark.parametrize("host", ["a" * 70, "ż" * 70])
-def test_an_invalid_host_name_raises_checkpoint_error(healing: HTTPTransport, host: str) -> None:
+def test_an_invalid_host_name_raises_checkpoint_error(receiver_transport: HTTPTransport, host: str) -> None:
     with pytest.raises(CheckpointError, match="tried no address"):
-        healing.recv_checkpoint(0, f"http://{host}:1/checkpoint/t", 7, LONG)
+        receiver_transport.recv_checkpoint(0, f"http://{host}:1/checkpoint/t", 7, LONG)
 
 
 def test_the_constructor_raises_usage_error_for_a_busy_or_invalid_port_or_a_zero_timeout(
-    transport: Callable[..., HTTPTransport],
+    make_transport: Callable[..., HTTPTransport],
 ) -> None:
-    source = transport()
+    source = make_transport()
     taken = urllib.parse.urlsplit(source.metadata()).port
     with pytest.raises(UsageError, match=f"port {taken}"):
-        transport(port=taken)
+        make_transport(port=taken)
     with pytest.raises(UsageError, match="port 70000"):
-        transport(port=70000)
+        make_transport(port=70000)
     with pytest.raises(UsageError, match="timeout of 0 s"):
-        transport(timeout=timedelta(0))
+        make_transport(timeout=timedelta(0))
 
 
 @pytest.mark.parametrize(
@@ -373,7 +375,7 @@ def test_the_constructor_raises_usage_error_for_a_busy_or_invalid_port_or_a_zero
 )
 def test_a_malformed_request_gets_a_4xx_response_and_logs_no_warning(
     source: HTTPTransport,
-    healing: HTTPTransport,
+    receiver_transport: HTTPTransport,
     request_bytes: bytes,
     caplog: pytest.LogCaptureFixture,
     capfd: pytest.CaptureFixture[str],
@@ -385,7 +387,7 @@ def test_a_malformed_request_gets_a_4xx_response_and_logs_no_warning(
         connection.sendall(request_bytes)
         reply = connection.recv(4096)
     assert reply.startswith(b"HTTP/1.1 4"), reply
-    assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
+    assert_equal(receiver_transport.recv_checkpoint(0, url, 7, LONG), STATE)
     assert not [record for record in caplog.records if record.levelno > logging.INFO or record.exc_info]
     assert capfd.readouterr() == ("", "")
 
@@ -405,16 +407,16 @@ def test_a_transfer_beyond_the_concurrency_limit_waits_until_another_one_finishe
 
 
 def test_the_source_rejects_connections_beyond_its_connection_limit(
-    source: HTTPTransport, healing: HTTPTransport, monkeypatch: pytest.MonkeyPatch
+    source: HTTPTransport, receiver_transport: HTTPTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint_source, "CONNECTION_COUNT_MAX", 2)
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     refusal = pytest.raises(CheckpointError, match=r"503|reset|Remote end closed|Broken pipe")
     with connected(url), connected(url), refusal:
-        healing.recv_checkpoint(0, url, 7, LONG)
+        receiver_transport.recv_checkpoint(0, url, 7, LONG)
     until(lambda: not source._source._server.connections)
-    assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
+    assert_equal(receiver_transport.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
 def test_a_client_that_sends_its_request_too_slowly_is_disconnected(
@@ -458,7 +460,7 @@ def test_no_state_is_served_after_disallow_checkpoint(source: HTTPTransport) -> 
 
 
 def test_a_transfer_of_many_chunks_allocates_only_one_copy_of_the_state(
-    source: HTTPTransport, healing: HTTPTransport
+    source: HTTPTransport, receiver_transport: HTTPTransport
 ) -> None:
     chunks = 6
     state = {"w": np.ones(chunks * SEND_CHUNK_BYTES // 8), "bytes": bytes(SEND_CHUNK_BYTES)}
@@ -467,7 +469,7 @@ def test_a_transfer_of_many_chunks_allocates_only_one_copy_of_the_state(
     source.send_checkpoint([1], 7, state, LONG)
     tracemalloc.start()
     try:
-        received = healing.recv_checkpoint(0, url, 7, LONG)
+        received = receiver_transport.recv_checkpoint(0, url, 7, LONG)
         # The peak includes allocations by both the source and the receiver
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
@@ -477,9 +479,9 @@ def test_a_transfer_of_many_chunks_allocates_only_one_copy_of_the_state(
 
 
 def test_disallow_checkpoint_disconnects_a_stalled_receiver_after_the_transports_timeout(
-    transport: Callable[..., HTTPTransport],
+    make_transport: Callable[..., HTTPTransport],
 ) -> None:
-    source = transport(timeout=SHORT)
+    source = make_transport(timeout=SHORT)
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver:
@@ -502,15 +504,15 @@ def test_a_stalled_receiver_is_disconnected_after_the_timeout_given_to_send_chec
 
 
 def test_a_receiver_never_gets_a_state_that_mixes_several_steps(
-    source: HTTPTransport, transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
+    source: HTTPTransport, make_transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
 ) -> None:
     """The source updates its arrays in place between steps, while two receivers fetch them in a loop."""
     weights = [np.zeros(1 << 20, np.int64), np.zeros(7, np.int64)]
     newest = {"round": (source.metadata(), 0)}
     ended = threading.Event()
 
-    def heal_until_the_end() -> int:
-        receiver, healed_count = transport(), 0
+    def fetch_repeatedly() -> int:
+        receiver, healed_count = make_transport(), 0
         while not ended.is_set():
             url, step = newest["round"]
             with contextlib.suppress(CheckpointError):
@@ -519,7 +521,7 @@ def test_a_receiver_never_gets_a_state_that_mixes_several_steps(
                 healed_count += 1
         return healed_count
 
-    healing = [in_thread(heal_until_the_end) for _ in range(2)]
+    healing = [in_thread(fetch_repeatedly) for _ in range(2)]
     for step in range(10):
         source.send_checkpoint([1, 2], step, weights, LONG)
         until(lambda: source._source._active_connections or any(receiver.done() for receiver in healing))
@@ -532,21 +534,23 @@ def test_a_receiver_never_gets_a_state_that_mixes_several_steps(
     assert sum(receiver.result(DEADLINE_S) for receiver in healing) >= 10
 
 
-def test_a_corrupted_state_is_rejected(healing: HTTPTransport) -> None:
+def test_a_corrupted_state_is_rejected(receiver_transport: HTTPTransport) -> None:
     stream = bytearray(BODY)
     stream[-100] ^= 1
     corrupted = pytest.raises(CheckpointError, match="checksum of buffer 0")
     with FakeSource(answer(bytes(stream))) as fake, corrupted:
-        healing.recv_checkpoint(0, fake.url, 7, LONG)
+        receiver_transport.recv_checkpoint(0, fake.url, 7, LONG)
 
 
 # --- sources that fail ---
 
 
-def test_fetching_from_a_closed_port_fails_with_a_connection_refused_error(healing: HTTPTransport) -> None:
+def test_fetching_from_a_closed_port_fails_with_a_connection_refused_error(
+    receiver_transport: HTTPTransport,
+) -> None:
     refused = pytest.raises(CheckpointError, match=r"refused.*tried 127.0.0.1; received 0 bytes")
     with closed_port() as port, refused:
-        healing.recv_checkpoint(0, f"http://127.0.0.1:{port}/checkpoint/t", 7, LONG)
+        receiver_transport.recv_checkpoint(0, f"http://127.0.0.1:{port}/checkpoint/t", 7, LONG)
 
 
 @pytest.mark.parametrize(
@@ -569,11 +573,11 @@ def test_fetching_from_a_closed_port_fails_with_a_connection_refused_error(heali
     ],
 )
 def test_a_bad_response_raises_a_checkpoint_error_that_omits_the_token(
-    healing: HTTPTransport, reply: bytes, closes: bool, message: str
+    receiver_transport: HTTPTransport, reply: bytes, closes: bool, message: str
 ) -> None:
     timeout = LONG if closes else SHORT
     with FakeSource(reply, closes) as fake, pytest.raises(CheckpointError, match=message) as caught:
-        healing.recv_checkpoint(0, fake.url, 7, timeout)
+        receiver_transport.recv_checkpoint(0, fake.url, 7, timeout)
     assert "secret" not in str(caught.value)
 
 
@@ -582,12 +586,12 @@ def test_a_bad_response_raises_a_checkpoint_error_that_omits_the_token(
 
 @pytest.mark.parametrize("reply", [b"", answer(BODY[:2000], len(BODY))], ids=["unanswered", "midway"])
 def test_abort_cancels_a_fetch_that_is_waiting_for_data(
-    healing: HTTPTransport, in_thread: Callable[..., Future[Any]], reply: bytes
+    receiver_transport: HTTPTransport, in_thread: Callable[..., Future[Any]], reply: bytes
 ) -> None:
     with FakeSource(reply) as fake:
-        fetch = in_thread(healing.recv_checkpoint, 2, fake.url, 7, LONG)
+        fetch = in_thread(receiver_transport.recv_checkpoint, 2, fake.url, 7, LONG)
         fake.requested.wait(DEADLINE_S)
-        healing.abort()
+        receiver_transport.abort()
         with pytest.raises(CheckpointError, match="aborted: fetching step 7 from replica rank 2"):
             fetch.result(DEADLINE_S)
 
@@ -605,20 +609,24 @@ def unreachable_url() -> Iterator[str]:
 
 
 def test_the_error_for_a_connection_timeout_suggests_selecting_another_network_interface(
-    healing: HTTPTransport,
+    receiver_transport: HTTPTransport,
 ) -> None:
     with unreachable_url() as url, pytest.raises(CheckpointError, match="PROCGUARD_HEAL_IFNAME"):
-        healing.recv_checkpoint(0, url, 7, SHORT)
+        receiver_transport.recv_checkpoint(0, url, 7, SHORT)
 
 
 def test_abort_cancels_a_connection_attempt(
-    healing: HTTPTransport, in_thread: Callable[..., Future[Any]]
+    receiver_transport: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     with unreachable_url() as url:
-        fetch = in_thread(healing.recv_checkpoint, 2, url, 7, LONG)
-        until(lambda: any(running._tried_addresses for running in list(healing._fetches)) or fetch.done())
+        fetch = in_thread(receiver_transport.recv_checkpoint, 2, url, 7, LONG)
+        until(
+            lambda: (
+                any(running._tried_addresses for running in list(receiver_transport._fetches)) or fetch.done()
+            )
+        )
         assert not fetch.done()
-        healing.abort()
+        receiver_transport.abort()
         with pytest.raises(
             CheckpointError, match=r"aborted: fetching step 7 from replica rank 2 at http://127"
         ):
@@ -626,17 +634,17 @@ def test_abort_cancels_a_connection_attempt(
 
 
 def test_after_abort_fetching_and_sending_fail_until_the_next_round(
-    source: HTTPTransport, healing: HTTPTransport
+    source: HTTPTransport, receiver_transport: HTTPTransport
 ) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
-    healing.abort()
+    receiver_transport.abort()
     with pytest.raises(CheckpointError, match="aborted: fetching step 7"):
-        healing.recv_checkpoint(0, url, 7, LONG)
+        receiver_transport.recv_checkpoint(0, url, 7, LONG)
     with pytest.raises(CheckpointError, match="aborted: sending step 7"):
-        healing.send_checkpoint([0], 7, STATE, LONG)
-    healing.metadata()
-    assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
+        receiver_transport.send_checkpoint([0], 7, STATE, LONG)
+    receiver_transport.metadata()
+    assert_equal(receiver_transport.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
 def test_abort_on_the_source_interrupts_a_running_transfer_and_stops_serving_the_state(
@@ -672,27 +680,29 @@ def test_a_request_for_a_round_that_the_source_aborted_gets_503_immediately(sour
 
 
 def test_a_fetch_succeeds_in_the_round_after_an_abort(
-    source: HTTPTransport, healing: HTTPTransport, in_thread: Callable[..., Future[Any]]
+    source: HTTPTransport, receiver_transport: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     url = source.metadata()
-    healing.metadata()
-    fetch = in_thread(healing.recv_checkpoint, 0, url, 7, LONG)
+    receiver_transport.metadata()
+    fetch = in_thread(receiver_transport.recv_checkpoint, 0, url, 7, LONG)
     until(lambda: source._source._server.connections)
-    for transport in (source, healing):
+    for transport in (source, receiver_transport):
         transport.abort()
     with pytest.raises(CheckpointError, match="aborted"):
         fetch.result(DEADLINE_S)
     url = source.metadata()
-    healing.metadata()
+    receiver_transport.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
-    assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
+    assert_equal(receiver_transport.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
 # --- shutdown ---
 
 
-def test_shutdown_frees_the_port_and_rejects_further_calls(transport: Callable[..., HTTPTransport]) -> None:
-    source = transport()
+def test_shutdown_frees_the_port_and_rejects_further_calls(
+    make_transport: Callable[..., HTTPTransport],
+) -> None:
+    source = make_transport()
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     for waiting in (True, False, True):
@@ -706,7 +716,7 @@ def test_shutdown_frees_the_port_and_rejects_further_calls(transport: Callable[.
     ):
         with pytest.raises(CheckpointError, match="shut down"):
             use()
-    transport(port=urllib.parse.urlsplit(url).port)
+    make_transport(port=urllib.parse.urlsplit(url).port)
 
 
 def test_shutdown_waits_for_a_running_transfer_to_finish(
@@ -740,9 +750,9 @@ def test_shutdown_with_wait_false_cancels_both_outgoing_and_incoming_transfers(
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # this test forks deliberately
 def test_a_forked_child_neither_interrupts_the_parents_transfer_nor_keeps_its_port_open(
-    transport: Callable[..., HTTPTransport], healing: HTTPTransport
+    make_transport: Callable[..., HTTPTransport], receiver_transport: HTTPTransport
 ) -> None:
-    source = transport()
+    source = make_transport()
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver:
@@ -759,11 +769,11 @@ def test_a_forked_child_neither_interrupts_the_parents_transfer_nor_keeps_its_po
             assert select.select([answered], [], [], DEADLINE_S)[0], "the child hangs"
             assert os.read(answered, 5) == b"inert"
             assert len(response.read()) == encode(LARGE).length_bytes
-            healing.recv_checkpoint(0, url, 7, LONG)
+            receiver_transport.recv_checkpoint(0, url, 7, LONG)
             source.shutdown()  # the port must become free although the child is still running
-            transport(port=urllib.parse.urlsplit(url).port)
+            make_transport(port=urllib.parse.urlsplit(url).port)
             with pytest.raises(CheckpointError):
-                healing.recv_checkpoint(0, url, 7, LONG)
+                receiver_transport.recv_checkpoint(0, url, 7, LONG)
         finally:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)

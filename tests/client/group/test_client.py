@@ -198,7 +198,7 @@ def test_pending_and_later_calls_raise_after_the_replica_group_fails(harness: Ha
     lost = ReplicaGroupLost("rank 0 has died")
     caught: list[BaseException] = []
 
-    def wait() -> None:
+    def request_quorum() -> None:
         try:
             harness.ask(600.0)
         except ReplicaGroupLost as error:
@@ -215,7 +215,7 @@ def test_pending_and_later_calls_raise_after_the_replica_group_fails(harness: Ha
         return wire
 
     harness.client._connect = connect_blocking
-    waiting = threading.Thread(target=wait)
+    waiting = threading.Thread(target=request_quorum)
     waiting.start()
     assert wire_made.wait(DEADLINE_S)
     assert harness.wires[0].is_waiting.wait(DEADLINE_S)

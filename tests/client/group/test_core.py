@@ -74,12 +74,12 @@ class Ranks:
         *,
         epoch: int = EPOCH,
         ttl_s: float = 60.0,
-        goes_on: StandingId | None = None,
+        cached_quorum: StandingId | None = None,
         **asks: Any,
     ) -> None:
         entry = (Rank(f"handle {rank}", f"metadata {rank}"),)
         request = participant("a", round=round, ranks=entry)._replace(**asks)
-        self.from_rank(rank, RankRequest(rank, ttl_s, epoch, request, self.last.get(rank), goes_on))
+        self.from_rank(rank, RankRequest(rank, ttl_s, epoch, request, self.last.get(rank), cached_quorum))
 
     def vote(self, rank: int, commits: bool = True, round: int = 1) -> None:
         self.from_rank(rank, Vote(rank, INCARNATION, round, commits))
@@ -369,7 +369,7 @@ class TestServerReplacement:
 
 
 @pytest.fixture
-def trained() -> Ranks:
+def ranks_after_commit() -> Ranks:
     """Return a group of two ranks that has formed a quorum and committed one step."""
     ranks = Ranks()
     for rank in range(2):
@@ -382,32 +382,38 @@ def trained() -> Ranks:
 
 
 def test_the_cached_quorum_is_reused_without_a_lighthouse_request_if_all_ranks_may_reuse_it(
-    trained: Ranks,
+    ranks_after_commit: Ranks,
 ) -> None:
     for round in (2, 3):
         for rank in range(2):
-            trained.ask(rank, round, goes_on=STANDING_QUORUM)
-        assert [trained.received[rank][-1] for rank in range(2)] == [GroupReusesQuorum(round)] * 2
-    trained.ask(0, 3, goes_on=STANDING_QUORUM, epoch=EPOCH + 1)
-    assert trained.received[0][-2:] == [GroupReusesQuorum(3)] * 2, "a later epoch does not change the answer"
-    assert trained.requests == []
+            ranks_after_commit.ask(rank, round, cached_quorum=STANDING_QUORUM)
+        assert [ranks_after_commit.received[rank][-1] for rank in range(2)] == [GroupReusesQuorum(round)] * 2
+    ranks_after_commit.ask(0, 3, cached_quorum=STANDING_QUORUM, epoch=EPOCH + 1)
+    assert ranks_after_commit.received[0][-2:] == [GroupReusesQuorum(3)] * 2, (
+        "a later epoch does not change the answer"
+    )
+    assert ranks_after_commit.requests == []
 
 
-@pytest.mark.parametrize("other", [None, STANDING_QUORUM._replace(formation=2)])
+@pytest.mark.parametrize("other_cached_quorum", [None, STANDING_QUORUM._replace(formation=2)])
 @pytest.mark.parametrize("rank_with_lease", [0, 1])
 def test_a_new_quorum_is_requested_if_the_ranks_do_not_all_have_the_same_cached_quorum(
-    trained: Ranks, rank_with_lease: int, other: StandingId | None
+    ranks_after_commit: Ranks, rank_with_lease: int, other_cached_quorum: StandingId | None
 ) -> None:
     for rank in range(2):
-        trained.ask(rank, 2, goes_on=STANDING_QUORUM if rank == rank_with_lease else other)
-    assert [type(request) for request in trained.requests] == [QuorumRequest]
+        ranks_after_commit.ask(
+            rank, 2, cached_quorum=STANDING_QUORUM if rank == rank_with_lease else other_cached_quorum
+        )
+    assert [type(request) for request in ranks_after_commit.requests] == [QuorumRequest]
 
 
-def test_the_cached_quorum_is_still_reused_after_the_group_server_is_replaced(trained: Ranks) -> None:
-    trained.replace_server()
+def test_the_cached_quorum_is_still_reused_after_the_group_server_is_replaced(
+    ranks_after_commit: Ranks,
+) -> None:
+    ranks_after_commit.replace_server()
     for rank in range(2):
-        trained.ask(rank, 2, goes_on=STANDING_QUORUM)
-    assert [trained.received[rank][-1] for rank in range(2)] == [GroupReusesQuorum(2)] * 2
+        ranks_after_commit.ask(rank, 2, cached_quorum=STANDING_QUORUM)
+    assert [ranks_after_commit.received[rank][-1] for rank in range(2)] == [GroupReusesQuorum(2)] * 2
 
 
 def test_the_merged_request_allows_quorum_caching_only_if_all_ranks_allow_it() -> None:
@@ -420,10 +426,12 @@ def test_the_merged_request_allows_quorum_caching_only_if_all_ranks_allow_it() -
         assert request.participant.can_stand is second
 
 
-def test_the_merged_request_asks_to_stop_the_group_if_one_rank_requests_a_stop(trained: Ranks) -> None:
-    trained.ask(0, 2)
-    trained.ask(1, 2, stops=StopScope.GROUP)
-    (request,) = trained.requests
+def test_the_merged_request_asks_to_stop_the_group_if_one_rank_requests_a_stop(
+    ranks_after_commit: Ranks,
+) -> None:
+    ranks_after_commit.ask(0, 2)
+    ranks_after_commit.ask(1, 2, stops=StopScope.GROUP)
+    (request,) = ranks_after_commit.requests
     assert isinstance(request, QuorumRequest)
     assert request.participant.stops is StopScope.GROUP
 
@@ -438,49 +446,57 @@ def waiting_to_stop(ranks, is_drained=False):
     assert all(request.ttl_s for request in ranks.requests)
 
 
-def test_a_stopping_group_withdraws_its_quorum_request_sooner_if_it_already_waited_for_peers(trained):
+def test_a_stopping_group_withdraws_its_quorum_request_sooner_if_it_already_waited_for_peers(
+    ranks_after_commit,
+):
     """A group that is asked to stop waits a limited time for other replicas.
 
     The time that its last step spent waiting in collectives counts toward this limit.
     """
     for rank in 0, 1:
-        trained.ask(rank, 2, stops=StopScope.GROUP, report=StepReport(waited_s=STOP_DEADLINE_S - 1))
-    trained.advance(0.9)
-    assert trained.requests[-1].ttl_s
-    trained.advance(0.4)
-    assert not trained.requests[-1].ttl_s
+        ranks_after_commit.ask(
+            rank, 2, stops=StopScope.GROUP, report=StepReport(waited_s=STOP_DEADLINE_S - 1)
+        )
+    ranks_after_commit.advance(0.9)
+    assert ranks_after_commit.requests[-1].ttl_s
+    ranks_after_commit.advance(0.4)
+    assert not ranks_after_commit.requests[-1].ttl_s
 
 
 @pytest.mark.parametrize("is_drained", [False, True])
 def test_a_stopping_group_that_gets_no_quorum_withdraws_its_request_and_notifies_all_ranks(
-    trained, is_drained
+    ranks_after_commit, is_drained
 ):
     """The stop is requested by a rank or, if ``is_drained``, by the lighthouse."""
-    waiting_to_stop(trained, is_drained)
-    trained.advance(2.0)
-    withdrawal = trained.requests[-1]
+    waiting_to_stop(ranks_after_commit, is_drained)
+    ranks_after_commit.advance(2.0)
+    withdrawal = ranks_after_commit.requests[-1]
     assert (withdrawal.ttl_s, withdrawal.participant.stops) == (0.0, StopScope.GROUP)
     forgoes = GroupWithdrew(2, StopScope.GROUP, "new disk")
-    assert [trained.answers(rank, GroupWithdrew) for rank in range(2)] == [[forgoes]] * 2
-    trained.form(2)
-    trained.ask(0, 2)
-    assert trained.received[0][-2:] == [forgoes] * 2, "the decision is final"
+    assert [ranks_after_commit.answers(rank, GroupWithdrew) for rank in range(2)] == [[forgoes]] * 2
+    ranks_after_commit.form(2)
+    ranks_after_commit.ask(0, 2)
+    assert ranks_after_commit.received[0][-2:] == [forgoes] * 2, "the decision is final"
 
 
-def test_a_quorum_that_arrives_just_after_a_stopping_group_withdrew_its_request_is_delivered(trained):
+def test_a_quorum_that_arrives_just_after_a_stopping_group_withdrew_its_request_is_delivered(
+    ranks_after_commit,
+):
     """The lighthouse may have formed the quorum before it received the withdrawal."""
-    waiting_to_stop(trained)
-    trained.advance(0.3)
-    assert trained.requests[-1].ttl_s == 0.0
-    quorum = trained.form(2)
-    trained.advance(10.0)
-    assert [trained.received[rank][-1] for rank in range(2)] == [GroupFormed(EPOCH, 2, quorum)] * 2
+    waiting_to_stop(ranks_after_commit)
+    ranks_after_commit.advance(0.3)
+    assert ranks_after_commit.requests[-1].ttl_s == 0.0
+    quorum = ranks_after_commit.form(2)
+    ranks_after_commit.advance(10.0)
+    assert [ranks_after_commit.received[rank][-1] for rank in range(2)] == [GroupFormed(EPOCH, 2, quorum)] * 2
 
 
-@pytest.mark.parametrize("other", [None, {"step": 99}], ids=["absent", "at another step"])
-def test_a_stopping_group_keeps_waiting_for_a_quorum_if_a_rank_is_absent_or_at_another_step(trained, other):
-    trained.ask(0, 2, stops=StopScope.GROUP)
-    if other:
-        trained.ask(1, 2, **other)
-    trained.advance(4 * STOP_DEADLINE_S)
-    assert trained.answers(0, GroupWithdrew) == []
+@pytest.mark.parametrize("other_rank_request", [None, {"step": 99}], ids=["absent", "at another step"])
+def test_a_stopping_group_keeps_waiting_for_a_quorum_if_a_rank_is_absent_or_at_another_step(
+    ranks_after_commit, other_rank_request
+):
+    ranks_after_commit.ask(0, 2, stops=StopScope.GROUP)
+    if other_rank_request:
+        ranks_after_commit.ask(1, 2, **other_rank_request)
+    ranks_after_commit.advance(4 * STOP_DEADLINE_S)
+    assert ranks_after_commit.answers(0, GroupWithdrew) == []

@@ -37,7 +37,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KINDS, Message
 from tests.client.fakes import EPOCH, TOKEN, incarnation_id, participant
-from tests.wire.test_codec import built
+from tests.wire.test_codec import strategy_for
 
 SIZE_MAX = 3
 INCARNATION = incarnation_id(1)
@@ -74,8 +74,8 @@ class OneRank:
         if self.formed is None:
             entry = (Rank(f"handle {self.number}", ""),)
             asks = participant("a", round=self.round, ranks=entry)
-            goes_on = STANDING_QUORUM if self.last is not None and self.last.commits else None
-            return RankRequest(self.number, TTL_S, EPOCH, asks, self.last, goes_on)
+            cached_quorum = STANDING_QUORUM if self.last is not None and self.last.commits else None
+            return RankRequest(self.number, TTL_S, EPOCH, asks, self.last, cached_quorum)
         return Vote(self.number, INCARNATION, self.round, self.vote) if self.vote is not None else None
 
     def receive(self, message: Any) -> None:
@@ -126,7 +126,7 @@ class CorrectRanks(RuleBasedStateMachine):
         behind = min(other.round for other in self.ranks)
         if rank.round == behind and (rank.is_idle or (rank.formed and rank.vote is None)):
             rank.next_round()
-            self.repeats(number)
+            self.send_pending_message(number)
 
     @rule(number=st.integers(0, SIZE_MAX - 1), commits=st.sampled_from([True, True, True, False]))
     def votes_on_its_round(self, number: int, commits: bool) -> None:
@@ -134,7 +134,7 @@ class CorrectRanks(RuleBasedStateMachine):
         if rank.formed is not None and rank.vote is None:
             rank.vote = commits
             self.votes.setdefault(rank.round, {})[rank.number] = commits
-            self.repeats(number)
+            self.send_pending_message(number)
 
     @rule()
     def all_get_a_quorum(self) -> None:
@@ -153,7 +153,7 @@ class CorrectRanks(RuleBasedStateMachine):
                 self.votes_on_its_round(rank.number, commits)
 
     @rule(number=st.integers(0, SIZE_MAX - 1))
-    def repeats(self, number: int) -> None:
+    def send_pending_message(self, number: int) -> None:
         rank = self.ranks[number % len(self.ranks)]
         outgoing = rank.pending_message()
         if outgoing is not None:
@@ -163,7 +163,7 @@ class CorrectRanks(RuleBasedStateMachine):
     @rule()
     def all_repeat(self) -> None:
         for rank in self.ranks:
-            self.repeats(rank.number)
+            self.send_pending_message(rank.number)
 
     @rule(seconds=st.sampled_from([0.1, 0.3, 1.0]))
     def time_passes(self, seconds: float) -> None:
@@ -274,7 +274,9 @@ class ArbitraryRanks(RuleBasedStateMachine):
         ),
         epoch=st.integers(EPOCH - 1, EPOCH + 1),
     )
-    def asks(self, peer: bytes, rank: int, number: int, round: int, ttl_s: float, **fields: Any) -> None:
+    def rank_requests_quorum(
+        self, peer: bytes, rank: int, number: int, round: int, ttl_s: float, **fields: Any
+    ) -> None:
         entries = tuple([Rank("handle", "")] * fields["ranks"])
         asks = participant("a", number, round=round, ranks=entries)
         self.perform(
@@ -296,7 +298,7 @@ class ArbitraryRanks(RuleBasedStateMachine):
     def votes(self, peer: bytes, vote: Vote) -> None:
         self.perform(self.group.receive_from_rank(peer, vote, self.now))
 
-    @rule(message=st.one_of(built(RankRequest), built(Vote)))
+    @rule(message=st.one_of(strategy_for(RankRequest), strategy_for(Vote)))
     def rank_sends_any_message(self, message: RankRequest | Vote) -> None:
         self.perform(self.group.receive_from_rank(b"peer", message, self.now))
 
@@ -304,12 +306,12 @@ class ArbitraryRanks(RuleBasedStateMachine):
         epoch=st.integers(EPOCH - 1, EPOCH + 1),
         rounds=st.lists(st.tuples(st.integers(1, 2), st.integers(0, 4)), max_size=2),
     )
-    def forms(self, epoch: int, rounds: list[tuple[int, int]]) -> None:
+    def lighthouse_forms_quorum(self, epoch: int, rounds: list[tuple[int, int]]) -> None:
         members = tuple([participant("a", number, round=round) for number, round in rounds])
         quorum = Quorum(QuorumId(epoch, 7), "train", members)
         self.perform(self.group.receive(QuorumFormed(epoch, quorum), self.now))
 
-    @rule(message=st.one_of([built(kind) for kind in KINDS.values()]))
+    @rule(message=st.one_of([strategy_for(kind) for kind in KINDS.values()]))
     def lighthouse_sends_any_message(self, message: Message) -> None:
         self.perform(self.group.receive(message, self.now))
 

@@ -174,18 +174,18 @@ def test_a_quorum_timeout_error_states_why_no_quorum_formed(harness: Harness) ->
     assert harness.ask(asked=2), "a request after a timeout can still succeed"
 
 
-@pytest.mark.parametrize("answer", [[], [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]])
+@pytest.mark.parametrize("lighthouse_replies", [[], [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]])
 def test_a_stopping_replica_withdraws_its_pending_quorum_request_and_raises(
-    harness: Harness, answer: list[Any]
+    harness: Harness, lighthouse_replies: list[Any]
 ) -> None:
     harness.joined()
     acknowledged = [Ack(KIND_OF[QuorumRequest], TOKEN)]
-    harness.replies[QuorumRequest] = lambda message: answer if message.ttl_s else acknowledged
+    harness.replies[QuorumRequest] = lambda message: lighthouse_replies if message.ttl_s else acknowledged
     with pytest.raises(QuorumForgone, match="stop requested while waiting for a quorum: ") as forgone:
         harness.ask(get_stop_scope=lambda: StopScope(harness.clock.now > 105))
     assert harness.clock.now < 106
     assert harness.sent(QuorumRequest)[-1].ttl_s == 0, "the request is withdrawn"
-    assert forgone.value.all_wait is bool(answer)
+    assert forgone.value.all_wait is bool(lighthouse_replies)
 
 
 def test_a_drain_command_interrupts_the_wait_for_a_quorum_with_its_scope_and_reason(harness: Harness) -> None:
@@ -267,9 +267,9 @@ def test_a_replica_evicted_before_a_quorum_request_rejoins_a_restarted_lighthous
     harness.replies[QuorumRequest] = lambda message: [
         QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))
     ]
-    assert harness.ask(
-        get_incarnation_end=lambda: IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)
-    ).participants[0].incarnation == incarnation_id(5)
+    assert harness.ask(get_eviction=lambda: IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)).participants[
+        0
+    ].incarnation == incarnation_id(5)
     assert [message.claim for message in harness.sent(Hello)] == [None, None]
 
 
@@ -285,7 +285,7 @@ def test_a_replica_evicted_during_a_quorum_request_rejoins_a_restarted_lighthous
         else [QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))]
     )
     harness.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
-    formed = harness.ask(get_incarnation_end=lambda: reported_ends[-1] if reported_ends else None)
+    formed = harness.ask(get_eviction=lambda: reported_ends[-1] if reported_ends else None)
     assert formed.participants[0].incarnation == incarnation_id(5)
     assert {message.claim for message in harness.sent(Hello)} == {None}
 

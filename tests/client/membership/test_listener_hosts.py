@@ -55,7 +55,7 @@ Start = Callable[..., ListenerProcess]
 
 
 @pytest.fixture
-def start() -> Iterator[Start]:
+def start_listener_process() -> Iterator[Start]:
     """Yield a function that starts listener processes, and kill them after the test."""
     watched = WatchedProcess()
     started: list[ListenerProcess] = []
@@ -84,14 +84,16 @@ def receive(link: Link) -> LinkMessage:
     return messages[0]
 
 
-def test_each_listener_process_is_isolated_and_has_a_unique_subscription_topic(start: Start) -> None:
+def test_each_listener_process_is_isolated_and_has_a_unique_subscription_topic(
+    start_listener_process: Start,
+) -> None:
     """The process runs in ``/`` and in a new session, and inherits no extra file descriptors.
 
     The subscription topic is the pub/sub address at which the lighthouse reaches this listener.
     """
     with open(os.devnull) as inherited:
         os.set_inheritable(inherited.fileno(), True)
-        logs = [receive(start().link) for _ in range(2)]
+        logs = [receive(start_listener_process().link) for _ in range(2)]
     words = [message.text.split() for message in logs if isinstance(message, LogLine)]
     assert [word[:3] for word in words] == [["/", "True", "0"]] * 2, (
         "expected the root directory, a new session and no leaked descriptors"
@@ -100,7 +102,7 @@ def test_each_listener_process_is_isolated_and_has_a_unique_subscription_topic(s
 
 
 def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
-    start: Start, monkeypatch: pytest.MonkeyPatch
+    start_listener_process: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def posix_spawn(*arguments: Any, setsid: bool = False, **options: Any) -> int:
         if setsid:
@@ -111,7 +113,7 @@ def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
     monkeypatch.setattr(os, "posix_spawn", posix_spawn)
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
-    host = start()
+    host = start_listener_process()
     assert isinstance(receive(host.link), LogLine)
     assert host.pidfd is not None
     host._process.kill()
@@ -141,8 +143,8 @@ Link(socket.socket(fileno=link), 30.0).send(LogLine(20, f"{found} {found in ' '.
     watched.close()
 
 
-def test_a_listener_process_exits_when_the_trainer_closes_it(start: Start) -> None:
-    host = start()
+def test_a_listener_process_exits_when_the_trainer_closes_it(start_listener_process: Start) -> None:
+    host = start_listener_process()
     receive(host.link)
     process = psutil.Process(host.pid)
     host.close()
@@ -150,21 +152,25 @@ def test_a_listener_process_exits_when_the_trainer_closes_it(start: Start) -> No
     assert not process.is_running()
 
 
-def test_a_listener_process_survives_job_wide_signals_that_arrive_during_its_startup(start: Start) -> None:
-    host = start()
+def test_a_listener_process_survives_job_wide_signals_that_arrive_during_its_startup(
+    start_listener_process: Start,
+) -> None:
+    host = start_listener_process()
     assert host.pid is not None
     for number in SENT_TO_ALL:
         os.kill(host.pid, number)
     assert isinstance(receive(host.link), LogLine)
 
 
-def test_describe_exit_returns_the_exit_code_or_signal_of_a_listener_process(start: Start) -> None:
-    host = start()
+def test_describe_exit_returns_the_exit_code_or_signal_of_a_listener_process(
+    start_listener_process: Start,
+) -> None:
+    host = start_listener_process()
     receive(host.link)
     host.link.send(UncaughtError("exit"))
     assert host.link.receive() is None
     assert host.describe_exit() == "exit code 3"
-    killed = start()
+    killed = start_listener_process()
     receive(killed.link)
     assert killed.pid is not None
     os.kill(killed.pid, signal.SIGKILL)
@@ -172,8 +178,10 @@ def test_describe_exit_returns_the_exit_code_or_signal_of_a_listener_process(sta
     assert killed.describe_exit() == "signal 9"
 
 
-def test_a_listener_process_that_closes_its_link_but_keeps_running_is_killed(start: Start) -> None:
-    host = start()
+def test_a_listener_process_that_closes_its_link_but_keeps_running_is_killed(
+    start_listener_process: Start,
+) -> None:
+    host = start_listener_process()
     receive(host.link)
     host.link.send(UncaughtError("hang up"))
     assert host.link.receive() is None
@@ -182,10 +190,10 @@ def test_a_listener_process_that_closes_its_link_but_keeps_running_is_killed(sta
 
 
 def test_a_listener_that_does_not_exit_on_close_is_killed(
-    start: Start, monkeypatch: pytest.MonkeyPatch
+    start_listener_process: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosts_module, "EXIT_TIMEOUT_S", 0.01)
-    host = start()
+    host = start_listener_process()
     receive(host.link)
     process = psutil.Process(host.pid)
     process.suspend()
@@ -213,14 +221,14 @@ def test_starting_a_listener_process_raises_in_a_frozen_executable(monkeypatch: 
 
 
 def test_a_listener_process_can_import_modules_from_the_trainers_sys_path(
-    start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    start_listener_process: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A ``signal.py`` in the training script's directory must not shadow the standard library."""
     for folder, module in (("script", "signal"), ("bundle", "bundled")):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / f"{module}.py").touch()
     monkeypatch.setattr(sys, "path", [str(tmp_path / "script"), *sys.path, str(tmp_path / "bundle")])
-    assert isinstance(receive(start("import bundled" + PROGRAM).link), LogLine)
+    assert isinstance(receive(start_listener_process("import bundled" + PROGRAM).link), LogLine)
 
 
 def test_the_listeners_sys_path_keeps_its_order_but_lists_the_script_directory_last(

@@ -172,7 +172,7 @@ def harness() -> Iterator[Harness]:
 
 
 @pytest.fixture
-def threaded() -> Iterator[Harness]:
+def thread_only_harness() -> Iterator[Harness]:
     """Yield a harness with proactive recovery off, so that only a listener thread runs."""
     harness = Harness(proactive=False)
     yield harness
@@ -201,13 +201,13 @@ def test_the_listener_thread_runs_until_the_listener_process_is_ready_and_is_the
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
 
 
-def test_only_a_listener_thread_runs_if_listener_processes_are_disabled(threaded: Harness) -> None:
-    threaded.begin()
-    threaded.threads[0].session.send(Ready())
-    threaded.steps()
-    assert threaded.processes == []
-    assert not threaded.threads[0].is_closed
-    assert threaded.supervisor.listening_pids == []
+def test_only_a_listener_thread_runs_if_listener_processes_are_disabled(thread_only_harness: Harness) -> None:
+    thread_only_harness.begin()
+    thread_only_harness.threads[0].session.send(Ready())
+    thread_only_harness.steps()
+    assert thread_only_harness.processes == []
+    assert not thread_only_harness.threads[0].is_closed
+    assert thread_only_harness.supervisor.listening_pids == []
 
 
 def test_a_listener_thread_runs_while_an_exited_listener_process_is_replaced(
@@ -248,12 +248,12 @@ def test_replace_listener_restarts_the_listener_process_and_logs_that_it_sent_no
     assert "listener process (pid 1000) sent no heartbeats" in caplog.text
 
 
-def test_replace_listener_does_nothing_without_a_listener_process(threaded: Harness) -> None:
-    threaded.begin()
-    threaded.supervisor.replace_listener()
-    threaded.steps()
-    assert len(threaded.threads) == 1
-    assert not threaded.threads[0].is_closed
+def test_replace_listener_does_nothing_without_a_listener_process(thread_only_harness: Harness) -> None:
+    thread_only_harness.begin()
+    thread_only_harness.supervisor.replace_listener()
+    thread_only_harness.steps()
+    assert len(thread_only_harness.threads) == 1
+    assert not thread_only_harness.threads[0].is_closed
 
 
 def test_the_listener_thread_keeps_running_if_the_process_exits_before_it_is_ready(harness: Harness) -> None:
@@ -361,10 +361,10 @@ def test_await_listener_returns_once_the_process_is_ready_or_has_failed(
 
 
 def test_await_listener_warns_only_once_if_the_listener_process_is_not_ready_in_time(
-    harness: Harness, threaded: Harness, caplog: pytest.LogCaptureFixture
+    harness: Harness, thread_only_harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.begin()
-    threaded.begin().supervisor.await_listener(0.0)
+    thread_only_harness.begin().supervisor.await_listener(0.0)
     assert "is not ready" not in caplog.text, "no process is expected without proactive recovery"
     for _ in range(2):
         harness.supervisor.await_listener(0.0)

@@ -230,9 +230,9 @@ def test_status_updates_from_a_forked_child_do_not_overwrite_the_parents_trainin
     assert harness.membership.status.read() == Status(Phase.COMPUTE, 1, 2, 0)
 
 
-@pytest.mark.parametrize(("rank", "serves_at"), [(0, "127.0.0.1"), (1, "")])
+@pytest.mark.parametrize(("rank", "group_server_host"), [(0, "127.0.0.1"), (1, "")])
 def test_only_rank_0_hosts_the_group_server_and_a_rank_exit_raises_replica_group_lost(
-    rank: int, serves_at: str
+    rank: int, group_server_host: str
 ) -> None:
     """The group server combines the quorum requests and commit votes of a replica group's ranks.
 
@@ -240,7 +240,7 @@ def test_only_rank_0_hosts_the_group_server_and_a_rank_exit_raises_replica_group
     """
     harness = Harness(identity=IDENTITY._replace(group_rank=rank, group_world_size=2, group_run="run"))
     joined_message: Joined = harness.listener.receive(Joined)
-    assert joined_message.serve_at == serves_at
+    assert joined_message.serve_at == group_server_host
     assert joined_message.hello[4:7] == (rank, 2, "run")
     exited = STOPPED._replace(kind=CauseKind.PROCESS_EXIT)
     harness.membership.on_evicted(EPOCH, incarnation_id(9), exited)

@@ -77,11 +77,11 @@ def test_a_membership_that_left_the_job_or_was_garbage_collected_reports_nothing
 def test_the_previous_hook_runs_even_if_reporting_the_exception_fails(
     hook_calls: HookCalls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(error: BaseException) -> None:
+    def failing_report(error: BaseException) -> None:
         raise OSError("no link")
 
     membership = FakeMembership()
-    monkeypatch.setattr(membership, "report_uncaught", broken)
+    monkeypatch.setattr(membership, "report_uncaught", failing_report)
     register(membership)
     with pytest.raises(OSError, match="no link"):
         uncaught()

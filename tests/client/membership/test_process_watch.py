@@ -68,11 +68,11 @@ print(watcher.poll().death, flush=True)
 class Trainer:
     """A real process with a shared page, and the test's socket to it."""
 
-    def __init__(self, body: str, cwd: Path | None = None) -> None:
+    def __init__(self, trainer_code: str, cwd: Path | None = None) -> None:
         self.link, remote = socket.socketpair()
         with remote:
             self.process = subprocess.Popen(
-                [sys.executable, "-c", TRAINER + body, str(remote.fileno())],
+                [sys.executable, "-c", TRAINER + trainer_code, str(remote.fileno())],
                 pass_fds=[remote.fileno()],
                 cwd=cwd,
             )
@@ -102,8 +102,8 @@ StartTrainer = Callable[..., Trainer]
 def start_trainer() -> Iterator[StartTrainer]:
     with contextlib.ExitStack() as stack:
 
-        def start(body: str, cwd: Path | None = None) -> Trainer:
-            trainer = Trainer(body, cwd)
+        def start(trainer_code: str, cwd: Path | None = None) -> Trainer:
+            trainer = Trainer(trainer_code, cwd)
             stack.callback(trainer.close)
             return trainer
 
@@ -182,31 +182,31 @@ EXIT_KINDS = {
 NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))\n"
 
 
-@pytest.mark.parametrize(("body", "death"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
+@pytest.mark.parametrize(("trainer_code", "expected_exit"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_watcher_wakes_through_the_mutex_and_reports_the_exit_code_signal_or_exec(
-    start_trainer: StartTrainer, body: str, death: Death
+    start_trainer: StartTrainer, trainer_code: str, expected_exit: Death
 ) -> None:
-    trainer = start_trainer(NO_CORE + MAIN_THREAD + body)
+    trainer = start_trainer(NO_CORE + MAIN_THREAD + trainer_code)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.poll().death is None
     trainer.go()
-    assert await_mutex(watcher) == death
-    assert watcher.poll().death == death
+    assert await_mutex(watcher) == expected_exit
+    assert watcher.poll().death == expected_exit
 
 
-@pytest.mark.parametrize(("body", "death"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
+@pytest.mark.parametrize(("trainer_code", "expected_exit"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_watcher_reports_the_exit_code_or_signal_with_only_a_pidfd(
-    start_trainer: StartTrainer, body: str, death: Death
+    start_trainer: StartTrainer, trainer_code: str, expected_exit: Death
 ) -> None:
-    if death.exec:
+    if expected_exit.exec:
         pytest.skip("a pidfd does not signal exec")
-    trainer = start_trainer(NO_CORE + MAIN_THREAD + body)
+    trainer = start_trainer(NO_CORE + MAIN_THREAD + trainer_code)
     watcher = ProcessWatcher(None, trainer.pidfd)
     assert watcher.status is None
     assert watcher.fds() == (trainer.pidfd,)
     assert watcher.poll().death is None
     trainer.go()
-    assert await_pidfd(watcher) == death
+    assert await_pidfd(watcher) == expected_exit
 
 
 @pytest.mark.skipif(
@@ -217,8 +217,8 @@ def test_the_watcher_reports_the_exit_code_or_signal_with_only_a_pidfd(
 def test_a_trainer_that_aborts_and_dumps_core_is_reported_with_its_signal_and_a_core_dump_flag(
     start_trainer: StartTrainer, tmp_path: Path
 ) -> None:
-    body = "resource.setrlimit(resource.RLIMIT_CORE, (-1, -1))\n" + MAIN_THREAD + "go(); os.abort()"
-    trainer = start_trainer(body, cwd=tmp_path)
+    trainer_code = "resource.setrlimit(resource.RLIMIT_CORE, (-1, -1))\n" + MAIN_THREAD + "go(); os.abort()"
+    trainer = start_trainer(trainer_code, cwd=tmp_path)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.go()
     assert await_mutex(watcher) == Death(signal=signal.SIGABRT, core=True)
@@ -226,8 +226,8 @@ def test_a_trainer_that_aborts_and_dumps_core_is_reported_with_its_signal_and_a_
 
 
 def test_a_surviving_forked_child_does_not_delay_exit_detection(start_trainer: StartTrainer) -> None:
-    body = "child = os.fork()\nif child: link.send(str(child).encode())\nsignal.pause()"
-    trainer = start_trainer(MAIN_THREAD + body)
+    trainer_code = "child = os.fork()\nif child: link.send(str(child).encode())\nsignal.pause()"
+    trainer = start_trainer(MAIN_THREAD + trainer_code)
     child = int(trainer.link.recv(16))
     try:
         watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
@@ -338,10 +338,10 @@ def test_the_exit_of_a_non_main_thread_that_holds_the_mutex_logs_a_warning_and_i
     start_trainer: StartTrainer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The watcher still detects the later exit of the trainer process through the pidfd."""
-    body = (
+    trainer_code = (
         "thread = threading.Thread(target=lambda: (send_to_test(WatchedProcess()), go())); thread.start(); "
     )
-    trainer = start_trainer(body + "thread.join(); signal.pause()")
+    trainer = start_trainer(trainer_code + "thread.join(); signal.pause()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.go()
     with caplog.at_level(logging.WARNING):
@@ -502,17 +502,17 @@ def test_an_exit_is_detected_even_if_the_trainers_python_lacks_memfd_create_and_
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
 
 
-@pytest.mark.parametrize("refused", ["memfd_create", "pidfd_open"])
+@pytest.mark.parametrize("denied_syscall", ["memfd_create", "pidfd_open"])
 def test_a_denied_memfd_or_pidfd_syscall_is_logged_once_and_the_status_stays_writable(
-    refused: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    denied_syscall: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def refuse(_: object) -> int:
+    def raise_permission_error(_: object) -> int:
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr(watch_module, refused, refuse)
+    monkeypatch.setattr(watch_module, denied_syscall, raise_permission_error)
     watched = WatchedProcess()
     assert watched.memfd is None
-    assert (watched.pidfd is None) == (refused == "pidfd_open")
+    assert (watched.pidfd is None) == (denied_syscall == "pidfd_open")
     (text,) = caplog.messages
     assert "(Operation not permitted)" in text
     watched.status.write(phase=1, progress=2, step=3)
@@ -537,12 +537,12 @@ def test_watched_process_close_is_idempotent_and_keeps_the_status_writable() -> 
 def test_the_watcher_reads_the_trainers_latest_training_status_even_after_the_trainer_exits(
     start_trainer: StartTrainer,
 ) -> None:
-    body = (
+    trainer_code = (
         "watched = WatchedProcess()\nsend_to_test(watched)\ngo()\n"
         "watched.status.write(phase=2, progress=2**63, step=7); link.send(b'1'); go()\n"
         "watched.status.write(progress=8); link.send(b'2'); go()"
     )
-    trainer = start_trainer(body)
+    trainer = start_trainer(trainer_code)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.status is not None
     assert watcher.status.read() == Status(phase=0, progress=0, step=0, stop_scope=0)
@@ -560,7 +560,7 @@ def test_the_watcher_reads_the_trainers_latest_training_status_even_after_the_tr
 
 
 @pytest.mark.parametrize(
-    ("status", "death"),
+    ("status", "expected_exit"),
     [
         (None, Death()),
         (0, Death(exit_code=0)),
@@ -571,6 +571,6 @@ def test_the_watcher_reads_the_trainers_latest_training_status_even_after_the_tr
     ],
 )
 def test_a_waitpid_status_is_decoded_into_an_exit_code_or_a_signal_and_core_dump_flag(
-    status: int | None, death: Death
+    status: int | None, expected_exit: Death
 ) -> None:
-    assert Death.from_wait_status(status) == death
+    assert Death.from_wait_status(status) == expected_exit

@@ -41,9 +41,9 @@ from procguard.wire.listener_messages import (
     LighthouseContact,
     LighthouseUnavailable,
     LogLine,
+    NewQuorumRequired,
     PeerNotices,
     Ready,
-    RegroupPublished,
     StopListener,
     UncaughtError,
 )
@@ -364,13 +364,15 @@ def test_notifications_about_the_replicas_earlier_incarnations_are_not_forwarded
 # --- eviction -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("how", ["rejoin", "notice"])
-def test_an_eviction_is_reported_to_the_trainer_once_and_stops_heartbeats(how: str) -> None:
+@pytest.mark.parametrize("eviction_message", ["rejoin", "notice"])
+def test_an_eviction_is_reported_to_the_trainer_once_and_stops_heartbeats(eviction_message: str) -> None:
     """The session learns of the eviction from either a direct message or a broadcast."""
     driver = Driver().registered()
     over = Rejoin(TOKEN, incarnation_id(1), STOPPED)
     effects = (
-        driver.receive(over) if how == "rejoin" else driver.broadcast(batch(1, notice("a", cause=STOPPED)))
+        driver.receive(over)
+        if eviction_message == "rejoin"
+        else driver.broadcast(batch(1, notice("a", cause=STOPPED)))
     )
     assert to_trainer(effects, IncarnationEnded) == [IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)]
     assert driver.receive(over) == []
@@ -684,9 +686,9 @@ LEASE_S = 60.0
 STANDING_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)),), 3, LEASE_S))
 
 
-def in_standing_quorum(**how: bool) -> Driver:
+def in_standing_quorum(**session_options: bool) -> Driver:
     """Return a driver whose replica has a quorum that it may reuse until the lease expires."""
-    driver = Driver(**how)
+    driver = Driver(**session_options)
     driver.from_trainer(joined())
     driver.receive(welcome())
     driver.from_trainer(STANDING_QUORUM)
@@ -729,18 +731,18 @@ def test_a_resync_reply_delivers_its_notifications_to_the_trainer_before_renewin
     effects = in_standing_quorum().receive(NoticeBatch(EPOCH, 1, (notice("b"),), over, 101.0))
     assert [type(e.message) for e in effects if isinstance(e, ToTrainer)] == [
         PeerNotices,
-        RegroupPublished,
+        NewQuorumRequired,
         LighthouseContact,
     ]
 
 
-@pytest.mark.parametrize("how", [{"forward_notices": False}, {}])
+@pytest.mark.parametrize("session_options", [{"forward_notices": False}, {}])
 def test_no_lease_renewal_is_requested_if_the_quorum_has_no_lease_or_peer_notifications_are_off(
-    how: dict[str, bool],
+    session_options: dict[str, bool],
 ) -> None:
     """The lease is the period in which a replica may reuse its quorum."""
-    driver = in_standing_quorum(**how)
-    if not how:
+    driver = in_standing_quorum(**session_options)
+    if not session_options:
         driver.from_trainer(InQuorum(EPOCH, STANDING_QUORUM.quorum._replace(formation=0, lease_s=0.0)))
     assert sent(advance_with_beacons(driver, 60), Resync) == []
 

@@ -63,7 +63,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF, KINDS, FromMember, Message
 from tests.client.fakes import EPOCH, JOB, KILLED, LEFT, STOPPED, TOKEN, incarnation_id, joined, welcome
-from tests.wire.test_codec import built
+from tests.wire.test_codec import strategy_for
 
 OWN = "a"
 TOPIC = b"\0own topic"
@@ -99,7 +99,7 @@ answers = st.one_of(
     batches,
 )
 published = st.one_of(batches, batches, st.builds(Beacon, epochs, seqs))
-anything = st.one_of([built(kind) for kind in KINDS.values()])
+anything = st.one_of([strategy_for(kind) for kind in KINDS.values()])
 trainers = st.builds(
     TrainerStatus,
     st.sampled_from(Phase),
@@ -144,15 +144,15 @@ class RandomSession(RuleBasedStateMachine):
     def reports_an_error(self, text: str) -> None:
         self.step(self.session.receive_from_trainer, UncaughtError(text))
 
-    @rule(really=st.sampled_from([False] * 9 + [True]))
-    def stops(self, really: bool) -> None:
-        if really:
+    @rule(should_run=st.sampled_from([False] * 9 + [True]))
+    def trainer_stops_listener(self, should_run: bool) -> None:
+        if should_run:
             self.step(self.session.receive_from_trainer, StopListener())
             assert self.session.state is SessionState.DONE
 
-    @rule(cause=causes, step=st.integers(0, 9), really=st.sampled_from([False] * 3 + [True]))
-    def dies(self, cause: Cause, step: int, really: bool) -> None:
-        if really:
+    @rule(cause=causes, step=st.integers(0, 9), should_run=st.sampled_from([False] * 3 + [True]))
+    def trainer_exits(self, cause: Cause, step: int, should_run: bool) -> None:
+        if should_run:
             self.died_at = self.now if self.died_at is None else self.died_at
             self.step(self.session.trainer_died, cause, step)
             assert self.session.state in (SessionState.DONE, SessionState.REPORTING_EXIT)

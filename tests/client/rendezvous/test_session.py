@@ -175,13 +175,13 @@ def test_a_store_request_is_retried_until_the_matching_answer_arrives(driver: Dr
     assert driver.session.store_answer and driver.session.store_answer.values == (b"new",)
 
 
-@pytest.mark.parametrize(("finish", "stops_waiting"), [(Finish.PROVISIONAL, True), (Finish.FOR_GOOD, False)])
+@pytest.mark.parametrize(("finish", "stops_waiting"), [(Finish.PROVISIONAL, True), (Finish.FINAL, False)])
 def test_a_finished_node_stops_waiting_when_its_round_is_canceled_only_if_it_can_be_restarted(
     driver: Driver, finish: Finish, *, stops_waiting: bool
 ) -> None:
     """A node whose workers have succeeded waits for the other nodes to finish.
 
-    With ``Finish.PROVISIONAL``, its workers restart if the round is canceled. With ``Finish.FOR_GOOD``, they
+    With ``Finish.PROVISIONAL``, its workers restart if the round is canceled. With ``Finish.FINAL``, they
     never restart.
     """
     driver.join_round(1)

@@ -145,11 +145,11 @@ def test_the_departure_of_a_peer_that_finished_the_current_step_is_reported_with
 def test_an_exception_in_a_failure_callback_is_logged_and_later_callbacks_still_run(
     harness: Harness, caplog: pytest.LogCaptureFixture, error: type[BaseException]
 ) -> None:
-    def broken(notice: Notice) -> None:
+    def failing_callback(notice: Notice) -> None:
         raise error("user error")
 
     reported: list[Notice] = []
-    harness.abort.on_failure(broken)
+    harness.abort.on_failure(failing_callback)
     harness.abort.on_failure(reported.append)
     harness.hear(notice("b", 2), notice("c", 3))
     assert reported == [notice("b", 2), notice("c", 3)]
@@ -159,10 +159,10 @@ def test_an_exception_in_a_failure_callback_is_logged_and_later_callbacks_still_
 def test_failure_callbacks_run_even_if_aborting_the_process_group_raises(
     harness: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(quorum_id: int) -> None:
+    def failing_abort(quorum_id: int) -> None:
         raise RuntimeError("NCCL abort failed")
 
-    monkeypatch.setattr(harness.pg, "abort", broken)
+    monkeypatch.setattr(harness.pg, "abort", failing_abort)
     harness.hear(notice("b", 2))
     assert harness.reported == [notice("b", 2)]
     assert "NCCL abort failed" in caplog.text

@@ -73,22 +73,22 @@ def test_the_failure_of_a_member_of_only_the_previous_quorum_does_not_abort_the_
 
 
 @pytest.mark.parametrize(
-    ("left_at", "own_step", "ends"),
+    ("peer_exit_step", "own_step", "expect_abort"),
     [(4, 4, True), (3, 4, True), (5, 4, False)],
 )
 def test_a_departure_aborts_the_quorum_after_a_grace_period_unless_the_peer_finished_this_step(
-    fence: Fence, left_at: int, own_step: int, ends: bool
+    fence: Fence, peer_exit_step: int, own_step: int, expect_abort: bool
 ) -> None:
-    outcome = fence.receive(notice("b", 2, LEFT, step=left_at), EPOCH, own_step)
-    assert outcome == (Outcome(True, trio().quorum_id, DEPARTURE_GRACE_S) if ends else Outcome(True))
+    outcome = fence.receive(notice("b", 2, LEFT, step=peer_exit_step), EPOCH, own_step)
+    assert outcome == (Outcome(True, trio().quorum_id, DEPARTURE_GRACE_S) if expect_abort else Outcome(True))
 
 
-@pytest.mark.parametrize("left_at", [3, 4, 5])
+@pytest.mark.parametrize("peer_exit_step", [3, 4, 5])
 def test_a_peer_terminated_by_a_signal_aborts_the_quorum_without_a_grace_period(
-    fence: Fence, left_at: int
+    fence: Fence, peer_exit_step: int
 ) -> None:
     """The peer may have been in the middle of a collective, so its exit counts as a failure at any step."""
-    assert fence.receive(notice("b", 2, TERMINATED, step=left_at), EPOCH, 4) == Outcome(
+    assert fence.receive(notice("b", 2, TERMINATED, step=peer_exit_step), EPOCH, 4) == Outcome(
         True, trio().quorum_id
     )
 

@@ -156,11 +156,11 @@ def test_a_new_quorum_is_requested_if_the_first_one_formed_before_this_replica_w
 def test_a_peer_failure_while_the_process_group_is_being_configured_triggers_a_new_quorum_request(
     harness: Harness,
 ) -> None:
-    def inject(quorum_id: int) -> None:
+    def fail_peer_during_configure(quorum_id: int) -> None:
         harness.pg.at_configure = lambda quorum_id: None
         harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
 
-    harness.pg.at_configure = inject
+    harness.pg.at_configure = fail_peer_during_configure
     round_ = harness.run(quorum_with(1, peer("b"), peer("c", 3)), quorum_with(2, peer("c", 3)))
     assert round_.error is None
     assert [rank for _, rank, _ in harness.pg.configured] == [0]
@@ -175,17 +175,17 @@ def test_a_second_peer_failure_in_an_aborted_quorum_does_not_prevent_healing_in_
     It must not abort the checkpoint transport that the heal is about to use.
     """
 
-    def inject(quorum_id: int) -> None:
+    def fail_peer_during_configure(quorum_id: int) -> None:
         harness.pg.at_configure = lambda quorum_id: None
         harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
 
-    def second(request: Participant) -> Quorum:
+    def fail_second_peer_and_form_quorum(request: Participant) -> Quorum:
         harness.abort.on_peers_failed(EPOCH, (notice("c", 3),))
         return quorum(2, request, peer("d", 4, step=8))
 
-    harness.pg.at_configure = inject
+    harness.pg.at_configure = fail_peer_during_configure
     harness.transport.states["checkpoint of d"] = STATE
-    round_ = harness.run(quorum_with(1, peer("b"), peer("c", 3)), second)
+    round_ = harness.run(quorum_with(1, peer("b"), peer("c", 3)), fail_second_peer_and_form_quorum)
     assert round_.state == STATE
 
 
@@ -285,10 +285,10 @@ def test_a_lagging_peer_that_fails_just_before_it_is_sent_the_state_causes_no_st
 def test_an_exception_in_the_users_state_dict_function_is_raised_and_aborts_the_quorum(
     harness: Harness, error: Exception
 ) -> None:
-    def broken() -> Any:
+    def failing_state_dict() -> Any:
         raise error
 
-    harness.state.register(DEFAULT_PART, lambda part: None, broken)
+    harness.state.register(DEFAULT_PART, lambda part: None, failing_state_dict)
     with pytest.raises(type(error)):
         harness.run(quorum_with(1, peer(step=3)))
     assert harness.pg.aborted == [quorum(1, peer()).quorum_id.packed], (
@@ -371,66 +371,68 @@ def ranked(entry: Participant, size: int = 2) -> Participant:
 def quorum_of_groups(number: int, *peers: Participant, **own: Any) -> Callable[[Participant], Quorum]:
     """Return a function that builds a quorum of two-rank groups. ``own`` overrides the requester's fields."""
 
-    def formed(request: Participant) -> Quorum:
+    def build_quorum(request: Participant) -> Quorum:
         ours = ranked(request._replace(incarnation=incarnation_id(1), **own))
         return quorum(number, ours, *map(ranked, peers))
 
-    return formed
+    return build_quorum
 
 
 @pytest.fixture
-def rank_1() -> Harness:
+def rank_1_harness() -> Harness:
     return Harness(membership=FakeMembership(group_rank=1, group_world_size=2))
 
 
-def test_a_ranks_process_group_consists_of_the_same_rank_of_every_replica_group(rank_1: Harness) -> None:
-    rank_1.run(quorum_of_groups(1, peer("b")))
-    (asked,) = rank_1.membership.asked
+def test_a_ranks_process_group_consists_of_the_same_rank_of_every_replica_group(
+    rank_1_harness: Harness,
+) -> None:
+    rank_1_harness.run(quorum_of_groups(1, peer("b")))
+    (asked,) = rank_1_harness.membership.asked
     assert (asked.world_size, len(asked.ranks)) == (2, 1)
-    handles, me, _ = rank_1.pg.configured[0]
-    assert handles == (f"{rank_1.pg.handle()}/1", "handle of b/1")
+    handles, me, _ = rank_1_harness.pg.configured[0]
+    assert handles == (f"{rank_1_harness.pg.handle()}/1", "handle of b/1")
     assert me == 0
 
 
-def test_a_rank_heals_from_the_same_rank_of_another_replica_group(rank_1: Harness) -> None:
-    rank_1.transport.states["checkpoint of b/1"] = STATE
-    round_ = rank_1.run(quorum_of_groups(1, peer(step=8)))
+def test_a_rank_heals_from_the_same_rank_of_another_replica_group(rank_1_harness: Harness) -> None:
+    rank_1_harness.transport.states["checkpoint of b/1"] = STATE
+    round_ = rank_1_harness.run(quorum_of_groups(1, peer(step=8)))
     assert round_.state == STATE
 
 
-def test_an_up_to_date_rank_also_heals_if_its_replica_group_is_behind(rank_1: Harness) -> None:
-    rank_1.transport.states["checkpoint of b/1"] = STATE
-    round_ = rank_1.run(quorum_of_groups(1, peer(step=5), step=4))
+def test_an_up_to_date_rank_also_heals_if_its_replica_group_is_behind(rank_1_harness: Harness) -> None:
+    rank_1_harness.transport.states["checkpoint of b/1"] = STATE
+    round_ = rank_1_harness.run(quorum_of_groups(1, peer(step=5), step=4))
     assert round_.behind
     assert round_.state == STATE
 
 
 def test_ranks_of_one_replica_at_different_steps_raise_if_no_peer_is_far_enough_to_heal_them(
-    rank_1: Harness,
+    rank_1_harness: Harness,
 ) -> None:
     with pytest.raises(
         ProcGuardError, match="rank 1 of replica a is at step 5, another rank of it at step 4"
     ):
-        rank_1.run(quorum_of_groups(1, peer(step=4), step=4))
+        rank_1_harness.run(quorum_of_groups(1, peer(step=4), step=4))
 
 
 def test_a_quorum_of_replica_groups_with_different_numbers_of_ranks_raises_usage_error(
-    rank_1: Harness,
+    rank_1_harness: Harness,
 ) -> None:
-    def formed(request: Participant) -> Quorum:
+    def build_quorum(request: Participant) -> Quorum:
         return quorum(1, ranked(request._replace(incarnation=incarnation_id(1))), ranked(peer("b"), size=4))
 
     with pytest.raises(UsageError, match="replica b has 4 ranks, replica a has 2: give all replica groups"):
-        rank_1.run(formed)
+        rank_1_harness.run(build_quorum)
 
 
 def test_a_multi_rank_replica_fails_the_step_if_its_new_quorum_contains_a_failed_peer(
-    rank_1: Harness,
+    rank_1_harness: Harness,
 ) -> None:
     """Unlike a single-rank replica, it does not request another quorum within the step."""
-    rank_1.abort.on_peers_failed(EPOCH, (notice("b", 2),))
-    round_ = rank_1.run(quorum_of_groups(1, peer("b")))
-    assert rank_1.rounds() == [1]
+    rank_1_harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
+    round_ = rank_1_harness.run(quorum_of_groups(1, peer("b")))
+    assert rank_1_harness.rounds() == [1]
     assert isinstance(round_.error, CollectiveError)
     assert round_.plan is not None
-    assert not rank_1.pg.configured
+    assert not rank_1_harness.pg.configured

@@ -14,7 +14,7 @@ import pytest
 from procguard.client.step.process_group import ProcessGroup, as_process_group
 from procguard.errors import UsageError
 from tests.client.fakes import FakeGroup
-from tests.replicas import World
+from tests.replicas import ReplicaSet
 
 
 class Subclass(FakeGroup, ProcessGroup):
@@ -28,10 +28,10 @@ class WithoutInPlace(FakeGroup):
         return super().allreduce(buffers, op)
 
 
-@pytest.mark.parametrize("kind", [Subclass, FakeGroup, WithoutInPlace])
-def test_a_process_group_with_only_the_required_methods_can_allreduce_and_commit_a_step(kind):
-    group, gradient = kind(), np.ones(1)
-    with closing(World([group])) as world:
+@pytest.mark.parametrize("group_class", [Subclass, FakeGroup, WithoutInPlace])
+def test_a_process_group_with_only_the_required_methods_can_allreduce_and_commit_a_step(group_class):
+    group, gradient = group_class(), np.ones(1)
+    with closing(ReplicaSet([group])) as world:
         world.gather()
         (replica,) = world.replicas
         replica.start_quorum()

@@ -278,10 +278,10 @@ def test_a_collective_error_raised_when_launching_an_allreduce_fails_the_step_wi
 ) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
 
-    def refuse(buffers: Any, op: str) -> None:
+    def failing_allreduce(buffers: Any, op: str) -> None:
         raise CollectiveError("not connected", packed(1))
 
-    monkeypatch.setattr(harness.pg, "allreduce", refuse)
+    monkeypatch.setattr(harness.pg, "allreduce", failing_allreduce)
     assert replica.allreduce(np.ones(1)).wait()
     assert not replica.should_commit()
 
@@ -302,11 +302,11 @@ def test_a_runtime_error_raised_when_launching_an_allreduce_fails_the_step_witho
 def test_an_allreduce_of_an_unsupported_dtype_raises_usage_error_and_fails_the_step(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(buffers: Any, op: str) -> None:
+    def failing_allreduce(buffers: Any, op: str) -> None:
         raise UsageError("int8 cannot be reduced")
 
     replica = harness.start(quorum_with(1, *synced_peers("b")))
-    monkeypatch.setattr(harness.pg, "allreduce", refuse)
+    monkeypatch.setattr(harness.pg, "allreduce", failing_allreduce)
     with pytest.raises(UsageError, match="int8"):
         replica.allreduce(np.ones(1, np.int8))
     assert harness.pg.aborted == [packed(1)]
@@ -351,11 +351,11 @@ def test_an_error_from_the_previous_quorum_is_ignored_while_the_process_group_is
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     late = replica.allreduce(np.ones(1))
 
-    def inject(quorum_id: int) -> None:
+    def abort_previous_quorum(quorum_id: int) -> None:
         harness.pg.abort(packed(1))
         replica.report_error(CollectiveAborted("quorum 1 ended", packed(1)))
 
-    harness.pg.at_configure = inject
+    harness.pg.at_configure = abort_previous_quorum
     harness.start(quorum_with(2, *synced_peers("c")))
     assert late.get_future().done()
     assert replica.errored() is None
@@ -500,13 +500,13 @@ def test_a_collective_launched_after_a_peer_failure_has_aborted_the_quorum_fails
     assert not replica.should_commit()
 
 
-@pytest.mark.parametrize(("left_at", "aborted"), [(4, True), (5, True), (6, False)])
+@pytest.mark.parametrize(("peer_exit_step", "aborted"), [(4, True), (5, True), (6, False)])
 def test_a_graceful_peer_exit_aborts_the_step_after_a_grace_period_unless_the_peer_finished_it(
-    harness: Harness, left_at: int, aborted: bool
+    harness: Harness, peer_exit_step: int, aborted: bool
 ) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
-    harness.hear(notice("b", 2, LEFT, step=left_at))
+    harness.hear(notice("b", 2, LEFT, step=peer_exit_step))
     assert harness.pg.aborted == []
     assert [delay for delay, _ in harness.membership.later] == ([0.3] if aborted else [])
     for _, call in harness.membership.later:
@@ -554,10 +554,10 @@ def test_a_quorum_is_replaced_if_a_members_failure_notification_arrives_before_t
 def test_duplicate_notifications_call_each_failure_callback_once_even_if_a_callback_raises(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(notice: Notice) -> None:
+    def failing_callback(notice: Notice) -> None:
         raise ValueError("user error")
 
-    harness.replica.on_failure(broken)
+    harness.replica.on_failure(failing_callback)
     harness.start(quorum_with(1, *synced_peers("b")))
     for _ in range(2):
         harness.hear(notice("b", 2), notice("c", 3, LEFT))
@@ -867,12 +867,12 @@ def test_replicas_beyond_the_fixed_world_size_are_spares_that_contribute_zeros_b
 
 
 @pytest.mark.parametrize(
-    ("use_async_quorum", "present", "rank"),
+    ("use_async_quorum", "expected_contributors", "rank"),
     [(True, 2, None), (False, 2, 0)],
     ids=["async", "sync"],
 )
 def test_with_a_fixed_world_size_a_spare_replaces_a_healing_replica_only_with_async_quorums(
-    use_async_quorum: bool, present: int, rank: int | None
+    use_async_quorum: bool, expected_contributors: int, rank: int | None
 ) -> None:
     """A spare is a replica beyond the fixed world size.
 
@@ -883,7 +883,7 @@ def test_with_a_fixed_world_size_a_spare_replaces_a_healing_replica_only_with_as
     harness.serve("b", 8)
     harness.serve("c", 8)
     replica = harness.start(quorum_with(1, *synced_peers("b", "c", "d", step=8)))
-    assert (replica.num_participants(), replica.participating_rank()) == (present, rank)
+    assert (replica.num_participants(), replica.participating_rank()) == (expected_contributors, rank)
     gradient = np.array([4.0])
     replica.allreduce(gradient)
     harness.pg.complete(add=6.0)
@@ -1092,9 +1092,9 @@ def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
     replica, steps = harness.replica, 60
     begun = [threading.Semaphore(0) for _ in range(3)]
 
-    def inject(fault: Callable[[int], None], mine: threading.Semaphore) -> None:
+    def inject_fault_every_step(fault: Callable[[int], None], step_started: threading.Semaphore) -> None:
         for number in range(1, steps + 1):
-            assert mine.acquire(timeout=DEADLINE_S)
+            assert step_started.acquire(timeout=DEADLINE_S)
             fault(number)
 
     faults: list[Callable[[int], None]] = [
@@ -1102,7 +1102,10 @@ def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
         lambda number: harness.pg.complete(),
         lambda number: replica.report_error(ValueError("mine")),
     ]
-    injectors = [threading.Thread(target=inject, args=pair) for pair in zip(faults, begun, strict=True)]
+    injectors = [
+        threading.Thread(target=inject_fault_every_step, args=pair)
+        for pair in zip(faults, begun, strict=True)
+    ]
     for injector in injectors:
         injector.start()
     for number in range(1, steps + 1):
@@ -1110,8 +1113,8 @@ def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
             quorum_with(2 * number, peer("b", number + 1, 5, 1)), quorum_with(2 * number + 1)
         )
         replica.start_quorum()
-        for mine in begun:
-            mine.release()
+        for step_started in begun:
+            step_started.release()
         replica.allreduce(np.ones(1)).wait(timedelta(seconds=DEADLINE_S))
         replica.should_commit()
         harness.membership._answers.clear()
@@ -1138,13 +1141,13 @@ def test_an_error_while_allreduce_waits_for_the_quorum_skips_it_and_leaves_the_b
     """The replica is healing, so it would otherwise have zeroed the buffer."""
     replica = harness.replica
 
-    def fail_first(request: Participant) -> Quorum:
+    def report_error_then_form_quorum(request: Participant) -> Quorum:
         asked.wait(DEADLINE_S)
         replica.report_error(ValueError("in another thread"))
         return quorum_with(1, peer(step=8))(request)
 
     asked, buffer = threading.Event(), np.ones(2)
-    harness.membership.answer(fail_first)
+    harness.membership.answer(report_error_then_form_quorum)
     replica.start_quorum()
     update, harness.membership.update_status = (
         harness.membership.update_status,
@@ -1160,53 +1163,57 @@ def test_an_error_while_allreduce_waits_for_the_quorum_skips_it_and_leaves_the_b
 def grouped(answer: Callable[[Participant], Quorum]) -> Callable[[Participant], Quorum]:
     """Wrap ``answer`` so that each member of its quorum has two ranks."""
 
-    def formed(request: Participant) -> Quorum:
+    def build_quorum(request: Participant) -> Quorum:
         plain = answer(request)
         return plain._replace(participants=tuple([p._replace(ranks=p.ranks * 2) for p in plain.participants]))
 
-    return formed
+    return build_quorum
 
 
 @pytest.fixture
-def rank_1() -> Harness:
+def rank_1_harness() -> Harness:
     """Return rank 1 of a two-rank replica that has committed five steps."""
     return Harness(5, membership=FakeMembership(group_rank=1, group_world_size=2))
 
 
-@pytest.mark.parametrize("outvoted", [False, True])
+@pytest.mark.parametrize("other_rank_votes_no", [False, True])
 def test_a_multi_rank_replica_commits_a_step_only_if_all_its_ranks_vote_yes(
-    rank_1: Harness, outvoted: bool
+    rank_1_harness: Harness, other_rank_votes_no: bool
 ) -> None:
-    rank_1.membership.outvoted = outvoted
-    replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
-    assert replica.should_commit() is not outvoted
-    assert rank_1.membership.votes == [(1, True)]
-    assert replica.current_step() == 5 + (not outvoted)
+    rank_1_harness.membership.outvoted = other_rank_votes_no
+    replica = rank_1_harness.start(grouped(quorum_with(1, *synced_peers("b"))))
+    assert replica.should_commit() is not other_rank_votes_no
+    assert rank_1_harness.membership.votes == [(1, True)]
+    assert replica.current_step() == 5 + (not other_rank_votes_no)
 
 
-def test_the_timeout_for_the_commit_vote_among_ranks_is_twice_the_collective_timeout(rank_1: Harness) -> None:
+def test_the_timeout_for_the_commit_vote_among_ranks_is_twice_the_collective_timeout(
+    rank_1_harness: Harness,
+) -> None:
     """Another rank might not vote until its collective times out, so the vote must wait longer."""
     for timeout, limit_s in ((None, 2.0), (SECOND / 10, 2.0), (3 * SECOND, 6.0)):
-        rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
-        rank_1.replica.should_commit(timeout)
-        assert rank_1.membership.vote_timeout_s == limit_s
+        rank_1_harness.start(grouped(quorum_with(1, *synced_peers("b"))))
+        rank_1_harness.replica.should_commit(timeout)
+        assert rank_1_harness.membership.vote_timeout_s == limit_s
 
 
-def test_a_rank_whose_step_failed_votes_against_the_commit(rank_1: Harness) -> None:
-    replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
+def test_a_rank_whose_step_failed_votes_against_the_commit(rank_1_harness: Harness) -> None:
+    replica = rank_1_harness.start(grouped(quorum_with(1, *synced_peers("b"))))
     replica.report_error(RuntimeError("no"))
     assert not replica.should_commit()
-    assert rank_1.membership.votes == [(1, False)]
+    assert rank_1_harness.membership.votes == [(1, False)]
 
 
-def test_step_methods_raise_replica_group_lost_after_the_replica_group_has_failed(rank_1: Harness) -> None:
-    replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
-    rank_1.membership.group_error = ReplicaGroupLost("replica group a has failed")
+def test_step_methods_raise_replica_group_lost_after_the_replica_group_has_failed(
+    rank_1_harness: Harness,
+) -> None:
+    replica = rank_1_harness.start(grouped(quorum_with(1, *synced_peers("b"))))
+    rank_1_harness.membership.group_error = ReplicaGroupLost("replica group a has failed")
     for use in (replica.should_commit, replica.start_quorum, lambda: replica.allreduce(np.zeros(1))):
         with pytest.raises(ReplicaGroupLost, match="replica group a has failed"):
             use()
     replica.shutdown()
-    assert rank_1.membership.left_at == 5
+    assert rank_1_harness.membership.left_at == 5
 
 
 def test_an_unserializable_state_raises_at_the_second_step_even_though_no_peer_is_healing() -> None:

@@ -77,11 +77,11 @@ def test_a_diverged_replica_retries_a_failed_heal_and_reports_the_divergence_onc
     close(harness.replica)
 
 
-@pytest.mark.parametrize(("heals", "peers"), [(False, ("b", "c")), (True, ("b",))])
+@pytest.mark.parametrize(("healing_enabled", "peers"), [(False, ("b", "c")), (True, ("b",))])
 def test_a_mismatch_is_recorded_without_a_heal_if_healing_is_disabled_or_there_is_no_majority(
-    heals: bool, peers: tuple[str, ...]
+    healing_enabled: bool, peers: tuple[str, ...]
 ) -> None:
-    harness = harness_with(StateCheck(10, heal_on_divergence=heals))
+    harness = harness_with(StateCheck(10, heal_on_divergence=healing_enabled))
     replica = harness.start(quorum_with(1, *others(*peers)))
     assert replica.is_participating() and replica.should_commit()
     assert harness.weights == "own" and len(replica.divergences()) == 1

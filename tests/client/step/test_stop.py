@@ -209,13 +209,13 @@ def test_a_replica_that_stops_before_its_first_quorum_is_not_chosen_to_save_the_
     assert not harness.replica.is_participating()
 
 
-def waiting_in_collective(step_s=0.0):
+def waiting_in_collective(step_duration_s=0.0):
     """Return a replica that has received a stop request while it waits for a collective."""
     harness = Harness(5, max_retries=0)
     clock = harness.replica._clock = Clock()
     for answers in ([standing(1, *synced_peers("b"))], []):
         harness.start(*answers)
-        clock.advance(step_s)
+        clock.advance(step_duration_s)
         take_step(harness)
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
@@ -229,11 +229,11 @@ def advance_stop_timer(harness, seconds):
         harness.membership.later.pop()[1]()
 
 
-@pytest.mark.parametrize("step_s", [0.0, 30.0])
-def test_a_stopping_replica_abandons_a_blocked_collective_after_a_timeout_and_fails_the_step(step_s):
+@pytest.mark.parametrize("step_duration_s", [0.0, 30.0])
+def test_a_stopping_replica_abandons_a_blocked_collective_after_a_timeout_and_fails_the_step(step_duration_s):
     """The timeout is the duration of a step plus ``STOP_DEADLINE_S``."""
-    harness = waiting_in_collective(step_s)
-    advance_stop_timer(harness, step_s + STOP_DEADLINE_S)
+    harness = waiting_in_collective(step_duration_s)
+    advance_stop_timer(harness, step_duration_s + STOP_DEADLINE_S)
     assert harness.replica.errored() is None
     advance_stop_timer(harness, STOP_POLL_S)
     assert isinstance(harness.replica.errored(), QuorumForgone)

@@ -40,10 +40,10 @@ TimeoutErrors = (TimeoutError, concurrent.futures.TimeoutError)  # these are dis
 class PlainWork:
     """A fake backend work object whose ``wait()`` raises the given error while the work is incomplete."""
 
-    def __init__(self, late: Exception | None = None) -> None:
+    def __init__(self, wait_error: Exception | None = None) -> None:
         self.future: Future[Any] = Future()
         self.timeouts: list[timedelta | None] = []
-        self._late = late
+        self._late = wait_error
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         self.timeouts.append(timeout)
@@ -59,8 +59,8 @@ class PlainWork:
 class Harness:
     """A ``ManagedWork``. ``waiting`` counts current waiters, and ``finished`` counts calls of ``finish``."""
 
-    def __init__(self, late: Exception | None = None, finish: Callable[[], None] | None = None) -> None:
-        self.inner = PlainWork(late)
+    def __init__(self, wait_error: Exception | None = None, finish: Callable[[], None] | None = None) -> None:
+        self.inner = PlainWork(wait_error)
         self.errors: list[Exception] = []
         self.finished = 0
         self.waiting = 0
@@ -121,13 +121,13 @@ def test_a_failed_collective_is_passed_to_the_error_callback_and_wait_does_not_r
     assert harness.waiting == 0
 
 
-@pytest.mark.parametrize("late", [CollectiveTimeout("too long", 1), RuntimeError("backend error")])
+@pytest.mark.parametrize("wait_error", [CollectiveTimeout("too long", 1), RuntimeError("backend error")])
 def test_an_error_from_waiting_on_incomplete_work_is_reported_and_the_future_still_resolves(
-    late: Exception,
+    wait_error: Exception,
 ) -> None:
-    harness = Harness(late)
+    harness = Harness(wait_error)
     assert harness.work.wait(ZERO)
-    assert harness.errors == [late]
+    assert harness.errors == [wait_error]
     assert harness.work.get_future().result() == "buffers", "the future resolves after the timeout"
     # In real use, the reported error makes the Manager abort the collective
     harness.inner.future.set_exception(ABORTED)
@@ -135,13 +135,13 @@ def test_an_error_from_waiting_on_incomplete_work_is_reported_and_the_future_sti
 
 
 def test_waits_on_the_work_or_its_future_pass_the_given_or_default_timeout_to_the_backend() -> None:
-    harness = Harness(late=CollectiveTimeout("too long", 1))
+    harness = Harness(wait_error=CollectiveTimeout("too long", 1))
     assert harness.work.wait(timedelta(seconds=3))
     assert harness.inner.timeouts == [timedelta(seconds=3)]
-    harness = Harness(late=CollectiveTimeout("too long", 1))
+    harness = Harness(wait_error=CollectiveTimeout("too long", 1))
     assert harness.work.wait()
     assert harness.inner.timeouts == [MINUTE]
-    harness = Harness(late=CollectiveTimeout("too long", 1))
+    harness = Harness(wait_error=CollectiveTimeout("too long", 1))
     assert harness.work.get_future().result() == "buffers"
     assert harness.inner.timeouts == [MINUTE]
 
@@ -166,10 +166,10 @@ def test_a_wrapped_future_returns_its_default_on_timeout() -> None:
 
 
 def test_an_error_in_the_finish_callback_is_reported_and_the_work_completes() -> None:
-    def broken() -> None:
+    def failing_finish_callback() -> None:
         raise ValueError("output array is read-only")
 
-    harness = Harness(finish=broken)
+    harness = Harness(finish=failing_finish_callback)
     harness.inner.future.set_result("reduced")
     assert harness.work.wait()
     assert "read-only" in str(harness.errors[0])

@@ -155,12 +155,12 @@ def test_a_reentrant_beat_does_not_block(harness: Harness) -> None:
     """A nested ``beat()`` call, as from a signal handler that interrupts a send, returns normally."""
     inner = []
 
-    def interrupted(frame: bytes) -> bool:
+    def send_with_nested_beat(frame: bytes) -> bool:
         harness.clock.advance(1.0)
         inner.append(harness.heart.beat())
         return True
 
-    harness.connection.send = interrupted  # type: ignore[method-assign]
+    harness.connection.send = send_with_nested_beat  # type: ignore[method-assign]
     harness.clock.advance(1.0)
     assert harness.heart.beat() is True
     assert inner == [True]

@@ -19,13 +19,13 @@ from procguard.guard.control.api import VERBS, dispatch_request
 from procguard.guard.control.protocol import Request, read_request, read_response, result_line
 from tests.guard.fake_guard import FakeCommands, worker
 
-CHANGING = ("start", "stop", "restart", "kill")
+MUTATING_COMMANDS = ("start", "stop", "restart", "kill")
 
 
-def dispatch(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
+def dispatch(command: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
     """Dispatch one command to a new fake guard, and return the result and the recorded calls."""
     commands = FakeCommands()
-    return dispatch_request(commands, Request(verb, args)), commands.calls
+    return dispatch_request(commands, Request(command, args)), commands.calls
 
 
 def test_commands_are_dispatched_to_the_matching_guard_method_with_their_arguments() -> None:
@@ -44,14 +44,14 @@ def test_stop_selects_all_workers_if_ids_is_none_and_ignores_duplicate_ids() -> 
     assert dispatch("stop", ids=["w1", "w1"])[1] == [("stop", ["w1"], False)]
 
 
-@pytest.mark.parametrize("verb", ["log_paths", *CHANGING])
+@pytest.mark.parametrize("command", ["log_paths", *MUTATING_COMMANDS])
 def test_commands_that_take_worker_ids_do_not_query_the_status_of_the_workers(
-    verb: str, monkeypatch: pytest.MonkeyPatch
+    command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Querying the status is expensive, because it walks the process tree of every worker."""
     monkeypatch.delattr(FakeCommands, "status")
-    result, _ = dispatch(verb, **({"id": "w0"} if verb == "log_paths" else {"ids": ["w0"]}))
-    assert result == ({} if verb == "log_paths" else {"w0": True})
+    result, _ = dispatch(command, **({"id": "w0"} if command == "log_paths" else {"ids": ["w0"]}))
+    assert result == ({} if command == "log_paths" else {"w0": True})
 
 
 def test_reload_command_is_dispatched_without_arguments_and_returns_the_reload_result() -> None:
@@ -72,7 +72,7 @@ def test_events_command_returns_the_newest_events_or_those_after_a_given_sequenc
 
 
 @pytest.mark.parametrize(
-    ("verb", "args", "message"),
+    ("command", "args", "message"),
     [
         ("reboot", {}, "'reboot'; this guard supports status, log_paths"),
         ("status", {"all": True}, "status: unknown argument 'all'"),
@@ -92,20 +92,22 @@ def test_events_command_returns_the_newest_events_or_those_after_a_given_sequenc
     ],
 )
 def test_unknown_command_or_invalid_argument_raises_a_usage_error_and_executes_nothing(
-    verb: str, args: dict[str, Any], message: str
+    command: str, args: dict[str, Any], message: str
 ) -> None:
     commands = FakeCommands()
     with pytest.raises(UsageError) as error:
-        dispatch_request(commands, Request(verb, args))
+        dispatch_request(commands, Request(command, args))
     assert message in str(error.value)
     assert commands.calls == []
 
 
-@pytest.mark.parametrize("verb", CHANGING)
-def test_command_with_one_misspelled_worker_id_affects_no_worker_and_suggests_similar_ids(verb: str) -> None:
+@pytest.mark.parametrize("command", MUTATING_COMMANDS)
+def test_command_with_one_misspelled_worker_id_affects_no_worker_and_suggests_similar_ids(
+    command: str,
+) -> None:
     commands = FakeCommands(worker("trainer-0"), worker("trainer-1"), worker("loader"))
     with pytest.raises(UsageError, match="no worker 'trainer_1'; did you mean trainer-1 or trainer-0"):
-        dispatch_request(commands, Request(verb, {"ids": ["loader", "trainer_1"]}))
+        dispatch_request(commands, Request(command, {"ids": ["loader", "trainer_1"]}))
     assert commands.calls == []
 
 
@@ -122,9 +124,9 @@ def test_error_for_an_unknown_worker_lists_the_known_workers_if_none_has_a_simil
 
 
 def test_every_command_raises_a_usage_error_when_given_only_an_unknown_argument() -> None:
-    for verb in VERBS:
+    for command in VERBS:
         with pytest.raises(UsageError, match=r"unknown argument 'what'|must be"):
-            dispatch(verb, what=1)
+            dispatch(command, what=1)
 
 
 ANYTHING = st.recursive(

@@ -50,7 +50,7 @@ DOCUMENT = Document(
 
 
 def commands(
-    about: Any, document: Document = DOCUMENT, reports: FailureReports | None = None
+    get_guard_status: Any, document: Document = DOCUMENT, reports: FailureReports | None = None
 ) -> GuardCommands:
     """Return GuardCommands backed by the fake workers in ``STATUSES`` and the state in ``document``."""
     configs = {"a": WorkerConfig(worker_id="a", command="x", max_restarts=9, restart_window=60)}
@@ -67,7 +67,7 @@ def commands(
         "state": SimpleNamespace(document=document),
     }
     parts |= {"event_log": EventLog(), "reports": reports or FailureReports(None)}
-    return GuardCommands(get_guard_status=about, ended_at={"a": 4.0}, reload=dict, **parts)
+    return GuardCommands(get_guard_status=get_guard_status, ended_at={"a": 4.0}, reload=dict, **parts)
 
 
 def test_requesting_a_failure_report_with_an_unknown_id_raises_a_usage_error() -> None:
@@ -78,13 +78,13 @@ def test_requesting_a_failure_report_with_an_unknown_id_raises_a_usage_error() -
 
 
 def test_status_json_exactly_matches_the_expected_field_names_order_and_values() -> None:
-    about = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
-    line = result_line(dispatch_request(commands(lambda: about), Request("status", {})))
+    guard_status = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
+    line = result_line(dispatch_request(commands(lambda: guard_status), Request("status", {})))
     assert line == result_line(SNAPSHOT)
 
 
 @pytest.mark.parametrize(
-    ("record", "step", "recovering"),
+    ("record", "recovery_step_index", "recovering"),
     [
         (WorkerRecord(wanted=True), 0, True),
         (WorkerRecord(wanted=False), 0, False),
@@ -93,12 +93,12 @@ def test_status_json_exactly_matches_the_expected_field_names_order_and_values()
     ],
 )
 def test_status_shows_a_failed_worker_as_recovering_only_if_it_is_going_to_be_restarted(
-    record: WorkerRecord, step: int, recovering: bool
+    record: WorkerRecord, recovery_step_index: int, recovering: bool
 ) -> None:
-    journal = Journal(1, ("b",), ("b",), (Step.STOP, Step.RESTART), step)
-    about = GuardStatus(1, 2.5, "g.yaml", GuardState.RECOVERING)
+    journal = Journal(1, ("b",), ("b",), (Step.STOP, Step.RESTART), recovery_step_index)
+    guard_status = GuardStatus(1, 2.5, "g.yaml", GuardState.RECOVERING)
     document = Document(workers={"b": record}, recovery=journal)
-    shown = {worker.worker_id: worker for worker in commands(lambda: about, document).status().workers}
+    shown = {worker.worker_id: worker for worker in commands(lambda: guard_status, document).status().workers}
     assert shown["b"].recovering is recovering
     assert not shown["a"].recovering
 
@@ -125,10 +125,10 @@ def test_status_shows_the_cause_of_a_worker_failure_from_before_the_guard_restar
     reports = FailureReports(None)
     reports.add("d", 5.0, report)
     exhausted = WorkerRecord(left_out="failed again", exhausted=True)
-    about = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
+    guard_status = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
 
     def last_exit(record: WorkerRecord) -> LastExit | None:
-        guard = commands(lambda: about, Document(workers={"d": record}), reports)
+        guard = commands(lambda: guard_status, Document(workers={"d": record}), reports)
         return next(worker.last_exit for worker in guard.status().workers if worker.worker_id == "d")
 
     assert last_exit(exhausted) == LastExit(ExitKind(kind), text, 5.0)

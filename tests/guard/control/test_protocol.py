@@ -75,11 +75,13 @@ def test_oversized_result_is_encoded_as_an_error_response() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", [{}, {"ok": True}, {"ok": False}, {"ok": 1, "result": 1}, {"ok": False, "error": 3}]
+    "response", [{}, {"ok": True}, {"ok": False}, {"ok": 1, "result": 1}, {"ok": False, "error": 3}]
 )
-def test_response_with_missing_or_mistyped_fields_raises_a_protocol_error(answer: dict[str, object]) -> None:
+def test_response_with_missing_or_mistyped_fields_raises_a_protocol_error(
+    response: dict[str, object],
+) -> None:
     with pytest.raises(ProtocolError, match="not a guard response"):
-        read_response(json.dumps(answer).encode())
+        read_response(json.dumps(response).encode())
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 100])

@@ -16,7 +16,7 @@ from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, WorkerRecord
 from procguard.process.exits import WorkerState
 
 FINISHED, FAILED = WorkerState.FINISHED, WorkerState.FAILED
-OVER = (FINISHED, FAILED)
+TERMINAL_STATES = (FINISHED, FAILED)
 
 
 def completion(
@@ -40,7 +40,7 @@ def test_job_is_complete_when_all_workers_have_finished() -> None:
     assert Completion(()).text == "every worker has finished"
 
 
-@pytest.mark.parametrize("state", [state for state in WorkerState if state not in OVER])
+@pytest.mark.parametrize("state", [state for state in WorkerState if state not in TERMINAL_STATES])
 def test_worker_that_is_neither_finished_nor_failed_prevents_completion(state: WorkerState) -> None:
     assert completion(FINISHED, state) is None
 

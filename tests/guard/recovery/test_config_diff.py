@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from procguard.guard.recovery.config_diff import WorkerChanges, changed_keys, diff_workers
 
 WORKERS = st.dictionaries(st.sampled_from("abcdef"), st.integers(0, 2))
-SOME = st.sets(st.sampled_from("abcdef"))
+WORKER_ID_SETS = st.sets(st.sampled_from("abcdef"))
 
 
 def test_workers_are_classified_as_started_restarted_stopped_or_unchanged() -> None:
@@ -27,7 +27,7 @@ def test_workers_are_classified_as_started_restarted_stopped_or_unchanged() -> N
     )
 
 
-@given(before=WORKERS, after=WORKERS, running=SOME, outdated=SOME)
+@given(before=WORKERS, after=WORKERS, running=WORKER_ID_SETS, outdated=WORKER_ID_SETS)
 def test_each_worker_is_classified_exactly_once_for_any_pair_of_configurations(
     before: dict[str, int], after: dict[str, int], running: set[str], outdated: set[str]
 ) -> None:
@@ -41,7 +41,7 @@ def test_each_worker_is_classified_exactly_once_for_any_pair_of_configurations(
     assert not set(change.started) & running
 
 
-@given(workers=WORKERS, running=SOME)
+@given(workers=WORKERS, running=WORKER_ID_SETS)
 def test_all_workers_are_classified_as_unchanged_if_the_configurations_are_identical(
     workers: dict[str, int], running: set[str]
 ) -> None:

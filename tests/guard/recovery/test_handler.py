@@ -124,24 +124,27 @@ def test_simultaneous_failures_cause_one_recovery(machine: Machine) -> None:
 def test_failure_during_the_stop_phase_is_handled_in_the_same_recovery(machine: Machine) -> None:
     guard = machine.running(**NO_STOP_ALL)
 
-    def die_too(worker_id: str) -> None:
+    def crash_second_worker(worker_id: str) -> None:
         if worker_id == "a" and "b" in machine.world.living:
             machine.world.end("b")
             call_with_timeout(lambda: guard.failures.handle_failure(["b"]), 10.0)
 
-    guard.manager.on_stop = die_too
+    guard.manager.on_stop = crash_second_worker
     outcome = machine.fail(guard, "a")
     assert (outcome.failed, outcome.restarted) == (("a", "b"), ("a", "b"))
     assert len(guard.failures.history) == 1
 
 
 @pytest.mark.parametrize(
-    ("settings", "recoveries", "starts"),
+    ("settings", "expected_failed_per_recovery", "expected_starts"),
     [({}, [("b", "a")], {"a": 2, "b": 2, "c": 2}), (NO_STOP_ALL, [("b",), ("a",)], {"a": 1, "b": 1})],
     ids=["all workers stop again", "a separate recovery"],
 )
 def test_all_workers_end_up_running_if_a_second_worker_fails_during_the_start_phase(
-    machine: Machine, settings: dict[str, Any], recoveries: list[Any], starts: dict[str, int]
+    machine: Machine,
+    settings: dict[str, Any],
+    expected_failed_per_recovery: list[Any],
+    expected_starts: dict[str, int],
 ) -> None:
     """With ``stop_all_on_failure``, the same recovery stops and restarts all workers again.
 
@@ -156,9 +159,9 @@ def test_all_workers_end_up_running_if_a_second_worker_fails_during_the_start_ph
 
     guard.manager.on_start = crash
     machine.fail(guard, "b")
-    assert [outcome.failed for outcome in guard.failures.history] == recoveries
+    assert [outcome.failed for outcome in guard.failures.history] == expected_failed_per_recovery
     assert set(machine.world.living) == set("abc")
-    assert machine.world.starts == starts
+    assert machine.world.starts == expected_starts
     assert guard.state.get_worker_state("b")["restarts"] == 1
 
 
@@ -574,7 +577,7 @@ def test_failed_start_is_retried_up_to_max_recovery_attempts(machine: Machine) -
 
 
 @pytest.mark.parametrize(
-    ("settings", "kind", "living"),
+    ("settings", "expected_outcome", "expected_running"),
     [
         ({}, OutcomeKind.GAVE_UP, set()),
         (NO_STOP_ALL, OutcomeKind.DEGRADED, {"a", "c"}),
@@ -582,7 +585,7 @@ def test_failed_start_is_retried_up_to_max_recovery_attempts(machine: Machine) -
     ],
 )
 def test_worker_that_cannot_be_started_when_the_guard_starts_is_reported_as_failed(
-    machine: Machine, settings: dict[str, Any], kind: OutcomeKind, living: set[str]
+    machine: Machine, settings: dict[str, Any], expected_outcome: OutcomeKind, expected_running: set[str]
 ) -> None:
     """By default, the recovery fails and all workers are stopped.
 
@@ -591,11 +594,11 @@ def test_worker_that_cannot_be_started_when_the_guard_starts_is_reported_as_fail
     guard = machine.guard(**settings)
     guard.manager.unstartable = {"b"}
     outcome = guard.failures.resume(ABC)
-    assert (outcome.kind, outcome.failed) == (kind, ("b",))
-    assert bool(outcome) == (kind is OutcomeKind.DEGRADED)
-    if kind is not OutcomeKind.GAVE_UP:
+    assert (outcome.kind, outcome.failed) == (expected_outcome, ("b",))
+    assert bool(outcome) == (expected_outcome is OutcomeKind.DEGRADED)
+    if expected_outcome is not OutcomeKind.GAVE_UP:
         assert outcome.left_out == (("b", "could not be started"),)
-    assert set(machine.world.living) == living
+    assert set(machine.world.living) == expected_running
 
 
 def test_worker_that_fails_to_start_when_the_guard_starts_is_retried_and_then_runs(machine: Machine) -> None:
@@ -852,17 +855,17 @@ def test_worker_stopped_by_an_operator_stays_stopped_across_recoveries_and_guard
     assert set(machine.world.living) == {"a", "b", "c"}
 
 
-@pytest.mark.parametrize("when", ["on_stop", "on_start"])
+@pytest.mark.parametrize("phase_callback", ["on_stop", "on_start"])
 def test_worker_that_an_operator_stops_during_a_recovery_is_not_restarted(
-    machine: Machine, when: str
+    machine: Machine, phase_callback: str
 ) -> None:
     guard = machine.running()
 
-    def operator(worker_id: str) -> None:
-        setattr(guard.manager, when, lambda worker_id: None)
+    def send_stop_command(worker_id: str) -> None:
+        setattr(guard.manager, phase_callback, lambda worker_id: None)
         assert guard.failures.stop(["c"]) == {"c": True}
 
-    setattr(guard.manager, when, operator)
+    setattr(guard.manager, phase_callback, send_stop_command)
     assert machine.fail(guard, "b").kind is OutcomeKind.RECOVERED
     assert set(machine.world.living) == {"a", "b"}
 
@@ -1083,13 +1086,13 @@ def test_late_report_of_a_clean_exit_does_not_mark_a_worker_as_finished_while_it
     guard = machine.running()
     machine.world.end("c", WorkerState.FINISHED)
 
-    def noted(worker_id: str) -> None:
+    def report_earlier_exit(worker_id: str) -> None:
         guard.manager.on_start = lambda worker_id: None
         # Report the earlier clean exit of "c" after the start command has begun, but before it has spawned
         # "c".
         guard.failures._desired.record_finished(["c"])
 
-    guard.manager.on_start = noted
+    guard.manager.on_start = report_earlier_exit
     machine.world.end("b")
     guard.failures.start(["b", "c"])
     assert "c" in machine.world.living
@@ -1263,12 +1266,12 @@ def test_next_guard_restarts_the_stopped_workers_before_it_resumes_waiting_for_a
 ) -> None:
     """The first guard shuts down, stopping all workers, while its recovery is waiting for a quorum."""
 
-    class Together(SlowQuorumAdapter):
+    class AllRunningQuorumAdapter(SlowQuorumAdapter):
         def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
             super().wait_ready(worker_ids, timeout_s)
             return set(worker_ids) <= set(machine.world.living) and self.ready_after_s <= 0
 
-    quorum = Together(machine, 1000.0)
+    quorum = AllRunningQuorumAdapter(machine, 1000.0)
     guard = machine.running(adapter=quorum)
     quorum.on_wait = guard.failures._closing.set
     assert machine.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
@@ -1285,12 +1288,12 @@ def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wa
     quorum = SlowQuorumAdapter(machine, 1000.0)
     guard = machine.running(adapter=quorum)
 
-    def finish_and_die() -> None:
+    def finish_worker_and_interrupt_guard() -> None:
         machine.world.end("c", WorkerState.FINISHED)
         guard.failures._desired.record_finished(["c"])
         guard.failures._closing.set()
 
-    quorum.on_wait = finish_and_die
+    quorum.on_wait = finish_worker_and_interrupt_guard
     assert machine.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
     machine.world.ended.clear()  # The next guard can learn of the exit only from the state file.
     quorum.ready_after_s, quorum.on_wait = 0.0, lambda: None
@@ -1303,7 +1306,7 @@ def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wa
 
 
 @pytest.mark.parametrize(
-    ("config", "reported"),
+    ("config", "expected_error"),
     [
         ({"stop_all": True}, "recovery.stop_all: unknown key; valid keys: enable_auto_recovery"),
         ({"recovery_timeout": "soon"}, "recovery.recovery_timeout: 'soon': "),
@@ -1314,11 +1317,11 @@ def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wa
     ],
 )
 def test_invalid_recovery_settings_raise_a_usage_error_that_names_the_setting(
-    config: dict[str, Any], reported: str
+    config: dict[str, Any], expected_error: str
 ) -> None:
     with pytest.raises(UsageError) as caught:
         FailureHandler(StateManager(), FakeManager(World(), ABC, lambda place: None), config)
-    assert str(caught.value).startswith(reported)
+    assert str(caught.value).startswith(expected_error)
 
 
 def test_recovery_works_without_a_state_file(caplog: pytest.LogCaptureFixture) -> None:

@@ -149,7 +149,7 @@ class Scenario:
             )
 
 
-def places(case: Case, path: Path) -> int:
+def count_kill_points(case: Case, path: Path) -> int:
     """Return the number of kill points in this case's recovery."""
     scenario = Scenario(case, path)
     scenario.fail()
@@ -157,11 +157,13 @@ def places(case: Case, path: Path) -> int:
     return len(scenario.kill_point.places)
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_recovery_is_completed_after_the_guard_is_killed_at_any_point(name: str, directory: Path) -> None:
+@pytest.mark.parametrize("case_name", CASES)
+def test_recovery_is_completed_after_the_guard_is_killed_at_any_point(
+    case_name: str, directory: Path
+) -> None:
     """After a kill at any kill point, the next guard must not stop or start any worker a second time."""
-    case = CASES[name]
-    count = places(case, directory / "whole.json")
+    case = CASES[case_name]
+    count = count_kill_points(case, directory / "whole.json")
     assert count >= 8
     for at in range(count):
         scenario = Scenario(case, directory / f"{at}.json", at)
@@ -172,15 +174,15 @@ def test_recovery_is_completed_after_the_guard_is_killed_at_any_point(name: str,
 
 
 @pytest.mark.parametrize(
-    "name",
+    "case_name",
     ["all stop", "only the failed worker stops", "all stop, tasks move", "tasks move to running workers"],
 )
 def test_no_task_is_lost_or_duplicated_if_the_guard_is_killed_while_the_disk_is_full(
-    name: str, directory: Path
+    case_name: str, directory: Path
 ) -> None:
     """The recovery cannot save its progress. The next guard must still run each saved task exactly once."""
-    case = CASES[name]
-    count = places(case, directory / "whole.json")
+    case = CASES[case_name]
+    count = count_kill_points(case, directory / "whole.json")
     for at in range(count):
         scenario = Scenario(case, directory / f"{at}.json", at)
         guard = scenario.guard()

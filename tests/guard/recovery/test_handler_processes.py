@@ -93,15 +93,15 @@ def directory(tmp_path: Path) -> Iterator[Path]:
                 os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("place", [1, 3, 4, 5])
+@pytest.mark.parametrize("kill_point_index", [1, 3, 4, 5])
 def test_new_guard_completes_the_task_reassignment_that_a_killed_guard_began(
-    directory: Path, place: int
+    directory: Path, kill_point_index: int
 ) -> None:
     """The first guard sends itself SIGKILL just before or after a state file write, chosen by the parameter.
 
     After the new guard resumes, each healthy worker runs exactly once and each task has exactly one owner.
     """
-    code = [sys.executable, "-c", FIRST_GUARD, str(directory), str(place)]
+    code = [sys.executable, "-c", FIRST_GUARD, str(directory), str(kill_point_index)]
     guard = subprocess.run(
         code, timeout=DEADLINE_S, check=False, env={**os.environ, "PYTHONPATH": ":".join(sys.path)}
     )

@@ -31,26 +31,26 @@ WORKERS = by_id(
     worker("d", tasks=["d1"], restart="never"),
 )
 
-one = st.sampled_from(NAMES)
-some = st.lists(one, min_size=1, max_size=3, unique=True)
+WORKER_ID = st.sampled_from(NAMES)
+WORKER_ID_LISTS = st.lists(WORKER_ID, min_size=1, max_size=3, unique=True)
 EVENTS = st.one_of(
-    st.tuples(st.just("die"), some),
-    st.tuples(st.just("die one by one"), some),
-    st.tuples(st.just("hang"), some),
-    st.tuples(st.just("finish"), one),
-    st.tuples(st.just("disconnect"), one),
-    st.tuples(st.just("reconnect"), one),
-    st.tuples(st.just("stop"), some),
-    st.tuples(st.just("start"), some),
-    st.tuples(st.just("restart"), some),
-    st.tuples(st.just("unkillable"), st.frozensets(one, max_size=1)),
-    st.tuples(st.just("unstartable"), st.frozensets(one, max_size=1)),
+    st.tuples(st.just("die"), WORKER_ID_LISTS),
+    st.tuples(st.just("die one by one"), WORKER_ID_LISTS),
+    st.tuples(st.just("hang"), WORKER_ID_LISTS),
+    st.tuples(st.just("finish"), WORKER_ID),
+    st.tuples(st.just("disconnect"), WORKER_ID),
+    st.tuples(st.just("reconnect"), WORKER_ID),
+    st.tuples(st.just("stop"), WORKER_ID_LISTS),
+    st.tuples(st.just("start"), WORKER_ID_LISTS),
+    st.tuples(st.just("restart"), WORKER_ID_LISTS),
+    st.tuples(st.just("unkillable"), st.frozensets(WORKER_ID, max_size=1)),
+    st.tuples(st.just("unstartable"), st.frozensets(WORKER_ID, max_size=1)),
     st.tuples(st.just("full disk"), st.booleans()),
-    st.tuples(st.just("die while others start"), st.dictionaries(one, one, max_size=2)),
-    st.tuples(st.just("die while others stop"), st.dictionaries(one, one, max_size=2)),
+    st.tuples(st.just("die while others start"), st.dictionaries(WORKER_ID, WORKER_ID, max_size=2)),
+    st.tuples(st.just("die while others stop"), st.dictionaries(WORKER_ID, WORKER_ID, max_size=2)),
     st.tuples(st.just("wait"), st.floats(0.0, 100.0)),
     st.tuples(st.just("kill the guard"), st.none()),
-    st.tuples(st.just("shut down the guard"), st.frozensets(one, max_size=2)),
+    st.tuples(st.just("shut down the guard"), st.frozensets(WORKER_ID, max_size=2)),
 )
 
 
@@ -79,9 +79,11 @@ class FlakyHooks:
 class Simulation:
     """Applies events in order and replaces the guard whenever it is killed."""
 
-    def __init__(self, path: Path, recovery: dict[str, Any], hooks: bool, kill_at: Sequence[int]) -> None:
+    def __init__(
+        self, path: Path, recovery_settings: dict[str, Any], hooks: bool, kill_at: Sequence[int]
+    ) -> None:
         self.path = path
-        self.recovery = recovery
+        self.recovery_settings = recovery_settings
         self.hooks = FlakyHooks() if hooks else None
         self.world = World()
         self.kill_point = KillPoints(*kill_at)
@@ -102,7 +104,7 @@ class Simulation:
                     self.path,
                     WORKERS,
                     self.kill_point,
-                    self.recovery,
+                    self.recovery_settings,
                     adapter=self.hooks,
                     checkpoint=self.hooks,
                 )
@@ -251,7 +253,7 @@ def memory_directory() -> Iterator[Path]:
 @settings(max_examples=250)
 @given(
     events=st.lists(EVENTS, max_size=12),
-    recovery=st.fixed_dictionaries(
+    recovery_settings=st.fixed_dictionaries(
         {"stop_all_on_failure": st.booleans(), "task_reassignment": st.booleans()}
     ),
     hooks=st.booleans(),
@@ -259,12 +261,12 @@ def memory_directory() -> Iterator[Path]:
 )
 @example(
     events=[("unkillable", frozenset("b")), ("disconnect", "a"), ("reconnect", "a")],
-    recovery={"stop_all_on_failure": True, "task_reassignment": False},
+    recovery_settings={"stop_all_on_failure": True, "task_reassignment": False},
     hooks=False,
     kill_at=[],
 )
 def test_workers_and_tasks_match_the_recorded_state_after_any_sequence_of_faults_and_commands(
-    events: list[tuple[str, Any]], recovery: dict[str, Any], hooks: bool, kill_at: list[int]
+    events: list[tuple[str, Any]], recovery_settings: dict[str, Any], hooks: bool, kill_at: list[int]
 ) -> None:
     """After each event, no recovery is left unfinished and no task is held by two workers.
 
@@ -272,7 +274,7 @@ def test_workers_and_tasks_match_the_recorded_state_after_any_sequence_of_faults
     permanently.
     """
     with memory_directory() as directory:
-        simulation = Simulation(directory / "state.json", recovery, hooks, kill_at)
+        simulation = Simulation(directory / "state.json", recovery_settings, hooks, kill_at)
         for kind, what in events:
             simulation.play(kind, what)
             simulation.check_idle()

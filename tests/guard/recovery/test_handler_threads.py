@@ -45,7 +45,7 @@ def test_concurrent_failure_reports_and_commands_do_not_deadlock_or_corrupt_the_
         switch = threading.Event()
         errors: list[BaseException] = []
 
-        def act(random: Random) -> None:
+        def run_random_actions(random: Random) -> None:
             try:
                 for _ in range(12):
                     worker_id = random.choice("abcd")
@@ -59,7 +59,10 @@ def test_concurrent_failure_reports_and_commands_do_not_deadlock_or_corrupt_the_
             except BaseException as error:  # noqa: BLE001 - the main thread asserts that no error occurred
                 errors.append(error)
 
-        threads = [threading.Thread(target=act, args=(Random(f"{seed} {n}"),), daemon=True) for n in range(6)]
+        threads = [
+            threading.Thread(target=run_random_actions, args=(Random(f"{seed} {n}"),), daemon=True)
+            for n in range(6)
+        ]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -81,7 +84,7 @@ def test_report_failure_returns_immediately_and_passes_the_recovery_outcome_to_a
     """A second failure is reported during the recovery, so both reports get the same outcome."""
     world, entered, release = World(), threading.Event(), threading.Event()
 
-    class Slow:
+    class BlockingCheckpointHook:
         def before_stop(self, worker_ids: Sequence[str]) -> None:
             entered.set()
             assert release.wait(DEADLINE_S)
@@ -89,19 +92,19 @@ def test_report_failure_returns_immediately_and_passes_the_recovery_outcome_to_a
         def after_restart(self, worker_ids: Sequence[str]) -> None:
             pass
 
-    guard = guard_of(world, checkpoint=Slow())
+    guard = guard_of(world, checkpoint=BlockingCheckpointHook())
     delivered, outcomes = threading.Event(), []
 
-    def then(outcome: RecoveryOutcome) -> None:
+    def on_outcome(outcome: RecoveryOutcome) -> None:
         outcomes.append(outcome)
         if len(outcomes) == 2:
             delivered.set()
 
     world.end("a")
-    guard.failures.report_failure(["a"], then=then)
+    guard.failures.report_failure(["a"], then=on_outcome)
     assert entered.wait(DEADLINE_S)
     world.end("b")
-    guard.failures.report_failure(["b"], then=then)
+    guard.failures.report_failure(["b"], then=on_outcome)
     assert guard.failures.in_progress
     release.set()
     assert delivered.wait(DEADLINE_S)

@@ -33,7 +33,7 @@ def journal_for(
 
 
 @pytest.mark.parametrize(
-    ("view", "runs"),
+    ("view", "should_run"),
     [
         (WorkerView(WorkerState.RUNNING), True),
         (WorkerView(WorkerState.WAITING), True),
@@ -47,14 +47,14 @@ def journal_for(
     ],
 )
 def test_should_run_follows_the_process_state_the_operator_request_and_the_restart_policy(
-    view: WorkerView, runs: bool
+    view: WorkerView, should_run: bool
 ) -> None:
     """``WorkerView.should_run`` is true for a worker that is active or that the operator wants to run.
 
     It is false if the operator stopped the worker, if the worker must not be restarted, or if it exited
     successfully without ``restart: always``.
     """
-    assert view.should_run is runs
+    assert view.should_run is should_run
 
 
 def test_healthy_worker_is_stopped_only_with_stop_all_or_if_it_receives_a_reassigned_task() -> None:
@@ -93,34 +93,41 @@ def test_another_worker_is_stopped_to_take_over_a_task_if_the_planned_recipient_
     assert (both.failed, both.stop) == (("a", "c"), ("a", "b", "c"))
 
 
-def decided(journal: Journal, views: dict[str, WorkerView], tasks: TaskTable, **more: Any) -> plan.Decision:
+def decide_restarts(
+    journal: Journal, views: dict[str, WorkerView], tasks: TaskTable, **more: Any
+) -> plan.Decision:
     return plan.decide_restarts(journal, views, tasks, 100.0, lambda: 0.0, **more)
 
 
 def test_retrying_a_recovery_does_not_count_the_same_failure_twice_toward_the_restart_limit() -> None:
     views = {"a": DEAD, "b": RUNNING}
-    first = decided(journal_for(views, "a"), views, TaskTable())
+    first = decide_restarts(journal_for(views, "a"), views, TaskTable())
     assert set(first.restarts) == {"a"}
-    second = decided(plan.next_attempt(first.journal, "why", from_stop_step=True), views, TaskTable())
+    second = decide_restarts(plan.next_attempt(first.journal, "why", from_stop_step=True), views, TaskTable())
     assert (second.restarts, second.start_times) == ({}, {"a": 100.0, "b": 100.0})
     rewound = plan.rewind_to_stop_step(first.journal, ["b"], views, TaskTable())
-    assert set(decided(rewound, views, TaskTable()).restarts) == {"b"}
+    assert set(decide_restarts(rewound, views, TaskTable()).restarts) == {"b"}
 
 
 def test_recovery_keeps_the_start_time_of_a_worker_that_is_already_scheduled_to_start() -> None:
     views = {"a": DEAD, "b": WorkerView(WorkerState.WAITING, wanted=True, start_due=130.0)}
-    assert decided(journal_for(views, "a"), views, TaskTable()).start_times == {"a": 100.0, "b": 130.0}
+    assert decide_restarts(journal_for(views, "a"), views, TaskTable()).start_times == {
+        "a": 100.0,
+        "b": 130.0,
+    }
 
 
 def test_recovery_fails_at_a_workers_restart_limit_only_if_the_job_cannot_continue_without_it() -> None:
     """The job can continue if ``stop_all`` is off, or if another worker can take over the worker's tasks."""
     never = WorkerView(WorkerState.FAILED, wanted=True, policy=plan.RestartPolicy(0))
     views = {"a": never, "b": RUNNING}
-    assert decided(journal_for(views, "a"), views, TaskTable()).journal.hopeless.startswith("a failed")
-    assert not decided(journal_for(views, "a", stop_all=False), views, TaskTable()).journal.hopeless
-    assert not decided(journal_for(views, "a", reassign=True), views, table(t1="a")).journal.hopeless
+    assert decide_restarts(journal_for(views, "a"), views, TaskTable()).journal.hopeless.startswith(
+        "a failed"
+    )
+    assert not decide_restarts(journal_for(views, "a", stop_all=False), views, TaskTable()).journal.hopeless
+    assert not decide_restarts(journal_for(views, "a", reassign=True), views, table(t1="a")).journal.hopeless
     both = {"a": never, "b": never}
-    assert decided(journal_for(both, "a", "b", reassign=True), both, table(t1="a")).journal.hopeless
+    assert decide_restarts(journal_for(both, "a", "b", reassign=True), both, table(t1="a")).journal.hopeless
 
 
 def test_tasks_are_not_reassigned_to_a_worker_that_is_configured_not_to_accept_tasks() -> None:
@@ -130,10 +137,10 @@ def test_tasks_are_not_reassigned_to_a_worker_that_is_configured_not_to_accept_t
     tasks = table(t1="a", t2="b")
     journal = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
     assert journal.stop == ("a", "b"), "the idle server is not a target"
-    (move,) = decided(journal, views, tasks).moves
+    (move,) = decide_restarts(journal, views, tasks).moves
     assert move.target == "b"
     alone = {"a": DEAD, "server": server}
-    after = decided(journal_for(alone, "a", stop_all=False, reassign=True), alone, table(t1="a"))
+    after = decide_restarts(journal_for(alone, "a", stop_all=False, reassign=True), alone, table(t1="a"))
     assert after.moves == ()
     assert "a" in after.start_times, "no worker can take the task, so a restarts"
 

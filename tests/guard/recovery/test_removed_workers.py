@@ -51,21 +51,21 @@ def test_unconfigured_worker_keeps_its_tasks_if_the_guard_has_never_run_it(
     assert state.tasks_of("remote") == ["task of remote"]
 
 
-@pytest.mark.parametrize("known_by", ["record", "token"])
+@pytest.mark.parametrize("identified_by", ["record", "token"])
 def test_removed_worker_keeps_its_tasks_until_its_process_exits(
-    state: StateManager, tmp_path: Path, known_by: str
+    state: StateManager, tmp_path: Path, identified_by: str
 ) -> None:
     """The guard finds the process either by its recorded PID or by a unique token in its environment."""
     book = RecordBook(tmp_path)
     token = book.new_token("b")
-    environ = {**os.environ, "PROCGUARD_START": token if known_by == "token" else "0" * 32}
+    environ = {**os.environ, "PROCGUARD_START": token if identified_by == "token" else "0" * 32}
     with subprocess.Popen(
         [sys.executable, "-S", "-c", "input()"], stdin=subprocess.PIPE, env=environ
     ) as process:
         try:
             stat = kernel.find_stat(process.pid)
             assert stat is not None
-            if known_by == "record":
+            if identified_by == "record":
                 record = Record("b", token, kernel.boot_id(), "", 0.0, process.pid, stat.start_ticks)
                 book.write(record)
             assert forget_removed_workers(state, ["a"], tmp_path, {}) == []

@@ -53,52 +53,52 @@ class SlowRestart:
 
 
 @pytest.fixture
-def restart():
+def slow_restart():
     with ThreadPoolExecutor(2) as pool:
-        restart = SlowRestart(pool)
-        yield restart
-        restart.exit.set()
-        restart.recovery.close()
+        slow_restart = SlowRestart(pool)
+        yield slow_restart
+        slow_restart.exit.set()
+        slow_restart.recovery.close()
 
 
-def test_crashed_worker_is_restarted_without_waiting_for_the_slow_worker_to_exit(restart):
-    restart.world.end("b")
-    assert restart.fail("b").restarted == ("b",)
-    restart.exit.set()
-    assert restart.future.result(TIMEOUT_S) == {"a": True}
-    assert restart.world.starts == {"a": 2, "b": 2}
+def test_crashed_worker_is_restarted_without_waiting_for_the_slow_worker_to_exit(slow_restart):
+    slow_restart.world.end("b")
+    assert slow_restart.fail("b").restarted == ("b",)
+    slow_restart.exit.set()
+    assert slow_restart.future.result(TIMEOUT_S) == {"a": True}
+    assert slow_restart.world.starts == {"a": 2, "b": 2}
 
 
-def test_recovery_that_needs_the_slow_worker_for_a_quorum_succeeds_without_deadlock(restart):
+def test_recovery_that_needs_the_slow_worker_for_a_quorum_succeeds_without_deadlock(slow_restart):
     """Another worker crashes, and its recovery waits until both workers are ready to train together.
 
     The slow worker exits during that wait and must be started again, so that the first recovery attempt
     succeeds.
     """
-    restart.needs_quorum = True
-    restart.world.end("b")
-    assert restart.fail("b").attempts == 1
-    assert restart.future.result(TIMEOUT_S) == {"a": True}
+    slow_restart.needs_quorum = True
+    slow_restart.world.end("b")
+    assert slow_restart.fail("b").attempts == 1
+    assert slow_restart.future.result(TIMEOUT_S) == {"a": True}
 
 
-def test_failure_report_for_a_worker_is_ignored_during_its_restart_but_handled_afterward(restart):
-    assert restart.fail("a").kind is OutcomeKind.NOTHING_TO_DO
-    restart.exit.set()
-    restart.future.result(TIMEOUT_S)
-    restart.world.end("a")
-    assert restart.fail("a").restarted == ("a",)
+def test_failure_report_for_a_worker_is_ignored_during_its_restart_but_handled_afterward(slow_restart):
+    assert slow_restart.fail("a").kind is OutcomeKind.NOTHING_TO_DO
+    slow_restart.exit.set()
+    slow_restart.future.result(TIMEOUT_S)
+    slow_restart.world.end("a")
+    assert slow_restart.fail("a").restarted == ("a",)
 
 
-def test_stop_command_during_a_restart_cancels_the_restart_and_leaves_the_worker_stopped(restart):
-    restart.recovery.stop(["a"])
-    restart.exit.set()
-    assert restart.future.result(TIMEOUT_S) == {"a": False}
-    assert "a" not in restart.world.living
+def test_stop_command_during_a_restart_cancels_the_restart_and_leaves_the_worker_stopped(slow_restart):
+    slow_restart.recovery.stop(["a"])
+    slow_restart.exit.set()
+    assert slow_restart.future.result(TIMEOUT_S) == {"a": False}
+    assert "a" not in slow_restart.world.living
 
 
-def test_restart_command_fails_and_leaves_the_worker_stopped_if_the_guard_shuts_down_meanwhile(restart):
-    restart.recovery.close()
-    restart.exit.set()
+def test_restart_command_fails_and_leaves_the_worker_stopped_if_the_guard_shuts_down_meanwhile(slow_restart):
+    slow_restart.recovery.close()
+    slow_restart.exit.set()
     with pytest.raises(GuardError):
-        restart.future.result(TIMEOUT_S)
-    assert "a" not in restart.world.living
+        slow_restart.future.result(TIMEOUT_S)
+    assert "a" not in slow_restart.world.living

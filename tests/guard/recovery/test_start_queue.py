@@ -94,12 +94,12 @@ TRIGGERS = pytest.mark.parametrize("trigger", ["startup", "restart", "reload", "
 
 
 @TRIGGERS
-@pytest.mark.parametrize("crashed", ["other", "slow"])
+@pytest.mark.parametrize("crashed_worker", ["other", "slow"])
 def test_other_crashed_workers_are_restarted_while_a_worker_waits_for_its_dependency(
-    scenario, trigger, crashed
+    scenario, trigger, crashed_worker
 ):
     blocked = scenario.block_dependent(trigger)
-    assert scenario.crash(crashed).result(TIMEOUT_S).restarted == (crashed,)
+    assert scenario.crash(crashed_worker).result(TIMEOUT_S).restarted == (crashed_worker,)
     assert set(scenario.world.living) == {"slow", "other", "follower"}
     assert not blocked.done()
     scenario.unready.clear()

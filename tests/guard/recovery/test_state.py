@@ -224,7 +224,7 @@ def circular() -> list[Any]:
     return circle
 
 
-def deep(levels: int) -> list[Any]:
+def nested_list(levels: int) -> list[Any]:
     nest: list[Any] = []
     for _ in range(levels):
         nest = [nest]
@@ -237,8 +237,8 @@ def deep(levels: int) -> list[Any]:
         lambda state: state.add_task("t", object()),
         lambda state: state.add_task("t", float("nan")),
         lambda state: state.add_task("t", circular()),
-        lambda state: state.add_task("t", deep(190)),
-        lambda state: state.add_task("t", deep(100_000)),
+        lambda state: state.add_task("t", nested_list(190)),
+        lambda state: state.add_task("t", nested_list(100_000)),
         lambda state: state.add_task("t", "\udc80"),
         lambda state: state.add_task("t\udc80"),
         lambda state: state.add_task(""),
@@ -264,8 +264,8 @@ def test_invalid_arguments_are_rejected_without_changing_the_state(
 
 
 def test_deeply_nested_task_payload_is_unchanged_after_saving_and_loading(path: Path) -> None:
-    StateManager(path).add_task("t", deep(150))
-    assert StateManager(path).tasks()["t"]["payload"] == deep(150)
+    StateManager(path).add_task("t", nested_list(150))
+    assert StateManager(path).tasks()["t"]["payload"] == nested_list(150)
 
 
 def test_mutating_a_payload_after_storing_or_reading_it_does_not_change_the_stored_state(path: Path) -> None:

@@ -58,9 +58,9 @@ class Read:
         self.problems: list[str] = []
         self.document = StateFile(path).read(self.on_corrupt)
 
-    def on_corrupt(self, aside: Path, wrong: str) -> None:
-        self.renamed_to.append(aside)
-        self.problems.append(wrong)
+    def on_corrupt(self, backup_path: Path, problem: str) -> None:
+        self.renamed_to.append(backup_path)
+        self.problems.append(problem)
 
 
 @pytest.fixture
@@ -145,10 +145,10 @@ def test_a_failed_write_keeps_the_previous_file(path: Path, monkeypatch: pytest.
     file = StateFile(path)
     file.write(serialize(FULL), durable=False)
 
-    def full(descriptor: int) -> None:
+    def fsync_on_full_disk(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", fsync_on_full_disk)
     with pytest.raises(StateError, match=r"cannot be written \(No space left on device\); state_file"):
         file.write(serialize(Document()), durable=False)
     monkeypatch.undo()

@@ -89,7 +89,7 @@ def test_oldest_completed_tasks_are_dropped_when_their_number_exceeds_the_limit(
 
 
 @pytest.mark.parametrize(
-    ("change", "reported"),
+    ("operation", "expected_error"),
     [
         (lambda b: tasks.add(b, "t1", None, "b"), "task 't1' already exists"),
         (lambda b: tasks.assign(b, "t9", "b"), "unknown task 't9'"),
@@ -98,15 +98,15 @@ def test_oldest_completed_tasks_are_dropped_when_their_number_exceeds_the_limit(
     ],
 )
 def test_operations_on_duplicate_unknown_or_completed_tasks_raise_a_usage_error(
-    change: Any, reported: str
+    operation: Any, expected_error: str
 ) -> None:
     with pytest.raises(UsageError) as caught:
-        change(table(t1="a"))
-    assert str(caught.value).startswith(reported)
+        operation(table(t1="a"))
+    assert str(caught.value).startswith(expected_error)
 
 
 @pytest.mark.parametrize(
-    "broken",
+    "invalid_table",
     [
         TaskTable({"t1": Task()}),
         TaskTable({"t1": Task(worker_id="a")}, ("t1",)),
@@ -116,10 +116,10 @@ def test_operations_on_duplicate_unknown_or_completed_tasks_raise_a_usage_error(
     ],
 )
 def test_consistency_check_raises_if_the_queue_and_the_task_assignments_contradict_each_other(
-    broken: TaskTable,
+    invalid_table: TaskTable,
 ) -> None:
     with pytest.raises(ValueError, match="t1"):
-        tasks.check(broken)
+        tasks.check(invalid_table)
 
 
 class TaskOperations(RuleBasedStateMachine):
@@ -127,20 +127,20 @@ class TaskOperations(RuleBasedStateMachine):
 
     names = st.sampled_from(["t1", "t2", "t3", "t4"])
     workers = st.sampled_from("abc")
-    some = st.frozensets(workers, max_size=3)
+    worker_sets = st.frozensets(workers, max_size=3)
 
     def __init__(self) -> None:
         super().__init__()
         self.table = TaskTable()
-        self.ever: set[str] = set()
+        self.added_tasks: set[str] = set()
 
-    def attempt(self, change: Any) -> None:
+    def attempt(self, operation: Any) -> None:
         with suppress(UsageError):
-            self.table = change()
+            self.table = operation()
 
     @rule(name=names, worker_id=st.none() | workers)
     def add(self, name: str, worker_id: str | None) -> None:
-        self.ever.add(name)
+        self.added_tasks.add(name)
         self.attempt(lambda: tasks.add(self.table, name, None, worker_id))
 
     @rule(name=names, worker_id=workers)
@@ -152,22 +152,22 @@ class TaskOperations(RuleBasedStateMachine):
         self.attempt(lambda: tasks.complete(self.table, name))
 
     @rule(worker_id=workers)
-    def take(self, worker_id: str) -> None:
+    def dequeue(self, worker_id: str) -> None:
         self.table = tasks.dequeue(self.table, worker_id)[0]
 
-    @rule(failed=some, healthy=some)
+    @rule(failed=worker_sets, healthy=worker_sets)
     def move(self, failed: frozenset[str], healthy: frozenset[str]) -> None:
         self.table = tasks.apply_moves(self.table, tasks.plan_moves(self.table, failed, healthy))
         assert not any(tasks.tasks_of(self.table, worker_id) for worker_id in failed)
 
-    @rule(starting=some)
-    def give(self, starting: frozenset[str]) -> None:
+    @rule(starting=worker_sets)
+    def assign_orphans(self, starting: frozenset[str]) -> None:
         self.table = tasks.assign_orphans(self.table, starting, starting)
 
     @invariant()
-    def each_has_one_place(self) -> None:
+    def no_task_is_lost_or_duplicated(self) -> None:
         tasks.check(self.table)
-        assert set(self.table.tasks) == self.ever
+        assert set(self.table.tasks) == self.added_tasks
 
 
 TestTaskOperations = TaskOperations.TestCase

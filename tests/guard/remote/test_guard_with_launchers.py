@@ -105,20 +105,20 @@ class FakeLauncher:
         if command.verb is CommandVerb.START and self.pid is None:
             self.pids += 1
             self.pid, self.state = self.pids, WorkerState.RUNNING
-            self.happened(EventKind.STARTED, pid=self.pid)
+            self.add_event(EventKind.STARTED, pid=self.pid)
         elif command.verb is CommandVerb.STOP and self.pid is not None:
             self.pid, self.state = None, WorkerState.STOPPED
-            self.happened(EventKind.ENDED, exit=ExitReport(kind=ExitKind.OPERATOR, text="stopped"))
+            self.add_event(EventKind.ENDED, exit=ExitReport(kind=ExitKind.OPERATOR, text="stopped"))
         return CommandResult(number=command.number, ok=True)
 
     def die(self) -> None:
         self.pid, self.state = None, WorkerState.FAILED
         exit_ = ExitReport(kind=ExitKind.ERROR, code=3, text="exit code 3")
-        self.happened(EventKind.ENDED, exit=exit_)
-        self.happened(EventKind.FAILED, text="exit code 3", report={"stderr": "out of memory"})
+        self.add_event(EventKind.ENDED, exit=exit_)
+        self.add_event(EventKind.FAILED, text="exit code 3", report={"stderr": "out of memory"})
         self.beat()
 
-    def happened(self, kind: EventKind, **fields: Any) -> None:
+    def add_event(self, kind: EventKind, **fields: Any) -> None:
         self.events.append(RemoteEvent(seq=len(self.events) + 1, kind=kind, at=1.0, **fields))
 
     @property

@@ -96,10 +96,10 @@ def test_a_straggler_is_reported_with_its_slowdown_and_the_fraction_of_step_time
 
 
 @pytest.mark.parametrize(
-    ("slow_s", "step_s", "evictable", "evicted"),
+    ("slow_s", "step_s", "max_evictions", "evicted"),
     [(10.0, 10.0, 2, ["d"]), (1.4, 1.4, 2, []), (3.0, 30.0, 2, []), (10.0, 10.0, 0, [])],
 )
 def test_a_straggler_is_evicted_only_if_that_raises_throughput_and_evictions_are_allowed(
-    slow_s, step_s, evictable, evicted
+    slow_s, step_s, max_evictions, evicted
 ):
-    assert worth_evicting({"a": 1.0, "b": 1.0, "c": 1.0, "d": slow_s}, "d", step_s, evictable) == evicted
+    assert worth_evicting({"a": 1.0, "b": 1.0, "c": 1.0, "d": slow_s}, "d", step_s, max_evictions) == evicted

@@ -32,24 +32,26 @@ def test_a_replica_is_quarantined_after_three_failed_steps(job):
     assert "ECC" in job.member("b").quarantine.reason
 
 
-@pytest.mark.parametrize("runs", [[1] * 20, [2] * 20, [1, 4, 1, 10, 2, 20]])
-def test_failed_steps_between_commits_cause_no_quarantine_but_a_much_longer_streak_does(job, runs):
+@pytest.mark.parametrize("failure_streaks", [[1] * 20, [2] * 20, [1, 4, 1, 10, 2, 20]])
+def test_failed_steps_between_commits_cause_no_quarantine_but_a_much_longer_streak_does(job, failure_streaks):
     """A script that skips bad batches fails some steps in a row and then commits again."""
-    for skipped in runs:
+    for skipped in failure_streaks:
         job.fail(skipped, b=ERROR)
         job.commit(seconds=0.1)
     assert job.health.quarantines == 0
-    job.fail(3 + 2 * max(runs), b=ERROR)
+    job.fail(3 + 2 * max(failure_streaks), b=ERROR)
     assert job.quarantined() == "b"
 
 
-@pytest.mark.parametrize(("fails", "quarantined"), [([1, 1, 0] * 5, ""), ([1, 1, 1], "b")])
-def test_errors_after_the_collective_cause_a_quarantine_only_if_they_are_consecutive(job, fails, quarantined):
+@pytest.mark.parametrize(("error_per_step", "quarantined"), [([1, 1, 0] * 5, ""), ([1, 1, 1], "b")])
+def test_errors_after_the_collective_cause_a_quarantine_only_if_they_are_consecutive(
+    job, error_per_step, quarantined
+):
     """Only one replica reports these errors, and its peers commit the steps.
 
     One step without an error resets the replica's error count, even if the replica has not healed.
     """
-    for has_failed in fails:
+    for has_failed in error_per_step:
         job.advance(0.1)
         for name in "acd":
             job.trainer(name).step += 1
@@ -239,11 +241,11 @@ def test_a_replica_that_sends_no_step_reports_is_never_quarantined(job):
     assert job.members == "abcd"
 
 
-@pytest.mark.parametrize("victim_commits", [False, True])
+@pytest.mark.parametrize("isolated_replica_commits", [False, True])
 def test_a_network_partition_aborts_the_blocked_step_and_quarantines_the_isolated_replica(
-    job, victim_commits
+    job, isolated_replica_commits
 ):
-    job.trainer("a").step += victim_commits
+    job.trainer("a").step += isolated_replica_commits
     job.set_phase("abcd", Phase.COLLECTIVE)
     job.advance(1.0)
     job.answer_probes(lambda source, target: "a" in (source, target))
@@ -315,12 +317,16 @@ def fail_on_batches(job, is_bad):
     job.fail(**reports)
 
 
-@pytest.mark.parametrize("bad", [{1}, {0, 1}, {1, 2, 3}])
-def test_a_batch_that_fails_on_each_replica_in_turn_is_reported_as_bad_without_a_quarantine(job, bad):
+@pytest.mark.parametrize("bad_batch_numbers", [{1}, {0, 1}, {1, 2, 3}])
+def test_a_batch_that_fails_on_each_replica_in_turn_is_reported_as_bad_without_a_quarantine(
+    job, bad_batch_numbers
+):
     for _ in range(8):
-        fail_on_batches(job, lambda name, batch: batch in bad)
+        fail_on_batches(job, lambda name, batch: batch in bad_batch_numbers)
     assert job.members == "abcd"
-    assert {batch.number for batch in job.quorum.directive.bad_batches if batch.is_certain} == bad
+    assert {
+        batch.number for batch in job.quorum.directive.bad_batches if batch.is_certain
+    } == bad_batch_numbers
     assert job.health.incidents[0].kind is HealthIncidentKind.BAD_BATCH
     assert "7, 9" in job.health.reason
 
@@ -331,20 +337,22 @@ def test_a_replica_that_fails_on_every_batch_is_quarantined(job):
     assert (job.members, job.quorum.directive.bad_batches) == ("acd", ())
 
 
-@pytest.mark.parametrize(("nonfinite", "quarantined"), [("c", "c"), ("abcd", "")])
-def test_repeated_nonfinite_gradients_quarantine_a_replica_unless_all_have_them(job, nonfinite, quarantined):
-    for name in nonfinite:
+@pytest.mark.parametrize(("nonfinite_replicas", "quarantined"), [("c", "c"), ("abcd", "")])
+def test_repeated_nonfinite_gradients_quarantine_a_replica_unless_all_have_them(
+    job, nonfinite_replicas, quarantined
+):
+    for name in nonfinite_replicas:
         job.vitals(name, nonfinite_steps=3)
     job.commit()
     assert job.quarantined() == quarantined
 
 
-@pytest.mark.parametrize("evicts", [False, True])
-def test_a_straggler_is_reported_but_quarantined_only_with_evict_stragglers(evicts):
-    job = TrainingJob(evict_stragglers=evicts)
+@pytest.mark.parametrize("evict_stragglers", [False, True])
+def test_a_straggler_is_reported_but_quarantined_only_with_evict_stragglers(evict_stragglers):
+    job = TrainingJob(evict_stragglers=evict_stragglers)
     for name in "abcd":
         job.vitals(name, compute_s=0.2 if name == "c" else 0.02)
     job.commit(5, seconds=0.2)
     assert job.member("c").straggler == pytest.approx((10.0, 0.9))
     job.commit(35, seconds=0.2)
-    assert job.quarantined() == "c" * evicts
+    assert job.quarantined() == "c" * evict_stragglers

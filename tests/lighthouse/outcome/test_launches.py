@@ -119,12 +119,12 @@ def test_a_finished_replica_trains_again_after_a_restart_only_if_its_script_exit
     assert job.request("a", step=90).directive.is_late is is_late
 
 
-@pytest.mark.parametrize("first", ["a", "b"])
-def test_a_new_launch_of_a_finished_job_trains_regardless_of_which_replica_starts_first(first):
+@pytest.mark.parametrize("first_replica", ["a", "b"])
+def test_a_new_launch_of_a_finished_job_trains_regardless_of_which_replica_starts_first(first_replica):
     job = job_without_b()
     job.finish("a")
-    job.start(first, launch="second")
-    job.train(first, until=5)
+    job.start(first_replica, launch="second")
+    job.train(first_replica, until=5)
     assert job.outcome[:4] == (JobOutcome.RUNNING, 5, False, 0)
 
 
@@ -171,8 +171,10 @@ def test_steps_count_as_lost_if_the_training_script_itself_returns_to_an_earlier
     assert job.outcome[:4] == (JobOutcome.FINISHED, 70, True, 40)
 
 
-@pytest.mark.parametrize("returns", [True, False])
-def test_a_rollback_waits_up_to_the_join_timeout_for_an_unresponsive_replica_with_newer_state(returns):
+@pytest.mark.parametrize("replica_returns", [True, False])
+def test_a_rollback_waits_up_to_the_join_timeout_for_an_unresponsive_replica_with_newer_state(
+    replica_returns,
+):
     job = job_without_b()
     job.silence("a")
     job.advance(2.0)
@@ -180,12 +182,12 @@ def test_a_rollback_waits_up_to_the_join_timeout_for_an_unresponsive_replica_wit
     assert job.request("b") is None
     job.advance(JOIN_TIMEOUT_S - 5)
     assert job.answer("b") is None
-    if returns:
+    if replica_returns:
         job.rejoin("a")
         job.request_quorum("a")
     job.advance(6.0)
-    assert len(job.answer("b").participants) == 1 + returns
-    assert job.outcome.lost_steps == (0 if returns else 100)
+    assert len(job.answer("b").participants) == 1 + replica_returns
+    assert job.outcome.lost_steps == (0 if replica_returns else 100)
 
 
 def test_a_rollback_stops_waiting_for_an_unresponsive_replica_before_the_quorum_request_expires():
@@ -261,15 +263,15 @@ def test_a_replica_restarted_after_finishing_a_second_run_does_not_start_a_third
     assert job.request("b").directive.is_late
 
 
-@pytest.mark.parametrize(("wait_s", "goes_back"), [(5.0, False), (15.0, True)])
-def test_a_rollback_waits_a_limited_time_for_the_most_up_to_date_replica_to_reconnect(wait_s, goes_back):
+@pytest.mark.parametrize(("wait_s", "rolls_back"), [(5.0, False), (15.0, True)])
+def test_a_rollback_waits_a_limited_time_for_the_most_up_to_date_replica_to_reconnect(wait_s, rolls_back):
     job = job_without_b()
     job.cut("a")
     job.start("b", attempt=1)
     job.request_quorum("b")
     job.advance(wait_s)
     job.request_quorum("b")
-    assert (job.outcome.lost_steps > 0) is goes_back
+    assert (job.outcome.lost_steps > 0) is rolls_back
 
 
 @pytest.mark.parametrize("was_up_to_date", [True, False])

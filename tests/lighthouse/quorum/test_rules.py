@@ -202,13 +202,13 @@ class TestAfterARestart:
 class TestDuringAStandingQuorum:
     STANDS = replace(PLAIN, is_quorum_in_use=True)
 
-    @pytest.mark.parametrize("expired", [False, True])
+    @pytest.mark.parametrize("join_timeout_expired", [False, True])
     @pytest.mark.parametrize("members", [[idle("a"), idle("b")], [idle("a", suspect=True)], []])
     def test_new_members_form_no_second_quorum_while_the_last_quorum_is_still_in_use(
-        self, members: list[MemberStatus], expired: bool
+        self, members: list[MemberStatus], join_timeout_expired: bool
     ) -> None:
         """The previous members have cached that quorum and may train in it without new requests."""
-        conditions = replace(self.STANDS, join_timeout_expired=expired)
+        conditions = replace(self.STANDS, join_timeout_expired=join_timeout_expired)
         outcome = decide([*members, requesting("m"), requesting("n")], quorum("a", "b"), conditions)
         assert outcome == Waiting(Reason.QUORUM_STANDS, 0, 2, ("a", "b"))
 

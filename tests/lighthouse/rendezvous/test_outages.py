@@ -36,11 +36,13 @@ def is_canceled(nodes):
 
 
 @pytest.mark.parametrize("outage_s", [14.0, 20.0, 580.0])
-@pytest.mark.parametrize("closes", [False, True])
-def test_the_round_is_not_canceled_if_all_nodes_lose_contact_with_the_lighthouse_and_return(outage_s, closes):
+@pytest.mark.parametrize("connections_close", [False, True])
+def test_the_round_is_not_canceled_if_all_nodes_lose_contact_with_the_lighthouse_and_return(
+    outage_s, connections_close
+):
     nodes = running_nodes()
     for name in "xy":
-        (nodes.cut if closes else nodes.silence)(name)
+        (nodes.cut if connections_close else nodes.silence)(name)
     nodes.advance(outage_s)
     nodes.reconnect("x")
     nodes.advance(10.0)

@@ -244,7 +244,7 @@ class TestEnding:
     def test_a_finished_node_forms_a_new_round_with_a_spare_if_its_peer_crashes(self) -> None:
         nodes = two_of_two()
         nodes.start("spare")
-        nodes.report("a", finish=Finish.FOR_NOW)
+        nodes.report("a", finish=Finish.PROVISIONAL)
         nodes.kill("b")
         assert nodes.status("a").end is RunEnd.OPEN
         nodes.request_round("a")
@@ -257,7 +257,7 @@ class TestEnding:
         """
         nodes = two_of_two()
         nodes.start("spare")
-        nodes.report("a", finish=Finish.FOR_GOOD)
+        nodes.report("a", finish=Finish.FINAL)
         assert nodes.status("a").end is RunEnd.OPEN
         nodes.kill("b")
         for name in ("a", "spare"):
@@ -269,24 +269,24 @@ class TestEnding:
         nodes.restart()
         for name in "ab":
             nodes.reconnect(name)
-            nodes.report(name, finish=Finish.FOR_NOW)
+            nodes.report(name, finish=Finish.PROVISIONAL)
             node = nodes.trainer(name)
-            nodes.send(node.trainer_peer, nodes.reported(node, finish=Finish.FOR_NOW, claim=formed))
+            nodes.send(node.trainer_peer, nodes.reported(node, finish=Finish.PROVISIONAL, claim=formed))
         assert nodes.status("a").end is RunEnd.SUCCEEDED
 
     def test_a_finished_node_may_leave_without_canceling_the_round(self) -> None:
         nodes = two_of_two()
-        nodes.report("a", finish=Finish.FOR_GOOD)
+        nodes.report("a", finish=Finish.FINAL)
         nodes.leave("a")
         assert nodes.status("b").called_off == ""
-        nodes.report("b", finish=Finish.FOR_GOOD)
+        nodes.report("b", finish=Finish.FINAL)
         assert nodes.status("b").end is RunEnd.SUCCEEDED
 
     def test_a_finished_node_takes_part_in_the_next_round_if_the_workers_of_its_peer_fail(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
-        nodes.report("a", finish=Finish.FOR_NOW)
+        nodes.report("a", finish=Finish.PROVISIONAL)
         nodes.report("b", failure="exit code 1")
         nodes.request_round("b")
         nodes.expect_no_round()
@@ -297,19 +297,19 @@ class TestEnding:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
-        nodes.report("a", finish=Finish.FOR_GOOD)
+        nodes.report("a", finish=Finish.FINAL)
         nodes.report("b", failure="exit code 1")
         nodes.request_round("b")
         nodes.expect_round("b")
         assert nodes.status("a").end is RunEnd.OPEN
-        nodes.report("b", finish=Finish.FOR_GOOD)
+        nodes.report("b", finish=Finish.FINAL)
         assert nodes.status("a").end is RunEnd.SUCCEEDED
 
     def test_a_new_job_that_reuses_the_id_of_a_successful_run_gets_a_round_of_its_own(self) -> None:
         nodes = Nodes("1:2", last_call_s=0.0)
         nodes.start("a")
         nodes.expect_round("a")
-        nodes.report("a", finish=Finish.FOR_GOOD)
+        nodes.report("a", finish=Finish.FINAL)
         nodes.start("b")
         assert nodes.status("b").end is RunEnd.OPEN
         nodes.leave("a")

@@ -23,7 +23,7 @@ def failure(worker_id: str, at: float = 1.0) -> FailureDetails:
     return FailureDetails(worker_id, reason, at, pid=None, started_at=0.5, exit=None, history=[])
 
 
-def always(_: FailureDetails) -> bool:
+def never_stale(_: FailureDetails) -> bool:
     return True
 
 
@@ -51,7 +51,7 @@ def test_report_is_written_after_the_callback_but_contains_the_stderr_from_befor
         seen.append((failures, reports.newest("a")))
         stderr[0] = "of the new process"
 
-    delivery = FailureDelivery(reports, lambda _, bytes_max: stderr[0][:bytes_max], always)
+    delivery = FailureDelivery(reports, lambda _, bytes_max: stderr[0][:bytes_max], never_stale)
     delivery.callback = recover
     delivery.deliver([failure("a"), failure("b")])
     until(lambda: reports.newest("a") and reports.newest("b"))
@@ -63,7 +63,7 @@ def test_report_is_written_after_the_callback_but_contains_the_stderr_from_befor
 def test_close_writes_pending_reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WRITE_DELAY_S", DEADLINE_S)
     reports, called = FailureReports(tmp_path), threading.Event()
-    delivery = FailureDelivery(reports, lambda *_: "", always)
+    delivery = FailureDelivery(reports, lambda *_: "", never_stale)
     delivery.callback = lambda _: called.set()
     delivery.deliver([failure("a")])
     assert called.wait(DEADLINE_S)
@@ -75,11 +75,11 @@ def test_close_writes_pending_reports(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_error_while_reading_stderr_is_logged_and_the_callback_still_runs(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    def broken(*_: object) -> str:
+    def failing_stderr_tail(*_: object) -> str:
         raise RuntimeError("injected error")
 
     got: list[list[FailureDetails]] = []
-    delivery = FailureDelivery(FailureReports(None), broken, always)
+    delivery = FailureDelivery(FailureReports(None), failing_stderr_tail, never_stale)
     delivery.callback = got.append
     delivery.deliver([failure("a")])
     until(lambda: got == [[failure("a")]])
@@ -99,7 +99,7 @@ def test_error_in_one_report_does_not_prevent_the_next_report(
         return add(worker_id, at, report)
 
     monkeypatch.setattr(reports, "add", failing_add)
-    delivery = FailureDelivery(reports, lambda *_: "", always)
+    delivery = FailureDelivery(reports, lambda *_: "", never_stale)
     delivery.deliver([failure("a"), failure("b")])
     until(lambda: reports.newest("b"))
     assert "failure report for a" in caplog.text
@@ -107,7 +107,7 @@ def test_error_in_one_report_does_not_prevent_the_next_report(
 
 
 def test_no_callback_starts_after_close() -> None:
-    delivery = FailureDelivery(FailureReports(None), lambda *_: "", always)
+    delivery = FailureDelivery(FailureReports(None), lambda *_: "", never_stale)
     got: list[list[FailureDetails]] = []
     delivery.callback = got.append
     delivery.close()
@@ -117,7 +117,7 @@ def test_no_callback_starts_after_close() -> None:
 
 
 def test_calling_close_from_the_failure_callback_does_not_deadlock() -> None:
-    delivery = FailureDelivery(FailureReports(None), lambda *_: "", always)
+    delivery = FailureDelivery(FailureReports(None), lambda *_: "", never_stale)
     delivery.callback = lambda _: delivery.close()
     delivery.deliver([failure("a")])
     until(lambda: not [each for each in delivery._threads if each.is_alive()])

@@ -143,10 +143,10 @@ def test_process_that_exited_before_registration_is_reported_as_dead() -> None:
 def test_pidfd_open_error_is_logged_and_not_treated_as_a_worker_exit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def too_many(_: int) -> int:
+    def raise_emfile(_: int) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(os, "pidfd_open", too_many)
+    monkeypatch.setattr(os, "pidfd_open", raise_emfile)
     with running_monitor() as recorder:
         recorder.monitor.register_worker("w", {"pid": os.getpid()})
         assert "w: Too many open files" in caplog.text
@@ -239,12 +239,14 @@ def test_start_and_exit_events_that_precede_registration_are_applied_at_registra
 
 
 def test_exit_event_wins_over_a_concurrent_status_query_that_shows_the_worker_running() -> None:
-    class Racing(FakeProcesses):
+    class ExitDuringStatusQuery(FakeProcesses):
         def statuses(self) -> dict[str, WorkerStatus]:
             self.emit(ended("w", 3))
             return {"w": status("w", os.getpid())}
 
-    with running_monitor(WorkerConfig(worker_id="w", command="x"), process_manager=Racing()) as recorder:
+    with running_monitor(
+        WorkerConfig(worker_id="w", command="x"), process_manager=ExitDuringStatusQuery()
+    ) as recorder:
         recorder.until_failed("w")
         assert recorder.monitor.get_status("w") is HealthStatus.DEAD
 

@@ -91,11 +91,11 @@ def test_write_to_a_stdout_that_is_not_a_regular_file_is_detected_as_output_acti
         echo.stdin.write(b"hello\n")
         echo.stdin.flush()
 
-        def moved() -> bool:
+        def output_detected() -> bool:
             after = tree.usage()
             return before is not None and after is not None and after.output != before.output
 
-        until(moved)
+        until(output_detected)
         tree.close()
 
 

@@ -73,10 +73,10 @@ def test_report_stays_in_memory_if_its_file_cannot_be_written(
 
 
 def test_full_disk_leaves_no_partial_report_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(path: str, target: Path) -> None:
+    def raise_enospc(path: str, target: Path) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "replace", full)
+    monkeypatch.setattr(os, "replace", raise_enospc)
     assert FailureReports(tmp_path).add("w", 1.0, {}) is None
     assert list(tmp_path.iterdir()) == []
 

@@ -136,7 +136,7 @@ def test_worker_without_a_readiness_check_is_healthy_immediately() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ended", "status", "causes"),
+    ("exit_event", "status", "causes"),
     [
         (Ended(True, "exit code 3"), HealthStatus.DEAD, [Cause.DIED]),
         (Ended(True, "killed by SIGKILL", defunct=True), HealthStatus.ZOMBIE, [Cause.DEFUNCT]),
@@ -145,9 +145,9 @@ def test_worker_without_a_readiness_check_is_healthy_immediately() -> None:
     ],
 )
 def test_failed_exit_makes_the_status_dead_or_zombie_and_any_other_exit_makes_it_stopped(
-    ended: Ended, status: HealthStatus, causes: list[Cause]
+    exit_event: Ended, status: HealthStatus, causes: list[Cause]
 ) -> None:
-    worker = SimulatedWorker().send(ended)
+    worker = SimulatedWorker().send(exit_event)
     assert worker.status is status
     assert worker.causes == causes
     assert worker.health.next_deadline() is None

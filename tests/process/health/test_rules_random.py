@@ -121,11 +121,11 @@ class Walk:
                 self.last_url_check = effect.number
 
 
-@pytest.mark.parametrize("first", range(0, 200, 50))
-def test_health_state_machine_keeps_its_invariants_under_random_event_sequences(first: int) -> None:
+@pytest.mark.parametrize("first_seed", range(0, 200, 50))
+def test_health_state_machine_keeps_its_invariants_under_random_event_sequences(first_seed: int) -> None:
     """Failures and recoveries alternate, a disabled check never fails, and no deadline stays overdue."""
     seen: set[Cause] = set()
-    for seed in range(first, first + 50):
+    for seed in range(first_seed, first_seed + 50):
         walk = Walk(seed)
         try:
             walk.go()

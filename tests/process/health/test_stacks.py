@@ -50,15 +50,15 @@ def test_stacks_are_collected_by_sending_the_signal_that_the_worker_registered_w
         assert worker.poll() is None
 
 
-@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGKILL, STACK_SIGNAL, 0, -1, 4242])
+@pytest.mark.parametrize("signum", [signal.SIGUSR1, signal.SIGKILL, STACK_SIGNAL, 0, -1, 4242])
 def test_stack_dump_signal_is_not_sent_to_a_worker_that_has_no_handler_for_it(
-    number: int, tmp_path: Path
+    signum: int, tmp_path: Path
 ) -> None:
     with process(WAIT, output=tmp_path / "err") as worker:
         until(lambda: state_letter_of(worker.pid) == "S")
-        taken = take_stacks(worker.pid, [(worker.pid, number)])
+        taken = take_stacks(worker.pid, [(worker.pid, signum)])
         assert (taken.text, worker.poll()) == ("", None)
-        assert f"process {worker.pid} wrote no stack trace after signal {number}" in taken.tool_or_error
+        assert f"process {worker.pid} wrote no stack trace after signal {signum}" in taken.tool_or_error
 
 
 def test_faulthandler_stacks_are_not_collected_if_stderr_is_not_a_regular_file() -> None:

@@ -60,7 +60,7 @@ def respond_with(text: bytes) -> Callable[[socket.socket, bytes], None]:
 
 
 @pytest.mark.parametrize(
-    ("text", "good", "message"),
+    ("text", "is_healthy", "message"),
     [
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", True, "HTTP status 200"),
         (b"HTTP/1.0 204\r\n\r\n", True, "HTTP status 204"),
@@ -73,20 +73,20 @@ def respond_with(text: bytes) -> Callable[[socket.socket, bytes], None]:
     ],
 )
 def test_2xx_or_3xx_response_passes_the_check_and_an_error_or_non_http_response_fails_it(
-    text: bytes, good: bool, message: str
+    text: bytes, is_healthy: bool, message: str
 ) -> None:
     with server(respond_with(text)) as url:
-        assert check_health(url, 5.0) == (good, message)
+        assert check_health(url, 5.0) == (is_healthy, message)
 
 
 def test_request_contains_the_path_query_and_host_of_the_health_url() -> None:
     received = []
 
-    def note(connection: socket.socket, request: bytes) -> None:
+    def record_request(connection: socket.socket, request: bytes) -> None:
         received.append(request)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
-    with server(note) as url:
+    with server(record_request) as url:
         check_health(f"{url}?deep=1#part", 5.0)
         check_health(url.removesuffix("/health"), 5.0)
     host = url.split("/")[2].encode()
@@ -94,21 +94,21 @@ def test_request_contains_the_path_query_and_host_of_the_health_url() -> None:
     assert received[1].startswith(b"GET / HTTP/1.1\r\n")
 
 
-def drip(connection: socket.socket, _: bytes) -> None:
+def respond_byte_by_byte(connection: socket.socket, _: bytes) -> None:
     for _ in range(600):
         connection.sendall(b"H")
         time.sleep(0.05)
 
 
-def hold(connection: socket.socket, _: bytes) -> None:
+def never_respond(connection: socket.socket, _: bytes) -> None:
     connection.recv(1)
 
 
-@pytest.mark.parametrize("slow", [drip, hold])
+@pytest.mark.parametrize("slow_handler", [respond_byte_by_byte, never_respond])
 def test_check_times_out_if_the_server_never_responds_or_responds_byte_by_byte(
-    slow: Callable[[socket.socket, bytes], None],
+    slow_handler: Callable[[socket.socket, bytes], None],
 ) -> None:
-    with server(slow) as url:
+    with server(slow_handler) as url:
         begun = time.monotonic()
         assert check_health(url, 0.2) == (False, "no response within 0.2 s")
         # Without a total timeout, the byte-by-byte response would take 30 s.
@@ -116,14 +116,14 @@ def test_check_times_out_if_the_server_never_responds_or_responds_byte_by_byte(
 
 
 def test_stalled_tls_handshake_times_out() -> None:
-    with server(hold) as url:
+    with server(never_respond) as url:
         assert check_health(url.replace("http:", "https:"), 0.2) == (False, "no response within 0.2 s")
 
 
 def test_refused_connection_fails_the_check() -> None:
     with closed_port() as port:
-        good, message = check_health(f"http://127.0.0.1:{port}/", 1.0)
-    assert (good, message) == (False, "Connection refused")
+        is_healthy, message = check_health(f"http://127.0.0.1:{port}/", 1.0)
+    assert (is_healthy, message) == (False, "Connection refused")
 
 
 @pytest.mark.parametrize(
@@ -156,12 +156,12 @@ class CheckEvents:
 def test_checks_run_concurrently_up_to_the_thread_limit() -> None:
     events, free = CheckEvents(), threading.Event()
 
-    def wait(connection: socket.socket, _: bytes) -> None:
+    def respond_when_released(connection: socket.socket, _: bytes) -> None:
         free.wait(30)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
     checks = UrlChecks(events, threads_max=3)
-    with server(wait) as url:
+    with server(respond_when_released) as url:
         for number in range(8):
             checks.start(f"w{number}", number, url, 30.0)
         until(lambda: len(events.begun) == 3)
@@ -178,12 +178,12 @@ def test_checks_run_concurrently_up_to_the_thread_limit() -> None:
 def test_queued_check_is_replaced_by_the_next_check_of_the_same_worker() -> None:
     events, free = CheckEvents(), threading.Event()
 
-    def wait(connection: socket.socket, _: bytes) -> None:
+    def respond_when_released(connection: socket.socket, _: bytes) -> None:
         free.wait(30)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
     checks = UrlChecks(events, threads_max=1)
-    with server(wait) as url:
+    with server(respond_when_released) as url:
         checks.start("a", 1, url, 30.0)
         until(lambda: events.begun == ["a"])
         for number in range(100):
@@ -244,12 +244,12 @@ def test_check_waits_for_an_existing_thread_if_no_new_thread_can_start(
 ) -> None:
     events, free = CheckEvents(), threading.Event()
 
-    def wait(connection: socket.socket, _: bytes) -> None:
+    def respond_when_released(connection: socket.socket, _: bytes) -> None:
         free.wait(30)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
     checks = UrlChecks(events)
-    with server(wait) as url:
+    with server(respond_when_released) as url:
         checks.start("a", 1, url, 30.0)
         until(lambda: events.begun == ["a"])
         with monkeypatch.context() as patched:

@@ -29,7 +29,7 @@ def remove_directory(path):
 
 
 @pytest.fixture(params=["collapse", "truncate"])
-def running(request, tmp_path, monkeypatch):
+def log_in_use(request, tmp_path, monkeypatch):
     """Yield a ``LogFile`` and its writer, with and without support for ``FALLOC_FL_COLLAPSE_RANGE``."""
     if request.param == "truncate":
         monkeypatch.setattr(open_log, "collapse_range", lambda *_: False)
@@ -44,11 +44,13 @@ def running(request, tmp_path, monkeypatch):
         log.end_run()
 
 
-@pytest.mark.parametrize("detach", [os.unlink, rename, rename_and_create, remove_directory])
-def test_log_is_recreated_at_its_path_and_loses_no_output_after_it_is_renamed_or_deleted(running, detach):
-    log, output = running
+@pytest.mark.parametrize("rename_or_delete", [os.unlink, rename, rename_and_create, remove_directory])
+def test_log_is_recreated_at_its_path_and_loses_no_output_after_it_is_renamed_or_deleted(
+    log_in_use, rename_or_delete
+):
+    log, output = log_in_use
     offset, expected = log.read(None, 0).end, b""
-    detach(log.path)
+    rename_or_delete(log.path)
     for batch in range(30):
         lines = b"".join(b"%d %d\n" % (batch, line) for line in range(1000))
         output.write(lines)
@@ -58,13 +60,13 @@ def test_log_is_recreated_at_its_path_and_loses_no_output_after_it_is_renamed_or
     output.write(b"last\n")
     log.end_run()
     assert log.path.read_bytes() == expected + b"last\n"
-    if detach in (rename, rename_and_create):
+    if rename_or_delete in (rename, rename_and_create):
         assert log.path.with_name("w.log-20260101").read_bytes() == b"earlier run\n"
 
 
 @pytest.mark.parametrize("rotate", [os.unlink, rename, lambda path: os.truncate(path, 0)])
-def test_tail_returns_the_new_output_each_time_the_log_is_deleted_renamed_or_truncated(running, rotate):
-    log, output = running
+def test_tail_returns_the_new_output_each_time_the_log_is_deleted_renamed_or_truncated(log_in_use, rotate):
+    log, output = log_in_use
     for line in (b"third last\n", b"second\n", b"last\n"):
         rotate(log.path)
         output.write(line)

@@ -68,7 +68,7 @@ def raw_socket() -> Iterator[Callable[..., zmq.Socket]]:
 
 
 def arrived(
-    lighthouse: ZmqLighthouseTransport, wanted: Inbound | type, count_max: int = 100
+    lighthouse: ZmqLighthouseTransport, wanted: Inbound | type, events_per_read: int = 100
 ) -> list[Inbound]:
     """Collect the lighthouse's events until one equals ``wanted`` or is an instance of it."""
     found: list[Inbound] = []
@@ -76,7 +76,7 @@ def arrived(
     while not any(at == wanted or (isinstance(wanted, type) and isinstance(at, wanted)) for at in found):
         assert time.monotonic() < deadline, f"no {wanted} among {found}"
         lighthouse.wait(0.1)
-        found.extend(lighthouse.drain(count_max))
+        found.extend(lighthouse.drain(events_per_read))
     return found
 
 
@@ -155,10 +155,12 @@ def test_a_notice_port_in_use_raises_an_error_and_the_main_port_is_released(free
         socket.create_server(("127.0.0.1", free_port)).close()
 
 
-@pytest.mark.parametrize("bind", ["192.0.2.1", "no-such-interface", "", "a" * 300, "a b", "127.0.0.1:80"])
-def test_the_lighthouse_rejects_a_non_local_or_malformed_bind_address(bind):
+@pytest.mark.parametrize(
+    "bind_address", ["192.0.2.1", "no-such-interface", "", "a" * 300, "a b", "127.0.0.1:80"]
+)
+def test_the_lighthouse_rejects_a_non_local_or_malformed_bind_address(bind_address):
     with pytest.raises(UsageError, match="--bind"):
-        ZmqLighthouseTransport(bind, 0)
+        ZmqLighthouseTransport(bind_address, 0)
 
 
 @pytest.mark.parametrize("port", [-1, 65535, 65536, 1 << 40])
@@ -174,7 +176,7 @@ def test_a_member_rejects_an_empty_or_malformed_lighthouse_host_name(host):
 
 
 @pytest.mark.parametrize(
-    ("bind", "host"),
+    ("bind_address", "host"),
     [
         ("127.0.0.1", "localhost"),
         ("localhost", "localhost"),
@@ -186,10 +188,10 @@ def test_a_member_rejects_an_empty_or_malformed_lighthouse_host_name(host):
         ("::", "127.0.0.1"),
     ],
 )
-def test_a_member_reaches_both_lighthouse_ports_by_host_name_ipv4_or_ipv6(bind, host):
-    if ":" in bind + host and not _has_ipv6():
+def test_a_member_reaches_both_lighthouse_ports_by_host_name_ipv4_or_ipv6(bind_address, host):
+    if ":" in bind_address + host and not _has_ipv6():
         pytest.skip("no IPv6 here")
-    lighthouse = ZmqLighthouseTransport(bind, 0)
+    lighthouse = ZmqLighthouseTransport(bind_address, 0)
     member = ZmqMemberTransport(host, lighthouse.port)
     try:
         introduce(lighthouse, member)
@@ -260,12 +262,12 @@ def test_a_member_that_receives_its_own_frame_drops_it_and_reconnects(lighthouse
 def test_reconnect_keeps_the_old_connection_until_a_file_descriptor_is_available(
     lighthouse, member, monkeypatch
 ):
-    def too_many(*_):
+    def raise_too_many_open_files(*_):
         raise zmq.ZMQError(errno.EMFILE)
 
     peer = introduce(lighthouse, member)
     with monkeypatch.context() as patch:
-        patch.setattr(endpoints, "open_socket", too_many)
+        patch.setattr(endpoints, "open_socket", raise_too_many_open_files)
         member.reconnect()
         member.listen(lighthouse.notice_port, [b"topic"])
         assert introduce(lighthouse, member) == peer
@@ -338,9 +340,9 @@ def test_a_client_that_copies_a_members_routing_id_cannot_send_or_receive_as_tha
     assert not thief.poll(0)
 
 
-@pytest.mark.parametrize("count_max", [1, 2, 3, 100])
+@pytest.mark.parametrize("events_per_read", [1, 2, 3, 100])
 def test_the_lighthouse_drops_multipart_messages_without_losing_single_part_messages(
-    lighthouse, member, raw_socket, count_max
+    lighthouse, member, raw_socket, events_per_read
 ):
     peer = introduce(lighthouse, member)
     misbehaving = raw_socket(zmq.DEALER, lighthouse.port)
@@ -353,7 +355,7 @@ def test_the_lighthouse_drops_multipart_messages_without_losing_single_part_mess
     misbehaving.send(b"rude end")
     found: list[Inbound] = []
     while len(found) < 28 * 2 + 2:
-        found += arrived(lighthouse, Frame, count_max)
+        found += arrived(lighthouse, Frame, events_per_read)
     assert [at.payload for at in found if at.peer == peer] == [b"%d" % n for n in range(2, 30)] + [b"end"]
     assert [at.payload for at in found if at.peer != peer] == [b"single"] * 28 + [b"rude end"]
 
@@ -434,14 +436,18 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01NULL" + bytes(16 + 1 + 31)
 READY = b"\x04\x1c\x05READY\x0bSocket-Type\0\0\0\x06DEALER"
 
 
-@pytest.mark.parametrize("opening", [b"", GREETING, GREETING + READY], ids=["raw", "greeted", "ready"])
-def test_a_member_can_still_connect_after_both_lighthouse_ports_receive_random_bytes(lighthouse, opening):
+@pytest.mark.parametrize(
+    "handshake_prefix", [b"", GREETING, GREETING + READY], ids=["raw", "greeted", "ready"]
+)
+def test_a_member_can_still_connect_after_both_lighthouse_ports_receive_random_bytes(
+    lighthouse, handshake_prefix
+):
     rng = random.Random(3)
     for _ in range(30):
         for port in (lighthouse.port, lighthouse.notice_port):
             with socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S) as client:
                 with suppress(ConnectionError):
-                    client.sendall(opening + rng.randbytes(rng.randrange(200)))
+                    client.sendall(handshake_prefix + rng.randbytes(rng.randrange(200)))
                 lighthouse.drain(100)
     member = ZmqMemberTransport("127.0.0.1", lighthouse.port)
     member.listen(lighthouse.notice_port, [b"topic"])
@@ -531,7 +537,7 @@ def test_short_lived_members_are_not_reported_as_failed_handshakes(lighthouse):
     assert [type(at) for at in found] == [Frame] * 20
 
 
-def monitored(event: zmq.Event, value: int) -> bytes:
+def encode_monitor_event(event: zmq.Event, value: int) -> bytes:
     """Encode an event as a ZeroMQ socket monitor does."""
     return struct.pack("=Hi", event, value)
 
@@ -540,8 +546,10 @@ def test_the_handshake_tracker_reports_each_failed_handshake_once_with_its_likel
     """The tracker is fed simulated ZeroMQ socket monitor events. Successful handshakes are not reported."""
     handshakes = HandshakeTracker(29510, 29511)
 
-    def reported(*events: tuple[zmq.Event, int]) -> list[str]:
-        return [text for text in (handshakes.on_event(monitored(*event)) for event in events) if text]
+    def errors_reported_for(*events: tuple[zmq.Event, int]) -> list[str]:
+        return [
+            text for text in (handshakes.on_event(encode_monitor_event(*event)) for event in events) if text
+        ]
 
     accepted, succeeded, ended = (
         zmq.EVENT_ACCEPTED,
@@ -549,16 +557,16 @@ def test_the_handshake_tracker_reports_each_failed_handshake_once_with_its_likel
         zmq.EVENT_DISCONNECTED,
     )
     failed, refused = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    assert reported((accepted, 7), (succeeded, 0), (ended, 7)) == []
-    [text] = reported((accepted, 7), (failed, errno.EAGAIN), (ended, 7))
+    assert errors_reported_for((accepted, 7), (succeeded, 0), (ended, 7)) == []
+    [text] = errors_reported_for((accepted, 7), (failed, errno.EAGAIN), (ended, 7))
     assert "5 s without a handshake" in text
-    [text] = reported((accepted, 7), (failed, errno.EPIPE), (ended, 7))
+    [text] = errors_reported_for((accepted, 7), (failed, errno.EPIPE), (ended, 7))
     assert "before its handshake" in text
-    [text] = reported((accepted, 7), (refused, 0x11000002), (ended, 7))
+    [text] = errors_reported_for((accepted, 7), (refused, 0x11000002), (ended, 7))
     assert "it has a key" in text
-    [text] = reported((accepted, 7), (accepted, 8), (ended, 7), (succeeded, 0), (ended, 8))
+    [text] = errors_reported_for((accepted, 7), (accepted, 8), (ended, 7), (succeeded, 0), (ended, 8))
     assert "HTTP" in text
-    assert reported((accepted, 7), (accepted, 8), (succeeded, 0), (ended, 7), (ended, 8)) == []
+    assert errors_reported_for((accepted, 7), (accepted, 8), (succeeded, 0), (ended, 7), (ended, 8)) == []
 
 
 # --- processes, threads, signals

@@ -102,10 +102,10 @@ def test_existing_keys_are_never_overwritten(keys: Keys, tmp_path: Path) -> None
 def test_a_new_key_file_is_removed_if_the_allow_list_cannot_be_updated(
     keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(*_: object) -> None:
+    def raise_disk_full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "replace", full)
+    monkeypatch.setattr(os, "replace", raise_disk_full)
     with pytest.raises(ConfigError, match="No space left on device"):
         add_key(keys.directory, KeyIdentity(MEMBER, "c"))
     monkeypatch.undo()
@@ -172,12 +172,12 @@ def test_the_name_of_a_revoked_key_can_be_reused(keys: Keys) -> None:
 # --- validation ----
 
 
-@pytest.mark.parametrize("open_to", [0o640, 0o604, 0o660])
-def test_a_key_file_readable_by_its_group_or_by_other_users_is_rejected(keys: Keys, open_to: int) -> None:
-    keys.path("a").chmod(open_to)
-    with pytest.raises(ConfigError, match=f"permissions are {open_to:04o}; .*chmod 600 .*a.key"):
+@pytest.mark.parametrize("file_mode", [0o640, 0o604, 0o660])
+def test_a_key_file_readable_by_its_group_or_by_other_users_is_rejected(keys: Keys, file_mode: int) -> None:
+    keys.path("a").chmod(file_mode)
+    with pytest.raises(ConfigError, match=f"permissions are {file_mode:04o}; .*chmod 600 .*a.key"):
         keys.member()
-    (keys.directory / "lighthouse.key").chmod(open_to)
+    (keys.directory / "lighthouse.key").chmod(file_mode)
     with pytest.raises(ConfigError, match=r"chmod 600 .*lighthouse\.key"):
         read_server(keys.directory)
 
@@ -358,13 +358,13 @@ def test_reloading_a_malformed_allow_list_reports_an_error_and_keeps_the_previou
 def test_a_temporarily_unreadable_allow_list_is_read_again_later(
     keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def too_many(*_: object) -> None:
+    def raise_too_many_open_files(*_: object) -> None:
         raise OSError(24, "Too many open files")
 
     allowed = AllowList(keys.directory / "allowed")
     a = keys.member()
     revoke_key(keys.directory, "a")
-    monkeypatch.setattr(Path, "open", too_many)
+    monkeypatch.setattr(Path, "open", raise_too_many_open_files)
     assert "Too many open files" in allowed.refresh()
     assert allowed.refresh() == "", "the error is reported only once"
     assert allowed.find(a.public)

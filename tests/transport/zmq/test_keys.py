@@ -49,7 +49,7 @@ def lighthouse(keys: Keys) -> Iterator[ZmqLighthouseTransport]:
 
 
 @pytest.fixture
-def plain() -> Iterator[ZmqLighthouseTransport]:
+def lighthouse_without_auth() -> Iterator[ZmqLighthouseTransport]:
     """Yield a lighthouse transport with authentication disabled."""
     with closing(ZmqLighthouseTransport("127.0.0.1", 0)) as opened:
         yield opened
@@ -161,10 +161,12 @@ def test_a_peer_without_a_key_is_rejected(lighthouse, keys):
         assert frames(until(lighthouse, frames)) == [b"member"]
 
 
-def test_a_lighthouse_without_keys_reports_a_failed_handshake_if_a_member_uses_a_key(plain, keys):
-    with member(plain, keys.member()) as unauthorized:
+def test_a_lighthouse_without_keys_reports_a_failed_handshake_if_a_member_uses_a_key(
+    lighthouse_without_auth, keys
+):
+    with member(lighthouse_without_auth, keys.member()) as unauthorized:
         unauthorized.send(b"stranger")
-        text = first(plain, HandshakeFailed).text
+        text = first(lighthouse_without_auth, HandshakeFailed).text
         assert "PROCGUARD_KEYS" in text
         assert "authentication is disabled" in text
 
@@ -264,20 +266,20 @@ def explanation(lighthouse: ZmqLighthouseTransport, keys: MemberKeys | None) -> 
 
 
 def test_explain_diagnoses_a_missing_unneeded_or_revoked_key_and_a_key_for_another_lighthouse(
-    lighthouse, plain, keys, tmp_path
+    lighthouse, lighthouse_without_auth, keys, tmp_path
 ):
     other = Keys(tmp_path / "other")
     b = keys.member("b")
     revoke_key(keys.directory, "b")
     lighthouse._authenticator.refresh()
-    with served(lighthouse, plain):
+    with served(lighthouse, lighthouse_without_auth):
         assert "set PROCGUARD_KEYS" in explanation(lighthouse, None)
-        assert "unset PROCGUARD_KEYS" in explanation(plain, keys.member())
+        assert "unset PROCGUARD_KEYS" in explanation(lighthouse_without_auth, keys.member())
         assert "different lighthouse" in explanation(lighthouse, other.member())
         assert "procguard keys list" in (revoked := explanation(lighthouse, b))
         assert f"member b, {fingerprint(b.public)}" in revoked
         assert explanation(lighthouse, keys.member()) == ""
-        assert explanation(plain, None) == ""
+        assert explanation(lighthouse_without_auth, None) == ""
 
 
 def test_explain_returns_an_empty_string_if_nothing_listens_on_the_lighthouse_port(keys):

@@ -35,7 +35,7 @@ def test_the_workers_routes_return_the_status_of_all_workers_or_of_one_worker(cl
 
 
 @pytest.mark.parametrize(
-    ("body", "call", "changed"),
+    ("body", "expected_call", "changed"),
     [
         ({"command": "start"}, ("start", ["w0"]), False),
         ({"command": "stop"}, ("stop", ["w0"], False), True),
@@ -46,13 +46,13 @@ def test_the_workers_routes_return_the_status_of_all_workers_or_of_one_worker(cl
     ],
 )
 def test_a_posted_start_stop_restart_or_kill_command_is_forwarded_to_the_guard(
-    client: httpx.Client, guard: FakePageGuard, body: object, call: object, changed: bool
+    client: httpx.Client, guard: FakePageGuard, body: object, expected_call: object, changed: bool
 ) -> None:
     """The response's ``changed`` field reports whether the command had any effect on the worker."""
     answer = client.post("/api/workers/w0/command", json=body)
     assert answer.status_code == 200
     assert (answer.json()["ok"], answer.json()["changed"]) == (True, changed)
-    assert guard.calls == [call]
+    assert guard.calls == [expected_call]
 
 
 def test_a_command_can_target_all_workers_and_an_invalid_command_body_returns_422(
@@ -249,8 +249,12 @@ def test_readyz_returns_503_after_the_guard_reaches_its_restart_limit() -> None:
 def test_a_proxied_request_without_the_api_token_can_only_get_healthz_and_readyz(
     client: httpx.Client,
 ) -> None:
-    def status(path: str, method: str = "GET") -> int:
+    def proxied_status_code(path: str, method: str = "GET") -> int:
         return client.request(method, path, headers={"X-Forwarded-For": "192.0.2.1"}).status_code
 
-    assert (status("/healthz"), status("/readyz")) == (200, 200)
-    assert (status("/metrics"), status("/readyz/"), status("/readyz", "POST")) == (401, 401, 401)
+    assert (proxied_status_code("/healthz"), proxied_status_code("/readyz")) == (200, 200)
+    assert (
+        proxied_status_code("/metrics"),
+        proxied_status_code("/readyz/"),
+        proxied_status_code("/readyz", "POST"),
+    ) == (401, 401, 401)

@@ -16,7 +16,7 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.loop import loop_of
-from procguard.client.checkpoint.state_tree import by_path, is_under, transform
+from procguard.client.checkpoint.state_tree import by_path, matches_any_key, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
 CHECKPOINT_NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
@@ -145,7 +145,7 @@ class ManagerState:
         values = by_path({name: own})
 
         def keep_local_value(path: str, value: Any) -> Any:
-            return values[path] if path in values and is_under(path, self._may_differ) else value
+            return values[path] if path in values and matches_any_key(path, self._may_differ) else value
 
         return transform({name: saved}, keep_local_value)[name]
 

@@ -60,11 +60,11 @@ class Box:
 
 
 @pytest.fixture
-def node(monkeypatch):
+def snapshot_keeper(monkeypatch):
     """Yield a snapshot keeper that training in this process connects to."""
-    with closing(keeper.SnapshotKeeper()) as node:
-        monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])
-        yield node
+    with closing(keeper.SnapshotKeeper()) as snapshot_keeper:
+        monkeypatch.setenv(keeper.SOCKET_ENV_VAR, snapshot_keeper.environment[keeper.SOCKET_ENV_VAR])
+        yield snapshot_keeper
 
 
 def train(path, steps, *, dropout=0.0, width=7, after_step=lambda manager: None, **options):
@@ -258,7 +258,7 @@ def test_request_stop_saves_a_checkpoint_and_exits_with_code_143(tmp_path):
 def test_random_numbers_continue_unchanged_across_a_stop_and_a_resume_without_a_data_loader(tmp_path):
     """The checkpoint must hold the RNG state from before the next step draws its inputs."""
 
-    def draws(stop_at):
+    def train_and_record_random_inputs(stop_at):
         torch.manual_seed(0)
         model = nn.Linear(2, 1)
         optimizer, drawn = torch.optim.SGD(model.parameters(), 0.1), {}
@@ -274,8 +274,8 @@ def test_random_numbers_continue_unchanged_across_a_stop_and_a_resume_without_a_
             manager.shutdown()
         return drawn
 
-    first = draws(stop_at=1)
-    drawn = first | draws(stop_at=None)
+    first = train_and_record_random_inputs(stop_at=1)
+    drawn = first | train_and_record_random_inputs(stop_at=None)
     torch.manual_seed(0)
     nn.Linear(2, 1)
     assert len(first) < 6
@@ -405,7 +405,7 @@ def test_a_finished_epoch_stays_finished_after_resuming_with_a_different_batch_s
     assert [steps_trained(12), steps_trained(16)] == [5, 0]
 
 
-def unfreezing(path, steps, api, adds):
+def unfreezing(path, steps, api, should_unfreeze):
     """Train the last layer. Unfreeze the first layer at the first step that satisfies the predicate."""
     model, data = trainer.setup()
     body = list(model[0].requires_grad_(False).parameters())
@@ -419,7 +419,7 @@ def unfreezing(path, steps, api, adds):
     else:
         end_step = close = lambda: None
     for step in range(first, steps):
-        if adds(step) and not is_added:
+        if should_unfreeze(step) and not is_added:
             is_added = True
             optimizer.add_param_group({"params": (each.requires_grad_() for each in body), "lr": 0.002})
         optimizer.zero_grad()
@@ -432,11 +432,13 @@ def unfreezing(path, steps, api, adds):
 
 
 @pytest.mark.parametrize("api", ["prepare", "Checkpointer"])
-@pytest.mark.parametrize("adds", [lambda step: step == 3, lambda step: step >= 3], ids=["at", "from"])
-def test_parameter_groups_that_were_added_during_training_are_restored(tmp_path, api, adds):
+@pytest.mark.parametrize(
+    "should_unfreeze", [lambda step: step == 3, lambda step: step >= 3], ids=["at", "from"]
+)
+def test_parameter_groups_that_were_added_during_training_are_restored(tmp_path, api, should_unfreeze):
     for steps in (5, 7, 9):
-        model = unfreezing(tmp_path, steps, api, adds)
-    assert_same(model, unfreezing(None, 9, "plain", adds))
+        model = unfreezing(tmp_path, steps, api, should_unfreeze)
+    assert_same(model, unfreezing(None, 9, "plain", should_unfreeze))
 
 
 def test_resuming_is_rejected_if_the_script_no_longer_creates_a_parameter_group(tmp_path):
@@ -449,7 +451,7 @@ def test_resuming_is_rejected_if_the_script_no_longer_creates_a_parameter_group(
 
 
 def test_a_snapshot_is_not_affected_by_in_place_changes_during_the_next_forward_pass(
-    tmp_path, node, monkeypatch
+    tmp_path, snapshot_keeper, monkeypatch
 ):
     """The background copy is delayed until after the next forward pass.
 
@@ -486,7 +488,7 @@ def test_a_snapshot_is_not_affected_by_in_place_changes_during_the_next_forward_
 
 
 def test_a_snapshot_whose_loading_crashes_twice_is_skipped_in_favor_of_the_previous_snapshot(
-    tmp_path, node, caplog
+    tmp_path, snapshot_keeper, caplog
 ):
     is_poisoned = Box(False)
 
@@ -508,28 +510,30 @@ def test_a_snapshot_whose_loading_crashes_twice_is_skipped_in_favor_of_the_previ
 
 
 def test_training_resumes_from_a_snapshot_after_the_keepers_socket_directory_is_deleted(
-    tmp_path, node, monkeypatch
+    tmp_path, snapshot_keeper, monkeypatch
 ):
     with pytest.raises(Crash):
         train(tmp_path, 8, after_step=crash_at(5), snapshot_every=1)
-    shutil.rmtree(Path(node.environment[keeper.SOCKET_ENV_VAR]).parent)
-    monkeypatch.setenv(keeper.SOCKET_ENV_VAR, node.environment[keeper.SOCKET_ENV_VAR])
+    shutil.rmtree(Path(snapshot_keeper.environment[keeper.SOCKET_ENV_VAR]).parent)
+    monkeypatch.setenv(keeper.SOCKET_ENV_VAR, snapshot_keeper.environment[keeper.SOCKET_ENV_VAR])
     assert train(tmp_path, 8)[1] == 4
 
 
-def test_closing_the_snapshot_keeper_writes_the_newest_snapshot_to_disk_as_a_checkpoint(tmp_path, node):
+def test_closing_the_snapshot_keeper_writes_the_newest_snapshot_to_disk_as_a_checkpoint(
+    tmp_path, snapshot_keeper
+):
     with pytest.raises(Crash):
         train(tmp_path, 12, snapshot_every=1, after_step=crash_at(7))
     assert CheckpointDirectory(tmp_path).steps() == []
-    node.close()
+    snapshot_keeper.close()
     assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(6), 6)
 
 
-@pytest.mark.parametrize("fitting", [0, 1])
+@pytest.mark.parametrize("buffers_that_fit", [0, 1])
 def test_with_too_little_memory_fewer_snapshot_buffers_are_used_and_checkpoints_are_still_written(
-    tmp_path, node, monkeypatch, caplog, fitting
+    tmp_path, snapshot_keeper, monkeypatch, caplog, buffers_that_fit
 ):
-    spare = iter([1 << 30] * fitting)
+    spare = iter([1 << 30] * buffers_that_fit)
     monkeypatch.setattr(snapshotter, "spare_bytes", lambda processes: next(spare, 0))
     statuses = []
 
@@ -539,7 +543,7 @@ def test_with_too_little_memory_fewer_snapshot_buffers_are_used_and_checkpoints_
         statuses.append(manager.checkpoint_status())
 
     train(tmp_path, 9, checkpoint_every=6, after_step=after_step)
-    assert statuses[-1].buffers == fitting
+    assert statuses[-1].buffers == buffers_that_fit
     assert "does not fit in memory" in caplog.text
     for step in (6, 9):
         assert_equals_reference(CheckpointDirectory(tmp_path).dir_of(step), step)
@@ -550,14 +554,14 @@ def test_on_a_full_disk_training_continues_and_only_the_final_checkpoint_raises(
     train(tmp_path, 2)
     before, errors = contents(tmp_path), []
 
-    def full(*arguments):
+    def raise_disk_full(*arguments):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     def after_step(manager):
         errors.append(manager.checkpoint_status().error)
         until(lambda: not any(each.name == "procguard-writer" for each in threading.enumerate()))
 
-    monkeypatch.setattr(directory._SyncedFile, "sync", full)
+    monkeypatch.setattr(directory._SyncedFile, "sync", raise_disk_full)
     with pytest.raises(CheckpointError, match="No space left"):
         train(tmp_path, 9, checkpoint_every=3, after_step=after_step)
     assert len(errors) == 7
@@ -569,7 +573,7 @@ def test_on_a_full_disk_training_continues_and_only_the_final_checkpoint_raises(
 
 @pytest.mark.parametrize("buffers", [0, 2])
 def test_a_hung_checkpoint_write_is_reported_in_the_status_and_does_not_block_training(
-    tmp_path, node, monkeypatch, buffers
+    tmp_path, snapshot_keeper, monkeypatch, buffers
 ):
     responds, write = threading.Event(), directory._SyncedFile.write
     monkeypatch.setattr(directory._SyncedFile, "write", lambda *each: responds.wait() and write(*each))

@@ -50,7 +50,7 @@ def runs(forkserver, tmp_path):
 
 
 @pytest.fixture
-def node(monkeypatch):
+def make_keeper(monkeypatch):
     """Yield a function that creates the snapshot keeper of one node."""
     monkeypatch.setattr(keeper, "GRACE_S", 0.1)
     with ExitStack() as stack:
@@ -58,8 +58,8 @@ def node(monkeypatch):
 
 
 @MODES
-def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, node, mode):
-    keepers = [node()] * 2
+def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, make_keeper, mode):
+    keepers = [make_keeper()] * 2
     runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
     assert runs.checkpoints.steps() == []
     runs.run(*mode, keepers=keepers, snapshot_every=1)
@@ -125,10 +125,12 @@ def test_a_job_resumes_from_checkpoints_when_scaled_from_one_replica_to_two_and_
     runs.assert_trained(12)
 
 
-def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, node):
+def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(runs, make_keeper):
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
-        runs.start("--steps=100000", "--pause=0.05", keepers=[node()] * 2, environ=job, checkpoint_every=5)
+        runs.start(
+            "--steps=100000", "--pause=0.05", keepers=[make_keeper()] * 2, environ=job, checkpoint_every=5
+        )
         pattern = re.compile(r"Saved: snapshot .* ago, checkpoint of step \d*[05] .* ago\n")
         until(
             lambda: pattern.search(CliRunner().invoke(main, ["status", "--lighthouse", address]).output),
@@ -136,50 +138,54 @@ def test_the_status_command_shows_the_age_of_the_newest_snapshot_and_checkpoint(
         )
 
 
-def test_a_hung_job_writes_its_newest_snapshot_as_a_checkpoint_when_the_lighthouse_exits(runs, node):
+def test_a_hung_job_writes_its_newest_snapshot_as_a_checkpoint_when_the_lighthouse_exits(runs, make_keeper):
     with lighthouse() as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
-        runs.start("--steps=100000", "--faults=5:*:hang", keepers=[node()] * 2, environ=job, snapshot_every=1)
+        runs.start(
+            "--steps=100000", "--faults=5:*:hang", keepers=[make_keeper()] * 2, environ=job, snapshot_every=1
+        )
         until(lambda: len(runs.events("hang")) == 2, runs.logs)
     until(runs.checkpoints.steps, runs.logs)
     runs.assert_trained(4)
 
 
-def test_replicated_tensors_are_stored_once_per_node_in_snapshots_and_once_in_a_checkpoint(runs, node):
-    first, second = node(), node()
+def test_replicated_tensors_are_stored_once_per_node_in_snapshots_and_once_in_a_checkpoint(runs, make_keeper):
+    first, second = make_keeper(), make_keeper()
     runs.wait(
         runs.start("--faults", "5:0:SIGKILL", ranks=3, keepers=[first, first, second], snapshot_every=1)
     )
     model, optimizer = trainer.reference(1)
     size = sum(3 * each.nbytes + optimizer.state[each]["step"].nbytes for each in model.parameters())
 
-    def trained_bytes(parts):
+    def model_and_optimizer_bytes(parts):
         chunks = [chunk for part in parts for chunk in part.chunks]
         return sum(chunk.length for chunk in chunks if chunk.key.startswith(("model.", "optimizer.")))
 
     for each in (first, second):
         (slots,) = each._slots.values()
-        assert trained_bytes(keeper.snapshots_in(slots)[0].parts) == size
+        assert model_and_optimizer_bytes(keeper.snapshots_in(slots)[0].parts) == size
     first.close()
     second.close()
-    assert trained_bytes(runs.checkpoints.read(runs.checkpoints.steps()[0])[0]) == size
+    assert model_and_optimizer_bytes(runs.checkpoints.read(runs.checkpoints.steps()[0])[0]) == size
 
 
-@pytest.mark.parametrize(("mode", "least", "most"), [((), 6, 7), (("--fsdp",), 4, 4)], ids=["plain", "fsdp"])
+@pytest.mark.parametrize(
+    ("mode", "min_resume_step", "max_resume_step"), [((), 6, 7), (("--fsdp",), 4, 4)], ids=["plain", "fsdp"]
+)
 def test_after_losing_a_node_a_replicated_model_resumes_from_a_snapshot_and_fsdp_from_disk(
-    runs, node, mode, least, most
+    runs, make_keeper, mode, min_resume_step, max_resume_step
 ):
     runs.run(*mode, "--steps", "4")
-    survivor, lost = node(), node()
+    survivor, lost = make_keeper(), make_keeper()
     runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=[survivor, lost], snapshot_every=1))
     lost._slots.clear()
-    runs.run(*mode, keepers=[node(), survivor], snapshot_every=1)
-    assert least <= runs.starts()[2] <= most
+    runs.run(*mode, keepers=[make_keeper(), survivor], snapshot_every=1)
+    assert min_resume_step <= runs.starts()[2] <= max_resume_step
     runs.assert_trained(12)
 
 
-def test_an_fsdp_job_resumes_from_snapshots_after_its_two_nodes_swap_ranks(runs, node):
-    keepers = [node(), node()]
+def test_an_fsdp_job_resumes_from_snapshots_after_its_two_nodes_swap_ranks(runs, make_keeper):
+    keepers = [make_keeper(), make_keeper()]
     runs.wait(runs.start("--fsdp", "--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
     runs.run("--fsdp", keepers=keepers[::-1], snapshot_every=1)
     assert runs.starts()[1] >= 6
