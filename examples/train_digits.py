@@ -50,8 +50,12 @@ TEST_STRIDE = 5
 STOPPED_EARLY = SIGNAL_BASE + signal.SIGTERM
 """The exit code that makes a scheduler restart this replica."""
 SAY_EVERY_STEPS = 100
+"""How often to print the accuracy."""
 END_EVERY_STEPS = 50
-"""SIGUSR1 reaches ranks at different times. To stop together, they train until a multiple of this step."""
+"""After SIGUSR1, training continues until the step number is a multiple of this value.
+
+The signal reaches the ranks at different times, but they must all stop at the same step.
+"""
 
 
 def train(manager: Manager, model: Model, steps: int, step_time_s: float, journal: Journal) -> None:

@@ -185,7 +185,7 @@ def _find(name: str, environ: Mapping[str, str] = os.environ) -> Found | None:
 
 
 def found_in(name: str, environ: Mapping[str, str] = os.environ) -> str:
-    """Return ``name``, or its ``TORCHFT_`` equivalent if only that is set."""
+    """Return the name of the variable that the value is found in: ``name`` or its ``TORCHFT_`` fallback."""
     found = _find(name, environ)
     return found.name if found else name
 

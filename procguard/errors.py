@@ -50,10 +50,10 @@ class QuorumTimeout(LighthouseError, TimeoutError):
 
 
 class QuorumForgone(LighthouseError):
-    """The wait for a quorum was canceled because this replica was asked to stop training.
+    """This replica chose to forgo (stop waiting for) a quorum, because it was asked to stop training.
 
     Attributes:
-        stops: The scope of the stop request (a ``StopScope`` value): this replica or the whole job.
+        stops: What the request stops, as a ``StopScope`` value: this replica or the whole job.
         reason: The operator's reason for the stop, if any.
         all_wait: Whether all other live replicas were also waiting for the quorum.
     """

@@ -69,7 +69,7 @@ THREAD_JOIN_TIMEOUT_S = 10.0
 This is longer than the adapter's default timeout.
 """
 OPEN_FILES_WANTED = 1 << 16
-"""The open file limit to request. Each worker needs four descriptors, so 1,024 allows only ~250 workers."""
+"""The open file limit to request. The common default of 1,024 is enough for only about 250 workers."""
 
 
 class ProcGuard:

@@ -3,7 +3,7 @@
 The launcher runs one worker on behalf of a remote supervisor, the guard. Only one of them is responsible for
 restarting a failed worker:
 
-* Normally the guard is, because it may first have to stop other workers or reassign their tasks.
+* Normally the guard restarts the worker, because a restart may affect other workers and their tasks.
 * If the guard is unreachable for a full heartbeat timeout, or has recovery disabled, the launcher restarts
   the worker itself, using the same restart policy.
 
@@ -73,7 +73,7 @@ class LauncherRecord(BaseModel):
     tasks: tuple[dict[str, object], ...] = ()
     """The worker's assigned tasks, from the guard's last start command."""
     restarts_due: tuple[float, ...] = ()
-    """The restart history: the monotonic time at which each recent restart was due. Cleared on reboot."""
+    """The monotonic time for which each recent restart was scheduled. Cleared on reboot."""
     failures_in_a_row: int = 0
     boot_id: str = ""
 

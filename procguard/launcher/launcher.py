@@ -58,7 +58,7 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 INITIAL_REGISTRATION_TIMEOUT_S = 1.0
-"""How long startup waits for the guard, which may reject the worker ID as a duplicate."""
+"""How long the launcher waits for the guard to accept or reject the worker ID before starting the worker."""
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
 REJECTED_RETRY_S = 5.0

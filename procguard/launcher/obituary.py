@@ -1,7 +1,8 @@
 """Reports a worker's exit to the lighthouse (the quorum server), if ``PROCGUARD_LIGHTHOUSE`` is set.
 
-Normally the worker's own monitor process, the *listener*, reports the exit first. This module is a fallback
-in case the listener dies together with the worker. The lighthouse ignores reports about unknown processes.
+Normally the worker's own monitor process, the *listener*, reports the exit first. This module sends the same
+exit report, an ``Obituary`` message, in case the listener dies together with the worker. The lighthouse
+ignores reports about unknown processes.
 """
 
 from __future__ import annotations

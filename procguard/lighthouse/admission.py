@@ -37,8 +37,11 @@ class Admission(Enum):
     SUPERSEDE_AND_JOIN = auto()
     """Mark the holder as failed, and assign the sender a new incarnation.
 
-    This happens if the lighthouse has lost contact with the holder. It also happens if a restarted rank meets
-    ranks that are rejoining in the middle of training, because old and new ranks cannot form one group.
+    This happens in two cases:
+
+    - The lighthouse has lost contact with the holder.
+    - The sender has just restarted, but the holder's ranks are rejoining in the middle of training. A
+      restarted rank cannot form a group with ranks that kept running.
     """
     SUPERSEDE_AND_ADOPT = auto()
     """Mark the holder as failed, and accept the sender's newer incarnation as in ``ADOPT``.

@@ -5,8 +5,8 @@ a message.
 
 The event loop reads messages in batches. Handling a message only updates its sender's state. On
 ``BatchEnded``, the core publishes each job's failures in a single notification and tries once to form a
-quorum. Timeouts are checked only on ``TurnEnded``, after the loop has drained its inbox, so that a replica
-does not time out while its heartbeat is still queued.
+quorum. Once the loop has emptied its inbox, which may take several batches, it sends ``TurnEnded``. Timeouts
+are checked only then, so that a replica does not time out while its heartbeat is still queued.
 """
 
 from __future__ import annotations
@@ -190,7 +190,8 @@ class Core:
             return
         member = slot.member
         job = self.members.jobs[member.job_id]
-        # No failure notification is waiting to be published
+        # Echoing the request's ``asked_at`` tells the replica that it has all failure notifications. Do not
+        # echo the value while a notification is waiting to be published.
         is_complete = job.job_id not in self.members.changed_jobs
         asked_at = resync.asked_at if is_complete else 0.0
         self._outbox.send(

@@ -3,8 +3,8 @@
 A recovery has up to five steps: checkpoint, stop the workers, restart them, wait until they are ready, and
 call the ``after_restart`` hook. Its progress is saved in a *journal*, so that a restarted guard can continue.
 
-Failed steps are retried, up to ``max_recovery_attempts`` attempts in total. After that, the affected worker
-stays stopped, or the whole job if ``stop_all_on_failure`` is set.
+Failed steps are retried, up to ``max_recovery_attempts`` attempts in total. If the last attempt fails, the
+affected worker stays stopped. With ``stop_all_on_failure``, the whole job stays stopped.
 
 A worker cannot restart until the workers in its ``depends_on`` are ready. If that wait would block another
 recovery or an operator command, the recovery *defers* the worker and finishes without it. A follow-up
@@ -138,8 +138,8 @@ class Chain:
         self._deadline = self._start_time + self._settings.recovery_timeout
         journal = self._journal()
         if journal.step in (Step.READY, Step.RESUME):
-            # The journal is from a previous guard, whose workers may have exited with it, so repeat the
-            # restart step.
+            # A previous guard was interrupted after the restart step. The restarted workers may have died
+            # together with that guard, so restart them again.
             self._set_journal(replace(journal, at=journal.steps.index(Step.RESTART)))
         while True:
             journal = self._journal()

@@ -224,11 +224,10 @@ class DesiredState:
     def close(self) -> None:
         """Prepare for a graceful shutdown, before the workers are stopped.
 
-        A pending start is recorded for each wanted worker, including finished ones. The next guard then
-        starts them normally, instead of treating their exits as crashes.
+        If any worker is running, record a pending start for every wanted worker, even a finished one. The
+        next guard then starts these workers normally, instead of treating their exits as crashes.
         """
         now = self._clock.now()
-        # Record no pending starts if there are no workers to stop, such as before any are adopted.
         stops = any(view.is_alive for view in self._workers.views().values())
 
         def change(record: WorkerRecord) -> WorkerRecord:
@@ -243,10 +242,7 @@ class DesiredState:
             self._state.update_anyway(lambda document: replace(document, ending=True))
 
     def record_shutdown_complete(self) -> None:
-        """Record that the shutdown begun by ``close`` is complete.
-
-        Does nothing if a local worker is still running, so that the next guard stops it.
-        """
+        """If all local workers have exited, record that the shutdown begun by ``close`` is complete."""
         if self._is_shutting_down and not self._workers.running_locally():
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
@@ -299,8 +295,8 @@ class DesiredState:
     def died_unseen(self, missing: Iterable[str]) -> list[str]:
         """Return the workers in ``missing`` that crashed while no guard was running.
 
-        Two cases are not treated as crashes: workers with ``on_supervisor_death: kill``, and a job with no
-        surviving workers, which is simply started again.
+        A worker with ``on_supervisor_death: kill`` is expected to die with the guard, and does not count as
+        crashed. If no worker has survived, the result is empty, and the whole job gets a normal start.
         """
         views = self._workers.views()
         if not any(view.is_alive for view in views.values()):

@@ -34,10 +34,10 @@ class OutcomeKind(str, Enum):
     """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """The failure was added to the queue, and its real outcome is not known yet.
+    """The failure has joined the queue, and its real outcome is not known yet.
 
-    Reporting a failure normally blocks until the recovery ends. A callback that runs inside a recovery would
-    deadlock that way, so it receives this result immediately.
+    Reporting a failure normally blocks until the recovery ends. That wait would deadlock a callback that runs
+    inside a recovery, so such a callback receives this result immediately.
     """
     INTERRUPTED = "interrupted"
     """The supervisor is shutting down. It finishes the recovery when it is restarted."""

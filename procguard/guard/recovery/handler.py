@@ -397,7 +397,8 @@ class FailureHandler:
         """Stop workers and then start their replacements, for a restart or a configuration reload.
 
         The recovery lock is released while the workers exit, so a recovery may begin meanwhile. That recovery
-        may need the replacements to form a quorum, so ``start`` can run on the recovery thread.
+        may hold the lock until the replacements are running. To avoid a deadlock, the recovery thread may
+        call ``start`` itself.
 
         Args:
             prepare: Returns the workers to stop. Called with the recovery lock held.
@@ -441,7 +442,7 @@ class FailureHandler:
 
     def worker_started(self, worker_id: str) -> None:
         # This method is also called for adopted workers. If the previous guard was killed during shutdown,
-        # those workers are about to be stopped and restarted, so do not clear their start requests.
+        # the adopted workers are about to be stopped. Keep ``start_due``, which schedules their next start.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)
@@ -449,10 +450,10 @@ class FailureHandler:
             self._in_background(lambda: self._desired.clear_start_due([worker_id]))
 
     def worker_finished(self, worker_id: str) -> None:
-        """Record that a worker exited successfully, and restart it if it has ``restart: always``.
+        """Handle a worker's successful exit.
 
-        If the guard crashes, the next guard does not rerun finished workers. After a graceful shutdown, it
-        does.
+        A worker with ``restart: always`` is restarted. Any other worker is recorded as finished, so that it
+        is not rerun after a guard crash.
         """
         config = self._workers.config_of(worker_id)
         if config is not None and config.restart == "always":
@@ -502,7 +503,7 @@ class FailureHandler:
             self._workers.stop_in_order(living | self._workers.scheduled_locally(), StopReason.SHUTDOWN)
 
     def closed(self) -> None:
-        """Mark the handler as closed in the state file. Call this after :meth:`stop_local_workers`.
+        """Record that the guard has closed down. Call this after :meth:`stop_local_workers`.
 
         If the guard exits without this call, the next guard stops any workers that are still running.
         """

@@ -78,7 +78,7 @@ class WorkerView(NamedTuple):
     start_due: float | None = None
     """The time of a pending start, in monotonic seconds."""
     failed_permanently: bool = False
-    """Like ``stays_stopped``, but False for a worker that exited successfully."""
+    """Whether the worker has failed and will not be restarted automatically."""
 
     @property
     def is_alive(self) -> bool:
@@ -132,10 +132,10 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """Whether this recovery is for finished workers, which exited cleanly but have ``restart: always``.
+    """Whether this recovery restarts finished workers, as opposed to crashed ones.
 
-    Such a recovery stores these workers in ``failed``. If any worker crashes meanwhile, the crash is left to
-    the next recovery.
+    A worker is *finished* if it exited cleanly, and is then restarted if it has ``restart: always``. Such a
+    recovery lists the finished workers in ``failed``. Any crash is left to the next recovery.
     """
 
     @property

@@ -1,7 +1,7 @@
 """Applies a changed configuration file to a running guard (ProcGuard's process supervisor).
 
-New workers start, removed ones stop, changed ones restart, and the rest keep running. These stops do not
-count as failures, and each worker that a reload starts has its failure history reset.
+New workers start, removed ones stop, changed ones restart, and the rest keep running. Stopping a worker for a
+reload does not count as a failure. New and changed workers begin with an empty failure history.
 
 If the guard is killed during a reload, the next guard completes it by comparing the running workers with the
 current configuration. This works even if the file has changed again.
@@ -45,7 +45,7 @@ class ReloadResult(NamedTuple):
     workers: Mapping[str, str]
     """The action per worker, in file order: ``started``, ``restarted``, ``stopped`` or ``unchanged``."""
     troubles: Mapping[str, str]
-    """The error for each worker that could not be updated."""
+    """An error message for each worker that the reload had trouble updating."""
     needs_restart: tuple[str, ...]
     """Changed keys that take effect only after a guard restart."""
 

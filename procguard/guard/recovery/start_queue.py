@@ -3,9 +3,9 @@
 The queue never blocks on a dependency, so a slow one delays only its dependents. Instead, callers poll
 ``advance`` while holding the *recovery lock*, which serializes failure recovery and operator commands.
 
-If a dependency fails permanently while a worker is waiting for it, the worker is skipped. A dependency that
-failed before the worker was queued is ignored, so that a job that has lost a helper process can still restart
-its other workers.
+If a dependency fails permanently while a worker is waiting for it, the worker is skipped. But if the
+dependency had already failed when the worker was queued, the worker starts anyway. This rule keeps one
+permanent failure from blocking all later restarts of the dependents.
 """
 
 from __future__ import annotations

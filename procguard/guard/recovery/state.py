@@ -7,8 +7,8 @@ By default, each update blocks until it is saved, and concurrent updates are bat
 normally do not wait for the disk.
 
 If writes start to fail, for example on a full disk, only the first failure raises ``StateError``. Updates are
-still applied in memory, and each one retries the write. If a change is safe only when it is kept on disk, use
-``update_if_kept``.
+still applied in memory, and each one retries the write. The exception is ``update_if_kept``, which discards a
+change that cannot be saved.
 """
 
 from __future__ import annotations
@@ -38,10 +38,7 @@ _log = logging.getLogger(__name__)
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
 """Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
 NESTING = 16
-"""The number of JSON nesting levels that are reserved for the state file's own structure.
-
-The JSON parser has a depth limit, so custom values must stay this many levels below that limit.
-"""
+"""Custom values must stay this far below the JSON parser's depth limit, because the state file nests them."""
 
 
 class StateManager:
@@ -160,8 +157,8 @@ class StateManager:
             later: Defer saving until the next change.
 
         Raises:
-            StateError: The change was applied in memory but not saved. Not raised again until after a save
-                has succeeded.
+            StateError: The change was applied in memory but not saved. If several saves fail in a row, only
+                the first one raises.
         """
         with self._lock:
             changed = change(self._document)

@@ -4,8 +4,8 @@ Worker records, task assignments and recovery progress share one file, so that t
 together.
 
 Each write fsyncs a temporary file and renames it into place. A *durable* write also fsyncs the directory,
-which is about 20x slower. Task assignments are written durably. Recovery progress is not, because it is
-obsolete once a power failure has killed the workers.
+which is about 20x slower but protects against a power failure. Task assignments are written durably. Recovery
+progress needs no durable write, because a power failure kills the workers and makes the recovery obsolete.
 
 A corrupt file is renamed, never overwritten, and a file from a newer version is left untouched. Only one
 guard may use the state file. The lock is on a separate file, because each write replaces the state file.
@@ -36,9 +36,9 @@ from procguard.system.files import Locked, lock_file, replace_file
 VERSION = 1
 FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
-"""The status text of a worker whose dependency failed. The ID of the dependency is appended."""
+"""Why a worker is left out of automatic restarts: a dependency failed. The dependency's ID is appended."""
 LEFT_OUT_FINISHED = "it has finished"
-"""The status text of a worker that exited cleanly. Such a worker is not restarted after a guard crash."""
+"""Why a worker is left out of automatic restarts, even after a guard crash: it exited cleanly."""
 WRITE_HINT = "state_file must be a file in a writable directory with free space"
 
 

@@ -132,7 +132,7 @@ def assign_orphans(
 ) -> TaskTable:
     """Return the table with queued orphans assigned to the workers in ``starting``.
 
-    Each orphan goes to the first of these workers that is starting:
+    Each orphan goes to a worker in ``starting``, chosen in the following order of preference:
 
     1. Its original worker.
     2. The worker that ``configured_owners`` maps its task ID to.

@@ -74,7 +74,7 @@ class RemoteApi(Protocol):
     def forget(self, worker_id: str) -> None:
         """Remove a worker whose machine is permanently gone.
 
-        The tasks that were assigned to this worker go to the next worker that starts.
+        Any tasks (units of work) that this worker owned go to the next worker that starts.
 
         Raises:
             UsageError: there is no remote worker with this ID.

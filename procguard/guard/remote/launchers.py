@@ -268,7 +268,7 @@ class Launchers:
         )
 
     def _start_reconnect_timeouts(self) -> None:
-        """After a network outage, give the launchers that are still lost a deadline to reconnect."""
+        """When a network outage ends, set a deadline by which each lost launcher must reconnect."""
         now = self._clock()
         for session in self._sessions.values():
             session.isolation_ended(now)

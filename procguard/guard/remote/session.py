@@ -8,7 +8,7 @@ A launcher is *lost* when its heartbeats time out. Its worker is then reported a
 still be running. Commands return immediately while the launcher is lost, but starts and stops stay queued and
 run when it reconnects.
 
-If the guard cannot reach any worker, it assumes that its own network is down (it is *isolated*) and reports
+If all workers are unreachable, the guard assumes that its own network is down (it is *isolated*) and reports
 no failures. Once one launcher reconnects, the others must reconnect within the heartbeat timeout, or their
 workers are reported as failed.
 """
@@ -126,7 +126,7 @@ class RemoteSession:
         self._commands = {command.number: command for command in commands}
         self._last_number = max(self._commands, default=0)
         self._returned_early = set(self._commands)
-        """Commands that have already returned to their callers but stay queued for a lost launcher."""
+        """Queued commands whose callers were answered early, because the launcher was lost."""
         self._process_announced = False
         """Whether subscribers have been notified of the worker's current process."""
         self._lost_while_isolated = False

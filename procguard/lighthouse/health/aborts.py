@@ -39,9 +39,9 @@ def abort_if_failed(job: Job, members: Sequence[Member], cutoff_time: float, out
 
 
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
-    """Abort the step on drained members that have waited too long for a busy peer.
+    """Abort the step on members that are being drained and have waited too long for a busy peer.
 
-    A member is *drained* when an operator asks it to stop. A member that initiated its own stop needs no
+    To *drain* a member, an operator asks it to stop gracefully. A member that initiated its own stop needs no
     abort, because it times out after ``STOP_DEADLINE_S``.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)

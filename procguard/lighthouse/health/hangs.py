@@ -44,9 +44,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.shared_idle_s)
         if is_starting := progress.commits < member.health.commits_at_join + WARMUP_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
-        # An eviction normally lets the peers continue. If fewer than ``min_replicas`` would remain, the peers
-        # stay blocked, so there is no hurry. Wait for at least half of ``progress_timeout_s``, the fixed
-        # timeout that serves as the fallback for "auto".
+        # If fewer than ``min_replicas`` would remain, an eviction cannot unblock the peers. In that case,
+        # give the member more time to recover, but not so much that its peers time out.
         if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         first = member.slots[0]
@@ -55,7 +54,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
             # A member that has a snapshot to restore from can be evicted even if no peer is up to date.
             waited_s, limit_s = first.progress_timeout_s, 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
-            # Double the startup allowance on each eviction, or a slow starter might never finish a step.
+            # If the member is evicted during its first steps, double its timeout for those steps. With a
+            # fixed timeout, a member that warms up slowly would be evicted every time it rejoins.
             member.health.first_steps_s *= 2 if is_starting else 1
             text = f"left behind after its peers had waited for {format_duration(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")

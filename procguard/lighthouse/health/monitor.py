@@ -57,7 +57,7 @@ from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 BLOCKED_S = 0.4
 """The data path is probed once all members have been blocked for this long."""
 OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
-"""A step is overdue once it exceeds both ``OVERDUE_S`` and ``OVERDUE_STEP_TIMES`` times the usual step time.
+"""A step is overdue after ``max(OVERDUE_S, OVERDUE_MULTIPLIER * usual step time)`` seconds.
 
 An overdue step triggers a probe even if some ranks appear busy, because a rank that is blocked on its GPU
 also appears busy.
@@ -178,8 +178,8 @@ class HealthMonitor:
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
         """Return the ``Directive`` that tells a quorum which batches are bad and how to reassign batches.
 
-        Older ProcGuard releases do not support directives. The result is None if all members run such a
-        release, and an empty directive if only some do.
+        Older ProcGuard releases do not support directives. If no member supports them, return None. If only
+        some do, return an empty directive, which merely signals that the lighthouse accepts health metrics.
         """
         reports = [
             job.members[participant.replica_id].health.report is not None for participant in participants
@@ -317,8 +317,8 @@ class HealthMonitor:
         probing = self._probing[job]
         probing.is_running = False
         if commits != job.health.progress.commits or not set(quorum_members(job)) <= set(probed):
-            # Discard a stale probe result. If a member has joined since the probe began, its links were not
-            # tested, so the wrong end of a link could be blamed.
+            # Discard the result if a step has committed or a member has joined since the probe began.
+            # Deciding which end of a bad link to blame requires results for all current members.
             return
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1

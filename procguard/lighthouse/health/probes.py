@@ -48,7 +48,7 @@ def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
 
 
 def confirmed_failures(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozenset[Link]:
-    """Return the failed links, without those that may have been caused by a transient outage.
+    """Return the links in ``failed`` whose failure is confirmed.
 
     Ranks do not probe simultaneously, so a brief outage can make a single probe fail. A failure is confirmed
     if the link also failed in the opposite direction, if either end has a failed link to a third replica, or

@@ -66,7 +66,7 @@ class Progress:
         commits: the number of steps committed since the lighthouse started, including repeated steps.
         has_committed: whether the current run has committed a step.
         replicas: the size of the current quorum.
-        full_size: the number of replicas when none is missing.
+        full_size: the job's full replica count, including replicas that are currently down.
         shared_idle_s: the longest period since the last commit during which every replica was idle.
     """
 
@@ -154,7 +154,7 @@ class Progress:
         return 0.0 if self._gap_start is None else now - self._gap_start
 
     def goodput(self, now: float) -> float | None:
-        """Return the fraction of time spent on useful training, averaged over ``full_size`` replicas."""
+        """Return the fraction of time spent on useful training. A replica that is down counts as idle."""
         gap_s = self.gap_s(now)
         lost_s = gap_s if self._is_disrupted or gap_s > self.stall_after_s else 0.0
         available_s = self._available_s + lost_s * self.full_size

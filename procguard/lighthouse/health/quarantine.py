@@ -5,8 +5,8 @@ only while the remaining members satisfy ``min_replicas`` and one of them has th
 
 A quarantined member runs *trial steps* on its own, which never commit. It is checked for readmission with
 exponential backoff. To pass a check, its trial steps must succeed, and then a network *probe* must show that
-it can connect to its peers. The quarantine itself and each failed check count as a *strike*. A member with
-too many strikes is told to exit.
+it can connect to its peers. A member gets one *strike* for entering quarantine, and another for each failed
+check. A member with too many strikes is told to exit.
 
 Members that are quarantined for reporting errors are treated leniently, because a training loop may report an
 error just to skip a batch. They need only one successful trial step. Before being told to exit, they also get
@@ -44,7 +44,7 @@ def mark_current(job: Job, members: Sequence[Member]) -> None:
     """Set ``is_current`` on the members that have the latest training state.
 
     A member that was current stays current if it is only one step behind. This happens when a connection
-    breaks mid-collective and only some members commit. The others can simply repeat the step.
+    breaks mid-collective and only some members commit. The job can then continue from either state.
     """
     newest = max([_state_version(member) for member in members])
     claimed = dict(job.previous.members) if job.is_quorum_restored and job.previous else {}
@@ -101,7 +101,8 @@ def quarantined_because_of(job: Job, name: str) -> list[Member]:
 def assign_blame(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return the members to blame for a failed step, based on their reports and on known bad links."""
     cleared = {member.replica_id: quarantined_because_of(job, member.replica_id) for member in members}
-    # In a tie, blame the member whose bad links got the most peers quarantined.
+    # If either end of a bad link could be at fault, prefer to blame the member that has had more peers
+    # quarantined for failing to reach it.
     names = sorted(cleared, key=lambda name: len(cleared[name]))
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(
@@ -198,7 +199,8 @@ class Quarantines:
             return
         others = [m for m in job.members.values() if m.live and m.health.quarantine is None]
         if others and not any(other.request for other in others):
-            # No healthy member has requested a quorum, so the job may be finishing. Readmit no one yet.
+            # Wait until a healthy member requests a quorum. The healthy members may be about to finish, in
+            # which case the job does not need a faulty member back.
             return
         missing = max(1, job.min_replicas) - len(others)
         candidates = [m for m in members if not _must_exit(m) and not _has_finished_without(job, m)]
@@ -243,7 +245,8 @@ class Quarantines:
         - If the fault is non-finite gradients, the member may heal at every check until it has too many
           strikes. Readmitting it is harmless, because such gradients are excluded from the average.
         - If the fault is an error, the member may heal only once, because each error costs the whole quorum a
-          step. The heal waits until the last check, except when the gradients are also non-finite.
+          step. If the gradients are also non-finite, this heal happens at the next check. If they are finite,
+          it is a last resort, used when one more strike would force the member to exit.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None

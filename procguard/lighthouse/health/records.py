@@ -105,7 +105,7 @@ class MemberHealth:
     extra_errors: int = 0
     """Extra errors tolerated beyond ``quarantine_after``, because the member has recovered before."""
     is_at_fault: bool = False
-    """Whether the member itself, rather than its training data, is known to cause its errors."""
+    """Whether bad training data has been ruled out as the cause of the member's errors."""
     missed_quorum: tuple[int, StepReport] | None = None
     """Set if a peer timed out in a step and the next quorum formed without this member.
 
@@ -132,9 +132,9 @@ class MemberHealth:
     commits_at_join: float = -inf
     """The job's commit count when the member joined its first quorum, or ``-inf`` if unknown."""
     first_steps_s: float = FIRST_STEPS_S
-    """The minimum hang timeout for the member's warm-up steps. It doubles if the member exceeds it.
+    """How long the member may keep its peers waiting during its first steps without being treated as hung.
 
-    The value is kept when the member rejoins without a restart.
+    The value doubles on each eviction during those steps. It is kept if the member rejoins without a restart.
     """
 
 
@@ -144,10 +144,7 @@ class Stall:
     observed_s: float
     """The job's total running time when the stall began."""
     seconds_lost: float
-    """A snapshot, taken when the stall was detected, of the time that the job had lost.
-
-    It covers the failures and departures from which the job had already recovered.
-    """
+    """The time that the job had already lost to earlier failures when this stall was detected."""
     stack: str = ""
     stack_replica_id: str = ""
 

@@ -27,7 +27,7 @@ EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER_FAILURES = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_MAX_S = 1.0
-"""Must stay below 2 seconds, because a client reconnects if it gets no reply for that long."""
+"""Caps the delay between quorums. Clients reconnect if a quorum request goes unanswered for 2 seconds."""
 _NO_STEP = StepReport()
 
 
@@ -92,7 +92,7 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
-            # Healing from a peer advances a member to first_step, so only a later step proves a commit.
+            # A member can reach ``quorum_start_step`` without committing, by loading a peer's state.
             has_committed = record.request is not None and record.request.step > first_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
@@ -101,7 +101,8 @@ class Review:
     def _reset_errors(self, record: MemberHealth) -> None:
         """Reset a member's error count after a commit, and raise its error limit.
 
-        The commit shows that the errors were transient, so the limit grows by up to twice their number.
+        The commit shows that the errors were transient. To tolerate a similar burst in the future,
+        ``extra_errors`` is raised to twice the error count, but no higher than ``EXTRA_ERRORS_MAX``.
         """
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
@@ -141,8 +142,8 @@ class Review:
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed_quorum = last.quorum_id.packed, waiter
-        # If any member healed (loaded a peer's state), the source of that state works. Other heals may have
-        # failed only because the source was busy, so do not blame those members.
+        # To *heal* is to load a peer's state. If one member healed while another failed to, the peer may
+        # simply have been too busy to serve both. In that case, blame no member for a failed heal.
         if _any_member_has_healed(job, survivors):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._record_failure_cause(job, reports, blamed, now)
