@@ -45,8 +45,8 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
     With the static backend, the endpoint may be either rank 0's address, as in torchrun, or an external
     lighthouse that is still starting. To tell them apart:
 
-    - Node 0 waits ``STARTUP_GRACE_S`` for a lighthouse to appear. If node 0 can then bind the endpoint
-      itself, the endpoint must be rank 0's address.
+    - Node 0 waits ``STARTUP_GRACE_S`` for a lighthouse to appear. If none appears and node 0 can bind the
+      endpoint, node 0 treats the endpoint as its own address.
     - The other nodes poll until they find either an external lighthouse or node 0's embedded one.
     """
     plan = endpoints.resolve(job, has_credentials=bool(environment.get(KEYS_VARIABLE)))

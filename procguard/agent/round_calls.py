@@ -1,7 +1,7 @@
 """Runs the agent's blocking rendezvous calls on a background thread.
 
-The results are posted as events to the agent's state machine, ``AgentCore``. A *round* is one rendezvous and
-the attempt to run the workers that follows it. When a round is *canceled*, all nodes stop their workers.
+The results are posted as events to the agent's state machine, ``AgentCore``. In each *round*, the nodes
+complete a rendezvous and then run their workers. When a round is *canceled*, all nodes stop their workers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
-"""How long ``end`` waits for the background thread to exit."""
 _JOB_WIDE_ENDINGS = (OutcomeKind.SUCCEEDED, OutcomeKind.FAILED)
 
 
@@ -61,7 +60,6 @@ class RoundCalls:
         self._thread.call(self._join)
 
     def count_failure(self, text: str) -> None:
-        """Report a local worker failure to all nodes."""
         self._thread.call(lambda: self._post(core.FailureReported(self._rendezvous.workers_failed(text))))
 
     def await_others(self, timeout_s: float) -> None:

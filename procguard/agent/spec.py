@@ -140,7 +140,7 @@ class ProcessFailure:
         timestamp: Unix time at which the worker recorded its error or exited.
         text: A readable description of the exit.
         stderr_file: Path of the worker's redirected stderr, if it is not empty.
-        ended_by_agent: Whether the agent terminated the worker, which had hung or already recorded an error.
+        ended_by_agent: Whether the agent terminated the worker after a hang or a recorded error.
         error_file_data: The parsed contents of ``error_file``.
         is_secondary: Whether another rank was identified as the root cause.
     """

@@ -81,7 +81,7 @@ class StoreHost:
                 worker = self._listener.accept()[0]
             except OSError:
                 with suppress(OSError):
-                    # Refuse connections, so that rank 0 does not hang
+                    # ``accept`` failed. Shut down the socket, or rank 0 would hang waiting for a reply.
                     self._listener.shutdown(socket.SHUT_RDWR)
                 return
             with worker, suppress(OSError, ValueError):
@@ -89,7 +89,7 @@ class StoreHost:
                 request = channel.receive(worker)
                 with self._lock:
                     problem = self._open(request)
-                channel.send(worker, not problem)  # the reply fails if rank 0 has exited in the meantime
+                channel.send(worker, not problem)
                 if problem:
                     _log.warning("Rank 0 serves the default store, which will close with it: %s", problem)
 

@@ -32,7 +32,7 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 IDLE_REPORT = struct.Struct(">Qd?")
-"""The wire format: round number, idle time in seconds, and whether the other nodes should publish theirs."""
+"""A node's report: round number, idle time in seconds, and a flag that asks all nodes to report too."""
 EXCHANGE_PERIOD = 2
 """How often the nodes exchange idle times, in multiples of ``StepWatch.interval_s``."""
 
@@ -170,8 +170,8 @@ class IdleTimeExchange:
         )
         values = self._exchange_values("progress", note)
         if values is None:
-            # The rendezvous server is unreachable. Another node may have paused the timeout without this node
-            # knowing, so reset the idle time.
+            # The rendezvous server is unreachable, so the idle times of the other nodes are unknown. Assume
+            # that those nodes are making progress, to avoid reporting a false hang.
             if self._has_reached_server:
                 self._steps.update_global_idle_s(0.0)
             return

@@ -48,7 +48,7 @@ class WorkerRunner:
         self._events, self._post = events, post
         self.snapshots = stack.enter_context(
             closing(SnapshotKeeper())
-        )  # the snapshot keeper must outlive the workers
+        )  # holds the workers' in-memory checkpoints, so it must outlive the workers
         self.workers = stack.enter_context(
             closing(Workers(preparation.directory, post, options.on_agent_death))
         )

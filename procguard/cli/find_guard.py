@@ -7,8 +7,8 @@ In order of precedence, the guard is selected by:
 3. The registry of running guards, if it has exactly one entry for this user.
 
 ``--config`` matches on the path of the file, so it still works after an edit has made the file invalid.
-Several guards can share one file by using an environment variable in ``state_file``, such as ``${JOB}.json``.
-The caller's value of that variable then selects the guard.
+Several guards can share a config file if its ``state_file`` setting contains an environment variable, as in
+``${JOB}.json``. The caller's value of that variable then selects the guard.
 """
 
 from __future__ import annotations

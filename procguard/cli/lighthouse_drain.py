@@ -1,8 +1,8 @@
 """``procguard drain``: stops a replica gracefully and waits until it has left the job.
 
-The command sends a drain request to the lighthouse (the quorum server), which forwards it to the replica with
-the next quorum. ``Manager.should_stop()`` then returns True in the training loop. Unlike ``procguard kill``,
-this loses no training step.
+The command sends a drain request to the lighthouse (the quorum server). When the next quorum forms, the
+lighthouse forwards the request to the replica. ``Manager.should_stop()`` then returns True in the training
+loop. Unlike ``procguard kill``, this loses no training step.
 
 The lighthouse does not persist drain requests, so the command resends them after a lighthouse restart.
 """

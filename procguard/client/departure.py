@@ -56,8 +56,8 @@ class DepartureFile:
     """The file in which one trainer records why it left. Nothing is written if ``path`` is None.
 
     Attributes:
-        provenance: launch metadata, such as this trainer's replica group and attempt. Its ``exited_attempt``
-            is set to the last attempt that exited without crashing, if any.
+        provenance: launch metadata, such as this trainer's replica group and attempt. The constructor adds
+            the last attempt that exited cleanly, so that the lighthouse can recognize a crash.
     """
 
     def __init__(self, path: Path | None, provenance: Provenance | None) -> None:
@@ -82,7 +82,8 @@ class DepartureFile:
         - The agent reports ``FAILED``.
         - The script reports ``FINISHED``, although the agent interrupted it.
 
-        If the previous call to this method recorded a graceful stop, the agent's reason is ignored.
+        A trainer that stops gracefully calls this method twice: after its last step, and when it leaves. The
+        stop is already complete by the second call, so that call ignores the agent's reason.
         """
         if self._path is None or self.provenance is None:
             return reason

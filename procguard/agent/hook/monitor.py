@@ -34,9 +34,8 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # A script can pause the agent's hang detection. If the script then calls exec, the next report
-        # resumes detection. Send that report before the new script runs, because a later report could undo a
-        # pause that the new script has requested.
+        # The first report after an ``exec`` cancels any pause of the agent's hang detection. Send that report
+        # before the script has a chance to request a pause.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

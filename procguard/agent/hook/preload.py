@@ -70,8 +70,6 @@ class Preloader:
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the modules in ``plan``. Returns the unsafe ones, each with a reason."""
-        # ``load`` ends by replacing the list of known module files. First compare the old list with the files
-        # on disk, so that no added or removed file goes unnoticed.
         self._changed_module_path = self.changed_module()
         self._user_modules, self._packages = set(plan["own"]), plan["packages"]
         with self._observing():
@@ -159,7 +157,8 @@ class Preloader:
         self._creators = {each: self._creators.get(each, current) for each in _resources()}
 
     def _check_resources(self) -> None:
-        # Fork once, so that fork-safe thread pools stop their threads and are not flagged.
+        # Fork-safe thread pools register an at-fork handler that stops their threads. Trigger these handlers
+        # with a dummy fork before looking for leftover threads.
         if (pid := os.fork()) == 0:
             os._exit(0)
         os.waitpid(pid, 0)

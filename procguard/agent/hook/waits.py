@@ -1,4 +1,4 @@
-"""Infers from a thread's stack frames what it is blocked on. Used to diagnose hangs and crashes."""
+"""Inspects stack frames to find out what a thread is waiting for. Used to diagnose hangs and crashes."""
 
 from __future__ import annotations
 

@@ -7,8 +7,8 @@ The launcher reports the state of its groups to the lighthouse (the quorum serve
 with the *job record*, which holds the job's progress and whether it has ended. If the lighthouse is
 unreachable, the launcher falls back on the last record that it received.
 
-A group that is stopped because the job has ended is *parked*. It restarts if training resumes, for example
-because the script begins a second training phase.
+A script may have several training phases, so a job that seems to have ended can still continue. A group that
+is stopped at such an end is *parked*: it restarts if training continues.
 """
 
 from __future__ import annotations

@@ -48,9 +48,9 @@ class Job:
     port: int | None
     launch_id: str = ""
     has_per_node_launch_id: bool = False
-    """Whether each node of a multi-node job generated its own ``launch_id``, which identifies one run.
+    """True if the job has several nodes and the user did not give them a common ``launch_id``.
 
-    If so, the lighthouse cannot use the ID to distinguish a late node from a new run.
+    Each node then generates its own ID, so the lighthouse cannot tell which nodes were launched together.
     """
     reset_on_progress: bool = False
     """Whether each committed step resets the count toward ``max_restarts``."""
@@ -93,9 +93,8 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         )
     wanted = options["nproc_per_node"]
     workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
-    # GPU detection can fail in a container, so fall back on CUDA_VISIBLE_DEVICES. A list with too few GPUs
-    # would fail the job, which may not need GPUs at all. Ignore such a list, unless the user explicitly
-    # requested GPUs.
+    # GPU detection can fail in a container. Fall back on the devices in ``CUDA_VISIBLE_DEVICES`` if there is
+    # one for every worker, or if the user passed ``--nproc-per-node gpu``.
     if not gpus:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []

@@ -37,7 +37,7 @@ class Reporter:
         return self._has_received_status
 
     def exchange(self, supervision: Supervision) -> None:
-        """Send the current report of ``supervision``, and pass it any replies from the lighthouse."""
+        """Send a report to the lighthouse, and pass the replies to the ``supervision`` state machine."""
         if self._probes_answered >= LEGACY_PROBE_THRESHOLD:
             supervision.mark_lighthouse_legacy()
             return

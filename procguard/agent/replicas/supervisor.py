@@ -203,7 +203,7 @@ class Supervisor:
         elif effect.force:
             self._manager.begin_stop(effect.group, Stop(StopReason.SHUTDOWN, "the job has ended"), force=True)
         else:
-            # Stop the agent with SIGHUP, because SIGTERM could make its workers save a checkpoint first.
+            # The job has ended, so no checkpoint is needed. Use SIGHUP, because SIGTERM could trigger one.
             self._manager.kill_worker(effect.group, signal.SIGHUP)
 
     def _update_restart_marker(self) -> None:

@@ -30,7 +30,7 @@ class Plan:
 
     def __init__(self, command: Sequence[str], packages: Sequence[str] = ()) -> None:
         self.unsafe: dict[str, str] = {}
-        """Maps each module that turned out to be fork-unsafe to the reason."""
+        """The modules that are not fork-safe. Each value explains why."""
         self.unlisted: dict[str, None] = {}
         """An ordered set of the packages that the workers import but that are not allowlisted."""
         self._packages = [*SAFE_PACKAGES, *packages]

@@ -43,9 +43,9 @@ PRELOAD_ATTEMPTS_MAX = 5
 """If preloading finds fork-unsafe modules, it is retried in a new standby without them, up to this limit."""
 REASONS_SHOWN_MAX = 3
 PLACEHOLDER_TOKEN = "0" * 2 * KEY_LENGTH
-"""Reserves space in the standby's environment for the token by which the agent recognizes a worker process.
+"""A dummy value for the token by which the agent identifies a worker.
 
-Each forked worker overwrites it in place, so that the real token appears in ``/proc/PID/environ``.
+Each forked worker overwrites this value in place, so that the real token appears in ``/proc/PID/environ``.
 """
 
 
@@ -130,7 +130,7 @@ class Standby:
         self._process: StandbyProcess | None = None
         self._cold_start_reason = "the workers exited before their imports were known"
         self._is_stale = False
-        """Whether the standby has failed, or has not yet imported all the modules in the plan."""
+        """Whether the standby has failed or has more modules to preload."""
         self._is_forking = False
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""

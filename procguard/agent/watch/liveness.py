@@ -117,10 +117,10 @@ class Liveness:
             self._on_hang(Hang(pids[rank], why, is_stuck=True))
 
     def get_idle_s(self) -> float:
-        """Return the seconds since the last progress, for the HTTP health check.
+        """Return how many seconds this node has been unresponsive, for the HTTP health check.
 
-        If the workers have exceeded their progress timeout and have no active watchdog timer, return the
-        workers' idle time. In all other cases, return the time since the agent last called ``check``.
+        Normally this is the time since the agent last called ``check``, which reveals a hung agent. If the
+        workers are hung (past their progress timeout, with no active watchdog timer), it is their idle time.
         """
         return (
             self._next_timer_in_s == inf and self._steps.overdue_s

@@ -182,11 +182,11 @@ class StepWatch:
                     self._watchdog.step(Signal.RESUME, now, pid)
 
     def local_idle_s(self) -> tuple[float, bool]:
-        """Return this node's idle time, and whether it is long enough to query the other nodes for theirs.
+        """Return this node's idle time, and whether it is long enough to start polling the other nodes.
 
-        The idle time is the time since a local worker last made progress. It is 0 while the timeout is
-        paused. It is infinite while all local ranks wait for peers, so that only the other nodes determine
-        whether the job is hung.
+        A node's idle time is the time since one of its workers last made progress, or 0 while the timeout is
+        paused. Hang detection uses the minimum across all nodes. If all local ranks are waiting for peers,
+        this node reports infinity, which has no effect on the minimum.
         """
         with self._lock:
             idle_s = self._watchdog.idle_s(self._now())

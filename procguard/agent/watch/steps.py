@@ -13,8 +13,8 @@ class Steps:
     """Tracks the training steps of one node's workers.
 
     Args:
-        allow_rollback: by default, a step is new only if no earlier round has reached it. If True, it only
-            has to exceed the previous round's last step, since the job may have rolled back to an older
+        allow_rollback: If False, a step counts as new if it exceeds the highest step of all earlier rounds.
+            If True, only the previous round is considered, which allows the job to roll back to an older
             checkpoint.
     """
 

@@ -2,13 +2,13 @@
 
 The only request is ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait``
 (seconds). It is a long poll: the response is delayed until a state is published. The query ``?manifest``
-returns only the digests and sizes of the arrays, and ``?omit=<hexadecimal bit mask>`` skips arrays. Ranks on
-one node use these queries to split a download among themselves (see ``sharing``). Status codes:
+returns only the digests and sizes of the arrays, and ``?omit=<hexadecimal bit mask>`` skips arrays. Healing
+ranks use these queries to split a download and then exchange the parts (see ``sharing``). Status codes:
 - 200: the serialized state follows.
 - 400: the request is malformed.
 - 403: the access token is unknown.
 - 409: the published state is for a different step.
-- 425: retry later. This rank is itself healing, and has not yet received its share of a split download.
+- 425: retry later. This rank is still fetching its own share of a split download.
 - 503: no state was published in time, the server is busy, or ``abort`` was called.
 
 Transfers read the trainer's live arrays, so call ``withdraw`` before modifying them.

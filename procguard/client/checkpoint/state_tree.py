@@ -49,10 +49,10 @@ def matches_any_key(path: str, names: Collection[str]) -> bool:
 
 
 def find_reassigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
-    """Compare two snapshots of a state, and return the path of the first reassigned number or string.
+    """Return the path of the first number or string that was reassigned between two snapshots, or None.
 
-    Returns None if there is none. Assigning an equal float, such as an unchanged learning rate, also counts
-    as a reassignment, so floats are compared by identity.
+    Floats are compared by identity. This detects a training loop that sets the learning rate in every step,
+    even while the rate is constant.
     """
     old = by_path(before)
     for path, value in by_path(after).items():

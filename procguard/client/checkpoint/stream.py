@@ -365,7 +365,8 @@ class _Decoder:
         except MemoryError as error:
             raise CheckpointError(f"no memory for {length} bytes of the state") from error
         with target.getbuffer() as view:
-            # Skip the ``Prepare`` hook: if it kept the view, ``getvalue`` would have to copy the data.
+            # Skip the ``Prepare`` hook, which could retain the view. ``BytesIO.getvalue`` copies the data if
+            # any view is still alive.
             self._fill(view, zlib.crc32, _no_prepare)
         return target.getvalue()
 
@@ -511,7 +512,7 @@ def _decode_str(raw: bytes) -> str:
 
 
 def _type_if_imported(module: str, name: str) -> Any:
-    """Return a type without importing its module. The fallback, ``()``, never matches in ``isinstance``."""
+    """Return a type for ``isinstance``, or ``()`` if its module has not been imported."""
     return getattr(sys.modules.get(module), name, ())
 
 

@@ -1,13 +1,15 @@
 """A rank's client for the group server, which coordinates the ranks of one replica.
 
-Calls block and retry until they are answered. The server can move, so after unanswered requests the client
-looks up its address at the lighthouse (the job's quorum server). Calls are serialized by a lock, and another
-thread can interrupt them with ``GroupClient.abort``.
+Calls block and retry until they are answered. They are serialized by a lock, and another thread can interrupt
+them with ``GroupClient.abort``. The server's address can change when the server restarts. If requests go
+unanswered, the client asks the lighthouse (the job's quorum server) for the current address.
 
-If the lighthouse evicts the replica, each rank rejoins the job during its next call. If some ranks do not
-rejoin, the call eventually raises an error, so that the whole replica is restarted. A restart could lose
-progress, so the call normally waits as long as the caller allows. If another replica has reached a later
-step, nothing would be lost, and the call fails early.
+If the lighthouse evicts the replica, each rank rejoins the job during its next call. If some ranks fail to
+rejoin, the calls of the other ranks raise an error, which causes the whole replica to restart. A restart
+discards the replica's in-memory training state, so there are two time limits:
+
+- If another replica is ahead, it can supply the state, so the call raises after ``REJOIN_WAIT_S``.
+- If no replica is ahead, a restart could lose training progress, so the call waits for its full timeout.
 
 A *round* is one attempt at a training step. An *incarnation* is an ID that changes with each rejoin.
 """
@@ -55,10 +57,9 @@ DECISION_GRACE_S = 2.0
 REJOIN_WAIT_S = 60.0
 """How long to wait for the other ranks to rejoin after an eviction."""
 BLOCKED_REPORT_S = 2.0
-"""If a step fails on one rank, the other ranks may hang in a collective that it skipped.
+"""After its step fails, a rank waits this long plus one step time for the other ranks to vote.
 
-The failed rank waits for their votes for this many seconds plus one step time, and then asks the lighthouse
-to evict the replica.
+The rank then asks the lighthouse to evict the replica, because the others may be stuck in a collective.
 """
 # If the votes are still missing after 10 s plus 3 step times, the failed rank raises, so that the replica is
 # restarted. This happens only if the step time is known and another replica is ahead.
@@ -75,7 +76,7 @@ class VoteWait(NamedTuple):
     """Inputs that determine how long ``GroupClient.vote`` waits for the other ranks."""
 
     extended_timeout_s: float = 0.0
-    """A longer timeout for when no other replica is ahead. In that case, timing out can lose progress."""
+    """A longer timeout for the replica with the newest state, which a timeout and restart would lose."""
     error: str = ""
     """The error with which the step failed on this rank, or empty."""
     step_s: float = 0.0

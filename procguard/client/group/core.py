@@ -2,16 +2,17 @@
 
 The lighthouse sees a replica group as a single member, so the server sends it one request for all ranks. A
 *round* is one attempt at a training step: each rank requests a quorum, and later votes on whether to commit.
-If all ranks offer to reuse the same cached quorum, the server approves without contacting the lighthouse.
+A request can propose reusing the previous round's quorum. If all ranks propose the same quorum, the server
+approves without contacting the lighthouse. If a rank skips the vote, the step fails.
 
 The server is a state machine without I/O. It runs in rank 0's *listener* (monitor process) and loses its
 state if the listener restarts. The ranks then resend their messages to the new server, which recovers as
 follows:
+
 - *Quorum.* Some ranks may already have the quorum and will not request it again. Instead of waiting for them,
-  the server asks the lighthouse to resend the quorum (``AnswerWanted``).
-- *Vote.* Each request carries the last commit decision that the rank received, and the server relays it to
-  the other ranks. If a request for the next round carries no decision, its sender skipped the vote, and the
-  step fails.
+  the server sends the lighthouse an ``AnswerWanted`` message, which means "resend your last quorum".
+- *Vote.* Each request carries the last commit decision that the rank received. The server relays that
+  decision to the ranks that are still waiting for it.
 
 An *incarnation* is one period of membership at the lighthouse. After an eviction, the ranks finish the vote
 in progress and rejoin with a higher incarnation. The next quorum is requested once all of them have rejoined.
@@ -247,8 +248,8 @@ class GroupCore:
         if not waiting:
             return
         round_number = self._round_of(waiting)
-        # After an eviction, do not reply to ranks that have yet to rejoin. Without a reply they contact the
-        # lighthouse to look up this server's address, which also makes them rejoin.
+        # After an eviction, reply only to the ranks that have rejoined. The other ranks will time out and
+        # contact the lighthouse, where they learn of the eviction and rejoin.
         newest = max(
             [self._incarnation, *[entry.request.participant.incarnation for entry in waiting.values()]]
         )

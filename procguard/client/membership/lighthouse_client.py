@@ -61,7 +61,7 @@ MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 REPORTED_REQUEST_COUNT_MAX = 2
-"""The lighthouse recognizes a restarted rank by its number of quorum requests: 0, 1, or at least 2."""
+"""Stop counting quorum requests at this value. The lighthouse only needs to know whether a rank is new."""
 WAIT_LOG_AFTER_S = 10.0
 """Log a warning after waiting this long for a quorum, and again each time the total wait doubles."""
 
@@ -137,8 +137,8 @@ class LighthouseClient:
     def join(self, timeout_s: float, topic: bytes = b"") -> Welcome:
         """Join the job.
 
-        ``topic`` is the listener's private ZeroMQ topic. The lighthouse detects a disconnect when the
-        subscription to it ends.
+        ``topic`` is a ZeroMQ topic to which only this trainer's listener subscribes. When the subscription
+        ends, the lighthouse knows that the listener has disconnected.
 
         Raises:
             LighthouseUnreachable: there was no reply in time.

@@ -119,8 +119,8 @@ class ListenerLoop:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
             self._perform(self._session.time_passed(self._poll_trainer(now), now))
-        # If the other replicas have continued without this trainer, tell the process supervisor on this
-        # machine. The trainer may be hung and unable to do so itself.
+        # If the other replicas have continued without this trainer, the trainer may be hung. Notify the local
+        # process supervisor, which restarts the trainer if it does not recover.
         if self._session.is_left_behind:
             ProgressChannel().send(Report(os.getpid(), is_left_behind=True))
 

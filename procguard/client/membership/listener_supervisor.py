@@ -1,12 +1,12 @@
-"""The trainer's *failure thread*, which keeps a listener running and passes its notifications to the Manager.
+"""Keeps a trainer's listener running, and passes the listener's notifications to the Manager.
 
 A *listener* sends the trainer's heartbeats to the lighthouse and receives failure notifications. It normally
 runs as a separate process. Spawning one takes 30 to 300 ms, which can be long enough for the lighthouse to
 evict the trainer. A fallback listener therefore runs in a thread whenever the process is not ready.
 
-Starting or stopping a listener can block, so the failure thread delegates both to a worker thread. The
-failure thread polls each listener's socket (its *link*). It also polls the listener's pidfd, because a forked
-child can keep the link open after the listener exits.
+The trainer's *failure-handling thread* polls each listener's socket (its *link*). That thread also polls the
+listener's pidfd, because a forked child can keep the link open after the listener exits. Starting or stopping
+a listener can block, so both are delegated to a background executor.
 
 An *incarnation* is one period of the replica's membership in the job, from joining until eviction or exit.
 """
@@ -53,11 +53,11 @@ RESPAWN_BACKOFF_MAX_S = 30.0
 STABLE_S = 60.0
 """A listener that stays up for this long resets the restart backoff."""
 CLOSE_TIMEOUT_S = 5.0
-"""How long ``close`` waits for the failure thread, which may be blocked in a user callback."""
+"""How long ``close`` waits for the failure-handling thread, which may be blocked in a user callback."""
 
 
 class FailureObserver(Protocol):
-    """Callbacks that run on the failure thread. ``epoch`` is the lighthouse's restart counter."""
+    """Callbacks that run on the failure-handling thread. ``epoch`` is the lighthouse's restart counter."""
 
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
 
@@ -116,7 +116,7 @@ class ListenerSupervisor:
         start_thread: starts a listener in a thread.
         start_process: starts a listener process. If None, only the thread is used.
         worker: the executor that starts and stops listeners in the background.
-        run_promptly: lowers the calling thread's scheduling latency. The failure thread calls it at startup.
+        run_promptly: called by the failure-handling thread at startup to reduce its scheduling latency.
     """
 
     def __init__(
@@ -138,16 +138,16 @@ class ListenerSupervisor:
         self._clock = clock
         self._lock = threading.Lock()
         self._first_message: Joining | Joined | None = None
-        """The trainer's identity, which each new listener is sent first."""
+        """The first message for each new listener. It identifies the trainer."""
         self._in_quorum: InQuorum | None = None
         self._incarnation_end: IncarnationEnded | None = None
         self._synced_at = -inf
         """Every notification that the lighthouse published before this time has been received."""
         self.is_lighthouse_unreachable = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
-        """Called on the failure thread when the lighthouse requests a stack trace or a probe of peers."""
+        """Called on the failure-handling thread when the lighthouse requests diagnostics."""
         self.abort: Callable[[Abort], None] = lambda abort: None
-        """Called on the failure thread when the lighthouse tells this rank to abort its step.
+        """Called on the failure-handling thread when the lighthouse tells this rank to abort its step.
 
         ``Diagnose`` and ``Abort`` are sent only to trainers that report the outcome of each step.
         """
@@ -175,7 +175,6 @@ class ListenerSupervisor:
         self.send(joined)
 
     def start(self) -> None:
-        """Start the failure thread, once the trainer has joined."""
         self._thread.start()
 
     def in_quorum(self, message: InQuorum, requested_at: float = -inf) -> None:
@@ -204,7 +203,7 @@ class ListenerSupervisor:
             listener.link.send(message)
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Schedule a call on the failure thread. Thread-safe."""
+        """Schedule a call on the failure-handling thread. Thread-safe."""
         with self._lock:
             heapq.heappush(self._delayed, (self._clock() + delay_s, next(self._order), call))
         self._wake()
@@ -251,7 +250,7 @@ class ListenerSupervisor:
     def _wake(self) -> None:
         self._wakeup.wake()
 
-    # --- the failure thread -------------------------------------------------------------------------
+    # --- the failure-handling thread ---
 
     def _run(self) -> None:
         self._run_promptly()
@@ -308,7 +307,7 @@ class ListenerSupervisor:
             self._selector.register(fd, selectors.EVENT_READ, WatchedFd(slot, listener, is_pidfd))
 
     def _start(self, slot: ListenerSlot) -> None:
-        """Start a listener and send it the trainer's identity. Never runs on the failure thread."""
+        """Start a listener and send it the trainer's identity. Never runs on the failure-handling thread."""
         try:
             listener = slot.start()
         except Exception as error:  # noqa: BLE001 - resource limits raise various exception types

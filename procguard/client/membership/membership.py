@@ -3,7 +3,7 @@
 The Manager uses ``Membership`` to request quorums and receive failure notifications. It hides these parts:
 
 - The *listener*, a process or thread that sends the trainer's heartbeats and receives notifications.
-- The *failure thread*, which keeps a listener running and delivers its notifications within the trainer.
+- The *failure-handling thread*, which keeps a listener running and passes on its notifications.
 - The *group server* at rank 0, which combines the quorum requests and commit votes of a replica's ranks.
 
 Uncaught exceptions are sent to the listener, which includes them when it reports the crash. Forked children,
@@ -94,12 +94,12 @@ class Membership:
         open_server: starts the group server, on rank 0 only.
         start_process: spawns the listener process. If None, proactive recovery is off: the listener runs in a
             thread, and the trainer is not notified of peer failures.
-        observer: receives failure notifications on the failure thread.
+        observer: receives failure notifications on the failure-handling thread.
         notice_port: the notification port to use until the lighthouse reports the actual one.
-        run_promptly: called by the failure thread at startup to reduce its scheduling latency.
+        run_promptly: called by the failure-handling thread at startup to reduce its scheduling latency.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: joining was rejected or exceeded ``connect_timeout_s``.
+        LighthouseUnreachable, LighthouseRejected: the attempt to join timed out or was rejected.
     """
 
     def __init__(
@@ -269,7 +269,7 @@ class Membership:
             raise self._group_loss
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Schedule a call on the failure thread."""
+        """Schedule a call on the failure-handling thread."""
         self._supervisor.call_later(delay_s, call)
 
     def update_status(
@@ -317,7 +317,7 @@ class Membership:
         """Ignore later ``update_status`` calls. A forked child must not overwrite its parent's status."""
         self._detached = True
 
-    # --- FailureObserver, on the failure thread -----------------------------------------------------
+    # --- FailureObserver, on the failure-handling thread ---
 
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         self._observer.on_peers_failed(epoch, notices)
@@ -325,9 +325,9 @@ class Membership:
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle this replica's removal from the job.
 
-        If all of the replica's ranks are still running, it can rejoin without restarting. A rank that left
-        gracefully has probably finished training. In that case, the step in progress is not aborted, so that
-        the remaining ranks can commit and save it.
+        A multi-rank replica is removed as a whole if any rank hangs, crashes or leaves. After a hang, the
+        ranks can rejoin without restarting. After a crash, they must all restart. A graceful exit usually
+        means that training is complete, so the other ranks may finish the current step.
         """
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
             self._group.on_evicted(incarnation, cause)

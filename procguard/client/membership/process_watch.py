@@ -10,8 +10,8 @@ listener confirms the exit in /proc. Special cases:
 
 - During a core dump, the mutex stays locked. The listener detects the dump because it also polls /proc at
   every heartbeat.
-- If the main thread released the mutex but the process is alive, the trainer has called ``exec``.
-- If another thread released the mutex but the process is alive, only that thread has exited. The listener
+- If the main thread's mutex is released but the process is alive, the trainer has called ``exec``.
+- If another thread's mutex is released but the process is alive, only that thread has exited. The listener
   falls back to the pidfd and polling.
 
 The shared page also holds the trainer's ``Status``, so the listener can read its progress even while the
@@ -266,7 +266,8 @@ class ProcessWatcher:
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
                 os.eventfd_read(self._wake_fd)
-        released = self._released  # read the flag before /proc, which has to confirm the release
+        # Read the flag before /proc. In the reverse order, an exit could be mistaken for an ``exec``.
+        released = self._released
         state = self._examine(released)
         if self._death is None:
             self._death = state.death
@@ -342,7 +343,7 @@ class ProcessWatcher:
             _await_main_thread_exit(entry)
         self._released = True
         os.eventfd_write(wake_fd, 1)
-        # Delay this thread's exit, which holds the GIL for 0.1 ms, so that the event loop runs first.
+        # Thread teardown holds the GIL for 0.1 ms. Sleep first, so that the event loop can report the crash.
         time.sleep(THREAD_EXIT_DELAY_S)
 
 
