@@ -74,10 +74,9 @@ LOGS = "logs"
 TAIL_BYTES = 64 << 10
 ORPHANS_INTERVAL_S = 5.0
 LISTENERS_WAIT_S = 1.0
-"""How long ``close`` waits for *listeners* to exit.
+"""The longest time that ``close`` waits for *listeners*, the helper processes that report a trainer's exit.
 
-A listener is a helper process that reports a trainer's exit to the lighthouse (the coordination server),
-which may be unreachable.
+The wait is bounded because a listener may be unable to reach the server that it reports to.
 """
 
 
@@ -294,7 +293,7 @@ class ProcessManager:
         """Keep log offsets monotonic after the log was deleted and recreated.
 
         ``offset`` is the position that a reader has already reached. If the new log ends before that
-        position, ``offset`` becomes the position of the log's first byte.
+        position, the log's bytes are renumbered to start at ``offset``.
         """
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 

@@ -15,8 +15,8 @@ The application that embeds the supervisor may have children of its own, and the
 consumed. A zombie is therefore reaped only if it is known to be an orphan:
 
 - an earlier scan saw it with a token, or
-- it is in another session and is not that session's leader. The application's own children always inherit the
-  supervisor's session or lead a new one.
+- it is outside the supervisor's session and is not a session leader. A child of the application always either
+  inherits the supervisor's session or leads a new session.
 
 As a result, an orphan that calls ``setsid`` and exits before any scan stays a zombie.
 """

@@ -17,8 +17,6 @@ CONTENT_BYTES_MAX = 64
 
 
 class PidFile:
-    """A PID file that is written atomically."""
-
     def __init__(self, worker_id: str, path: Path) -> None:
         self._worker_id = worker_id
         self._path = path
@@ -28,7 +26,7 @@ class PidFile:
         """Check that the file is writable before the worker starts, by creating a temporary file.
 
         Raises:
-            UsageError: The file cannot be written, for any reason other than a full disk.
+            UsageError: The file cannot be written. A full disk is ignored, so that the worker still starts.
         """
         if self._path.is_dir():
             raise self._unwritable_error("it is a directory")

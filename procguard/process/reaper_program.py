@@ -24,7 +24,7 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""The ``PROCGUARD_START`` suffix of a *listener*, a helper that must survive to report a worker exit."""
+"""The ``PROCGUARD_START`` suffix that exempts a monitor process from being killed with its worker."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""
@@ -34,7 +34,7 @@ POLL_INTERVAL_MS = 50
 """How often to check that the guard is alive if pidfds are unavailable."""
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
-"""Give up after this many scans of /proc (about ten seconds): the remaining processes are unkillable."""
+"""The maximum number of /proc scans (about ten seconds). A process that survives them is unkillable."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
 """Matches the command line of multiprocessing's resource tracker."""
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")

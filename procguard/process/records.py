@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 VERSION = 1
 FOLDER = "processes"
 KEY_LENGTH = 16
-"""The length of each half of a token, in hexadecimal digits."""
+"""The number of hex digits in a token's prefix (its *key*). The same number of random digits follows."""
 RECORD_BYTES_MAX = 4 << 20
 """The size limit of a record file, large enough for a worker that depends on 10,000 others."""
 
@@ -41,8 +41,8 @@ class Record:
         started_at: Unix seconds.
         pid: None until the process has been spawned.
         start_ticks: The process's start time from /proc, used to detect PID reuse.
-        ending: The settings for ending (stopping) the process. The next guard needs them if the worker has
-            been removed from the configuration.
+        ending: How to stop the process, such as its stop signal and timeout. The next guard needs these
+            settings if the worker has been removed from the configuration.
     """
 
     worker_id: str

@@ -99,10 +99,10 @@ class MainProcess:
         proc.send_signal(self.pidfd, number)
 
     def signal_wrapped(self, number: int) -> bool:
-        """Signal the whole process group and return True, unless the main process is Python.
+        """Signal the process group if the main process is not Python, and return whether a signal was sent.
 
-        A wrapper such as a shell may not forward signals. Python is exempt because a trainer still needs its
-        DataLoader workers during a graceful stop.
+        A wrapper such as a shell may not forward signals to its children. If the main process is Python,
+        nothing is sent, because a trainer still needs its DataLoader workers during a graceful stop.
         """
         with contextlib.suppress(OSError):
             program = os.path.basename(os.readlink(f"/proc/{self.pid}/exe"))

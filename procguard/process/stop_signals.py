@@ -29,7 +29,7 @@ def stop_signals(
 
     Args:
         numbers: The signals to handle. Those that are currently ignored, as under ``nohup``, stay ignored.
-        although_ignored: The signals in ``numbers`` to handle even if they are currently ignored.
+        handle_if_ignored: The signals in ``numbers`` to handle even if they are currently ignored.
     """
     if threading.current_thread() is not threading.main_thread():
         yield

@@ -61,7 +61,6 @@ def _sanitize_and_truncate(reason: str) -> str:
 
 
 def _python_exception(lines: Sequence[str]) -> str:
-    """Return the first line of the exception that terminated the process."""
     for start in reversed([number for number, line in enumerate(lines) if line == _TRACEBACK]):
         if start and lines[start - 1].startswith(_NONFATAL_PREFIXES):
             continue
@@ -82,7 +81,6 @@ def _uncaught_cpp_exception(lines: Sequence[str]) -> str:
 
 
 def _torchrun_root_cause(lines: Sequence[str]) -> str:
-    """Describe which rank failed first, and how."""
     if _ROOT_CAUSE not in lines:
         return ""
     start = len(lines) - 1 - lines[::-1].index(_ROOT_CAUSE)
@@ -110,7 +108,7 @@ def _exception_in_root_cause(block: Sequence[str]) -> str:
 def _rank_exception(lines: Sequence[str], rank: str) -> str:
     """Return the exception that ``rank`` raised in torchrun's last restart attempt.
 
-    Without ``[rankN]:`` line prefixes, a traceback is attributed to the rank only if there is no other.
+    If the rank's lines have no ``[rankN]:`` prefix, the attempt's output must contain exactly one traceback.
     """
     ends = [-1, *(number for number, line in enumerate(lines) if _ATTEMPT_FAILED in line)]
     attempt = lines[ends[-2] + 1 : ends[-1]] if len(ends) > 1 else []

@@ -203,10 +203,10 @@ class Worker:
     def adopt(self, record: Record | None, carriers: list[tuple[str, ProcessId]]) -> bool:
         """Adopt the worker from a previous guard, and return whether its main process is still running.
 
-        If it is not, this publishes an exit with unknown status and kills the orphans.
+        If the main process has exited, publish an exit with unknown status and kill the orphans.
 
         Args:
-            carriers: A ``(token, process)`` pair for each live process of this worker, oldest first.
+            live_processes: A ``(token, process)`` pair for each process of this worker, oldest first.
         """
         if self.lifecycle.stage is not Stage.IDLE or (record is None and not carriers):
             return False
@@ -466,9 +466,10 @@ class Worker:
     ) -> MainProcess | None:
         """Find the worker's running main process, normally by the PID in its record.
 
-        If the previous guard died during a spawn, the record may be missing or stale. The fallback is the
-        oldest process that has one of the worker's tokens, excluding a stale record's token. A main process
-        always leads its session, so return None if the process found is not a session leader.
+        If the previous guard died during a spawn, the record may be missing or describe an earlier launch.
+        The fallback is the oldest of ``live_processes``, provided that it leads its session, as every main
+        process does. If the recorded process has exited, the processes that share its token are orphans and
+        are skipped.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):

@@ -79,7 +79,8 @@ class Slurm:
     def _hosts(self, nodes: str, state: str) -> tuple[str, ...]:
         if "[" not in nodes:
             return tuple(nodes.split(",")) if nodes else ()
-        # Expanding "node[1-4]" runs ``scontrol``. Only ended jobs need it, to count failures per node.
+        # Expanding a range such as "node[1-4]" takes an ``scontrol`` call, so skip it for running jobs.
+        # Individual host names are needed only after a job ends, to count failures per node.
         if state in ("RUNNING", "COMPLETING"):
             return (nodes,)
         return tuple(self._run(["scontrol", "show", "hostnames", nodes]).split())

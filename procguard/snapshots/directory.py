@@ -108,7 +108,7 @@ class CheckpointDirectory:
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
     def stage(self, part: Part, read: ReadChunk) -> None:
-        """Durably write one part to the staging directory, omitting redundant (``is_spare``) chunks."""
+        """Durably write one part to the staging directory. Skip the chunks that another node writes."""
         staged = self._staged(part)
         if (staged / _index_file(part.rank)).exists():
             return

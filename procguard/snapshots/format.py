@@ -28,9 +28,9 @@ class Damaged(CheckpointError):
 
 
 class Job(Struct, frozen=True):
-    """Identifies a running job. ``places`` lists the addresses of its lighthouse (coordination server).
+    """Identifies a running job by its name and the places (network addresses) of its coordination server.
 
-    Replicas may know different addresses for one lighthouse, so a single common address counts as a match.
+    Replicas may know different addresses for one server, so a single common address counts as a match.
     """
 
     name: str
@@ -45,9 +45,9 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
 
     key: str
     group: int
-    """The lowest rank that holds any slice of the tensor.
+    """Identifies the group of ranks that hold slices of this tensor. The value is the group's lowest rank.
 
-    Together with ``key``, it identifies the tensor, because two ranks may use one key for different tensors.
+    ``key`` alone does not identify a tensor, because two ranks may use one key for different tensors.
     """
     dtype: str
     offsets: tuple[int, ...]

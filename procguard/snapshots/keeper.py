@@ -144,9 +144,11 @@ class SnapshotKeeper:
         return self._writer
 
     def _write_all(self) -> None:
-        """Write the newest snapshots to disk when ``close`` is called.
+        """Write the newest snapshots to disk during shutdown, on a background thread.
 
-        A hung trainer can delay ``close``, so an extra write happens if this thread has waited ``GRACE_S``.
+        The thread starts when shutdown begins, and normally writes once ``close`` is called. A hung trainer
+        can delay that call. If ``close`` has not been called within ``GRACE_S``, the thread writes the
+        snapshots early, and repeats the write when ``close`` is called.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:
@@ -165,7 +167,8 @@ class SnapshotKeeper:
         if not snapshots or directory.has_step_or_later(snapshots[0].step):
             return
         check_owner(directory.path, snapshots[0].metadata.job)
-        # All nodes must write the same step. Fall back to older snapshots, in case another node is behind.
+        # A checkpoint needs every node's part of the same step, but another node may not have reached the
+        # newest step. Write the snapshots from newest to oldest, until one of them completes a checkpoint.
         if not any(each.write(directory, self._record_progress) for each in snapshots):
             time.sleep(GRACE_S)
             is_saved = directory.has_step_or_later(min(each.step for each in snapshots))

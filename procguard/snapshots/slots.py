@@ -3,8 +3,8 @@
 Each buffer, called a *slot*, is a memfd that both the trainer and the ``procguard-run`` agent hold open. It
 stores one rank's *part* of a snapshot: a header page, the tensor shards (*chunks*), and a JSON index.
 
-The trainer clears the header before copying into a slot, and writes it last, which *seals* the slot. A crash
-during the copy therefore leaves an empty slot rather than a corrupt one.
+To fill a slot, the trainer clears the header, copies the data, and then writes a new header to *seal* the
+slot. An unsealed slot counts as empty, so a crash during the copy cannot leave a corrupt snapshot.
 """
 
 from __future__ import annotations

@@ -25,15 +25,15 @@ def quiet_start() -> None:
 
 
 def as_ever() -> None:
-    """Undo ``quiet_start``, so that Ctrl-C behaves "as ever" and raises KeyboardInterrupt."""
+    """Restore Python's default Ctrl-C behavior, which is to raise ``KeyboardInterrupt``."""
     _replace(_exit_now, signal.default_int_handler)
 
 
 class Working:
-    """A context manager in which Ctrl-C raises KeyboardInterrupt, so that a working command can clean up.
+    """Wraps a command's main work, after startup. In this context, Ctrl-C raises ``KeyboardInterrupt``.
 
-    An uncaught KeyboardInterrupt becomes exit status 130. During an import, Ctrl-C still exits immediately,
-    because the import could swallow the exception.
+    The exception lets the command clean up. If it is not caught, the process exits with status 130. During an
+    import, Ctrl-C still exits immediately, because the import could swallow the exception.
     """
 
     def __enter__(self) -> None:

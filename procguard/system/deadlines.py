@@ -94,8 +94,8 @@ class Timeouts(Deadlines[K]):
     def prolong_all(self, now: float, stalled_s: float) -> None:
         """Compensate all timeouts for a stall of this process, during which it could not see heartbeats.
 
-        Each timeout gains ``stalled_s`` plus an equal safety margin, up to its full duration. If timeouts
-        were simply renewed, frequent short stalls could keep a long timeout from ever expiring.
+        Each deadline is postponed by ``2 * stalled_s``, but never further than ``renew`` would postpone it.
+        Calling ``renew`` after every short stall could keep a long timeout from ever expiring.
         """
         for key, ends_at in self._deadlines.items():
             self._deadlines[key] = min(ends_at + 2 * stalled_s, now + self._lengths[key])

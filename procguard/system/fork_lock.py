@@ -17,7 +17,9 @@ import threading
 fork_lock = threading.RLock()
 """Process-wide and reentrant, so that its holder can fork."""
 
-assert logging  # Imported first so that a fork takes fork_lock first: pre-fork hooks run in reverse.
+# ``logging`` acquires its own lock in a pre-fork hook, and these hooks run in reverse order of registration.
+# Import ``logging`` first, so that a fork acquires ``fork_lock`` before the logging lock.
+assert logging
 os.register_at_fork(
     before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=fork_lock.release
 )

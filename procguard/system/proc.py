@@ -105,13 +105,13 @@ def _fields(content: bytes) -> list[bytes]:
 
 
 def read_stat(pid: int) -> ProcStat:
-    """Read the stat of a live or unreaped process. Raises ``OSError`` if there is none."""
+    """Parse ``/proc/PID/stat`` for a live or unreaped process. Raises ``OSError`` for any other PID."""
     with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
         return parse_stat(file.readall())
 
 
 def find_stat(pid: int) -> ProcStat | None:
-    """Return the stat of a live or unreaped process, or None if there is none."""
+    """Parse ``/proc/PID/stat`` for a live or unreaped process. Returns None for any other PID."""
     content = read_entry(f"{pid}/stat")
     return parse_stat(content) if content else None
 

@@ -37,7 +37,7 @@ class Signal(Enum):
     PAUSE = auto()
     RESUME = auto()
     LEAVE = auto()
-    """Stop tracking the rank: it has exited, or it cannot report when it is waiting for peers."""
+    """Stop tracking the rank, because it has exited or is unable to send ``WAIT`` signals."""
 
 
 class Watchdog:
@@ -125,7 +125,8 @@ class StepTimeEstimator:
             if gap_s > LONG_GAP_S:
                 self._long_gaps.append((self.observed_s, gap_s))
         if steps and self._step_times and gap_s > STEP_FACTOR * self._step_times[-1] * steps + SAMPLE_S:
-            self._add_sample(gap_s / steps)  # keep an outlier out of the running average
+            # Record an unusually long gap as a separate sample, so that it is not averaged with normal steps.
+            self._add_sample(gap_s / steps)
             return
         self._sample_s += gap_s
         self._sample_steps += steps

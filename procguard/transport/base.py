@@ -196,7 +196,7 @@ class MemberTransport(Protocol):
     def receive(self, count_max: int) -> list[bytes]:
         """Return up to ``count_max`` frames from the request connection, oldest first. Never blocks.
 
-        Frames that are echoed back by a TCP self-connection are discarded.
+        While a local server is down, TCP can connect a client to itself. The resulting echoes are discarded.
         """
         ...
 

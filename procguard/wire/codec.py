@@ -108,8 +108,8 @@ class Codec(Generic[M]):
             level = self._peer_level
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
         if kind in self._kinds_with_capability_level and not fields[-1]:
-            # Older peers do not know the trailing ``capability_level`` field, and decode unknown fields
-            # slowly. Omit the field if it has the default value, 0.
+            # Omit the trailing ``capability_level`` field if it has its default value, 0. Older peers do not
+            # know this field, and would have to strip it and decode the frame a second time.
             fields = fields[:-1]
         frame = (self.version, self._numbers[kind], *fields)
         try:
@@ -258,7 +258,6 @@ def _last_field(kind: Any) -> str | None:
 
 
 def _frame_type(kind: Any, **type_overrides: Any) -> Any:
-    """Return a ``NamedTuple`` type for a whole frame: the version, the kind and the message's fields."""
     hints = get_type_hints(kind, include_extras=True) | type_overrides
     fields = [("frame_version", int), ("frame_kind", int), *((name, hints[name]) for name in kind._fields)]
     frame: Any = NamedTuple("frame", fields)  # type: ignore[misc]  # the fields are dynamic

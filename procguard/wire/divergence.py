@@ -29,7 +29,7 @@ class StateChecksum(NamedTuple):
     sums: tuple[int, ...]
     """One 64-bit checksum per rank of the replica."""
     healed_at: int | None = None
-    """The step at which the replica last healed or resumed, or 0 if never. None in a periodic check."""
+    """In a check that verifies a heal, the step of the last heal or resume (0 if none). Otherwise None."""
 
 
 def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:

@@ -6,7 +6,8 @@
 - A *token* is the random ID of a registered process.
 - The *epoch* increases with every start of the lighthouse. It is unrelated to training epochs.
 - A *round* is the sequence number of a member's quorum request.
-- A *standing quorum* is reused for many steps, without a request per step.
+- A *standing quorum* is reused for many steps, without a request per step. Its members hold a *lease*, which
+  expires if they lose contact with the lighthouse.
 - An *observer* is a starting replica that fetches the training state before it joins a quorum.
 - A *quarantined* replica is suspected of being faulty. It runs trial steps alone, which never commit.
 
@@ -39,10 +40,11 @@ DATA_BYTES_MAX = 1 << 16
 NAMED_MAX = 6
 """Lists of replica names in status and error messages are truncated to this length."""
 BROKEN_QUORUM = (1 << 32) + 1
-"""Added to ``commit_failures``, instead of 1, when a quorum is invalidated before its step begins.
+"""The multiplier that packs two counters into the single field ``Participant.commit_failures``.
 
-Any increase of that field forces a new quorum ID and a different peer to heal from. This large increment does
-so without counting as a failed commit, because failed commits are counted modulo ``BROKEN_QUORUM``.
+The field holds ``failed_commits + broken_quorums * BROKEN_QUORUM``. A quorum is *broken* if it is invalidated
+before its step begins. If either counter is nonzero, the next quorum gets a new ID. Each increment also
+changes the peer from which the replica fetches the training state.
 """
 STOP_DEADLINE_S = 5.0
 """How long a stopping replica waits for its peers. Well below the 30 s grace period of many schedulers."""
@@ -74,7 +76,8 @@ def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
     def declare(record: type[R]) -> type[R]:
         defaults = record._field_defaults  # type: ignore[attr-defined]
         for name in defaults.keys() - set(names):
-            # Removing a default here affects only msgspec, because the constructor has its own copy.
+            # msgspec reads ``_field_defaults``, but a ``NamedTuple`` constructor stores its defaults
+            # separately. Deleting an entry therefore makes the field required only for decoding.
             del defaults[name]
         if "capability_level" in defaults:
             defaults["capability_level"] = 0  # a peer that sends no capability level has level 0
@@ -248,7 +251,10 @@ class Provenance(NamedTuple):
     """Identifies one start of the group. All of its ranks share the value, and a restart changes it."""
     is_restart: bool = False
     exited_attempt: Text = ""
-    """The last ``attempt`` in which the script exited on its own, without a signal or an exception."""
+    """The last ``attempt`` in which the script exited on its own, without a signal or an exception.
+
+    The lighthouse uses it to distinguish a deliberate exit from a crash.
+    """
 
 
 @optional_fields("capability_level", "provenance", "rounds", "has_auto_timeout")
@@ -301,13 +307,13 @@ class Heartbeat(NamedTuple):
     threaded: bool
     """Whether the listener is a thread, which the GIL can delay. If so, a separate timeout applies."""
     stopped: bool
-    """Whether the trainer is stopped by a signal (process state T), as opposed to a debugger (state t)."""
+    """Whether the trainer is suspended by a signal such as SIGSTOP. A pause in a debugger does not count."""
     phase: Phase
     progress: UInt63
     """A counter that increases whenever the trainer makes progress, for hang detection."""
     step: UInt63
     stops: StopScope = StopScope.NONE
-    """Whether the trainer requests a graceful stop, for example after a signal."""
+    """The scope of the graceful shutdown that the trainer requests, if any. Unrelated to ``stopped``."""
 
 
 class Rank(NamedTuple):
@@ -381,11 +387,11 @@ class Participant(NamedTuple):
     """An opaque payload for the other members, such as a description of the replica's model and dataset."""
     ranks: tuple[Rank, ...]
     can_stand: bool = False
-    """Whether the member supports standing quorums."""
+    """Whether the member can take part in a standing quorum."""
     stops: StopScope = StopScope.NONE
     stop_reason: Text = ""
     report: StepReport | None = None
-    """Omitted from the entries of a quorum, and by earlier releases."""
+    """None in the entries of a ``Quorum``. Also None if the member runs an earlier release."""
 
     @property
     def gave_up_step(self) -> bool:
@@ -424,7 +430,11 @@ class Leave(NamedTuple):
 
 
 class Blocked(NamedTuple):
-    """From a rank: asks for its replica to be evicted, because other ranks are stuck in a failed step."""
+    """Asks the lighthouse to evict the sender's replica, because the replica's ranks appear to be blocked.
+
+    A rank sends this if its step has failed and the other ranks of its replica do not end that step in time.
+    Those ranks may be waiting for the sender in a collective.
+    """
 
     token: Token
     incarnation: Incarnation
@@ -433,7 +443,7 @@ class Blocked(NamedTuple):
 
 @optional_fields("step")
 class Obituary(NamedTuple):
-    """Reports that a process has definitely exited. Either ``token`` or ``process`` identifies it."""
+    """An *exit report* for a process that has definitely exited, identified by ``token`` or ``process``."""
 
     job_id: Name
     token: Annotated[bytes, Meta(max_length=16)]
@@ -526,7 +536,7 @@ class Rejection(IntEnum):
     MIN_REPLICAS_CONFLICT = 1
     """The replica's minimum number of replicas conflicts with the job's."""
     BURIED = 2
-    """The lighthouse has already received an exit report for this process."""
+    """The process is considered dead, because the lighthouse has received an exit report for it."""
     UNSUPPORTED = 3
     """The server cannot serve this client, for example because their versions are incompatible."""
     FULL = 4
@@ -559,12 +569,12 @@ class HelloWanted(NamedTuple):
 
 
 class BadBatch(NamedTuple):
-    """A batch that makes the step fail on any replica that processes it."""
+    """A batch that is known or suspected to make a step fail on any replica that processes it."""
 
     number: UInt63
     text: Text
     is_certain: bool
-    """False if the batch is only a suspect, for example because all batches of the step fail."""
+    """True if the failures were traced to this batch. False if repeated failures are the only evidence."""
 
 
 @optional_fields("loss", "observers")
@@ -583,7 +593,7 @@ class Directive(NamedTuple):
     is_late: bool = False
     """Whether this quorum's members joined after the job had already ended. If so, they must not train."""
     loss: Text = ""
-    """A user-facing explanation of ``lost_step`` or ``is_late``."""
+    """A message for the user that explains ``lost_step`` or ``is_late``. Unrelated to the training loss."""
     observers: tuple[Name, ...] = ()
     """If not empty, the quorum runs no step, and only sends the training state to these observers."""
 
@@ -605,7 +615,7 @@ class Quorum(NamedTuple):
 
     @property
     def is_trial(self) -> bool:
-        """Whether this quorum exists only to test a quarantined replica or to serve observers."""
+        """Whether this is a non-committing quorum, which tests a quarantined replica or serves observers."""
         return self.directive is not None and bool(self.directive.quarantine or self.directive.observers)
 
     @property
@@ -615,18 +625,19 @@ class Quorum(NamedTuple):
 
 
 class Regroup(NamedTuple):
-    """Ends a standing quorum: its members must request a new quorum once their step reaches ``at_step``.
+    """Tells the members of a standing quorum to request a new quorum once they reach step ``at_step``.
 
-    Standing quorums with a lower ``formation`` end immediately.
+    ``formation`` is the standing quorum's sequence number. A member that is still in an older standing quorum
+    must request a new quorum immediately.
     """
 
     quorum_id: QuorumId
     formation: UInt63
     at_step: UInt63
     is_over: bool
-    """Whether a member has already left for a new quorum.
+    """Whether the standing quorum is already over, for example because a member has requested a new quorum.
 
-    If so, the others can abandon their current step.
+    If so, the remaining members can abandon their current step.
     """
 
     @property
@@ -701,9 +712,11 @@ class LookedUp(NamedTuple):
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """The replica can heal from a peer if its own step is below this value. None from an older lighthouse.
+    """The highest step of any healthy peer, plus 1 if that peer is waiting for a quorum.
 
-    For example, a peer at step 10 gives a value of 10, or 11 if that peer is waiting for a quorum.
+    The replica can get the training state from a peer if its own step is below this value. Adding 1 lets a
+    peer at the same step qualify, once a quorum request has shown that the peer is not hung. The value is
+    None if the lighthouse runs an earlier release.
     """
 
 
@@ -768,10 +781,9 @@ class NoticeBatch(NamedTuple):
     regroup: Regroup | None = None
     """The job's latest ``Regroup``, if the listener has not received it yet."""
     asked_at: Seconds = 0.0
-    """If this batch is the reply to a ``Resync``, that request's ``asked_at``.
+    """If this batch is the reply to a ``Resync``, the time at which the listener sent that request.
 
-    The listener is known to be up to date only as of that time. It therefore renews a standing quorum's lease
-    from ``asked_at``, not from the arrival of the batch.
+    The listener renews its standing quorum's lease from this time, because the reply may have been delayed.
     """
 
 

@@ -37,7 +37,7 @@ class Departure(NamedTuple):
     exit_code: UInt63 | None = None
     """The group's exit code, or None if it is not known yet."""
     has_returned: bool = False
-    """Whether the group has rejoined with new processes after this departure."""
+    """Whether the group has since returned to the job, with new processes."""
 
 
 @optional_fields()
@@ -52,7 +52,7 @@ class OutcomeView(NamedTuple):
     lost_steps: UInt63 = 0
     """The number of committed steps that were rolled back. Never decreases while the lighthouse runs."""
     last_loss: Text = ""
-    """A description of the job's last rollback."""
+    """Describes the last time that the job lost committed steps in a rollback."""
     departures: tuple[Departure, ...] = ()
     """The departures that led to ``outcome``, truncated to the first few."""
 
@@ -83,13 +83,13 @@ class LaunchReport(NamedTuple):
     """The configured number of replicas, across all nodes."""
     node_rank: UInt63
     may_be_late: bool
-    """True if the nodes have no common ``launch_id``, so that each generated its own.
+    """Whether each node generated its own ``launch_id``, because the nodes were not given a common one.
 
-    In that case, an unknown ID may belong to a slow node of a finished launch, rather than to a new launch.
+    If so, an unknown ID may belong to a slow node of a finished launch, rather than to a new launch.
     """
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0
-    """The epoch of the lighthouse that sent ``known``."""
+    """The lighthouse's epoch when the launcher last received an ``OutcomeView``, or 0 if it has none."""
     known: OutcomeView | None = None
     """The last ``OutcomeView`` that the launcher received. A restarted lighthouse recovers from this copy."""
 

@@ -16,23 +16,26 @@ PREFIX = "X_PROCGUARD_PROGRESS="
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A progress report. Each one holds the sender's full state, so lost reports need not be resent.
+    """A progress report. Each one holds the sender's full status, so lost reports need not be resent.
+
+    The field names are JSON keys, and must stay compatible with earlier releases.
 
     Attributes:
         step: the step that has just completed.
         progress: 1 if the script called ``report_progress()`` without a step number.
         paused: 1 if the process has suspended the progress timeout.
         waiting: 1 if the process is waiting for a peer.
-        is_healing: the process is sending training state to a peer, or loading it from one.
-        is_state: this report is only a status update, and does not count as progress.
-        manager: the restart timeout of the process's ProcGuard ``Manager``, in seconds, or None if there is
-            no ``Manager``. If the other replicas continue without this one, it is restarted after this long
-            without progress. 0 disables the timeout.
+        is_healing: the process is sending model and optimizer data to a peer, or loading such data.
+        is_state: this report only updates the process's state (running, paused or waiting), and does not
+            count as progress.
+        manager: None if the process has no ProcGuard ``Manager``. Otherwise, the manager's restart timeout in
+            seconds (0 disables it). A replica that is left behind is restarted once it has made no progress
+            for this long.
         is_done: every ``Manager`` in the process has shut down.
-        collectives: True if the process has made progress in its collectives, False if it no longer has a
-            process group, and None if this report is not about collectives.
-        is_left_behind: the other replicas have continued without this one. Reported by the trainer's monitor
-            process.
+        collectives: whether the process still has a process group. The field is set only when there is a
+            change in collective activity, so True also counts as progress.
+        is_left_behind: the other replicas have continued without the sender's replica. Reported by the
+            trainer's monitor process.
     """
 
     pid: int

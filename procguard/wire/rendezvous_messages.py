@@ -123,8 +123,7 @@ NOTES_PREFIX = "procguard/notes/"
 """Keys with this prefix hold one value per node, called a *note*, and remain usable after a round ends.
 
 A SET of such a key works like a non-blocking all-gather: it replaces the sender's note, and returns the
-nonempty notes of all nodes. The reply's ``amount`` is 1, or 0 if the lighthouse is too old to support notes
-and has performed an ordinary SET.
+nonempty notes of all nodes. A lighthouse that is too old to support notes performs an ordinary SET.
 """
 
 
@@ -170,7 +169,7 @@ class RoundWaiting(NamedTuple):
     have: UInt63
     """The number of nodes that are ready to join the next round."""
     need: UInt63
-    """The value of ``have`` that the lighthouse is waiting for, or 0 while the current round continues."""
+    """The number of ready nodes that the lighthouse waits for. 0 while the current round continues."""
     missing: tuple[Name, ...]
 
 
@@ -183,7 +182,7 @@ class RunStatus(NamedTuple):
     round: RoundId
     """The last round, or (0, 0) if the lighthouse knows of none."""
     called_off: Text
-    """Why ``round`` was canceled, or empty while it is running."""
+    """The reason why ``round`` was called off (canceled), or empty while it is running."""
     restart_count: UInt63
     end: RunEnd
     end_reason: Text
@@ -202,7 +201,7 @@ class StoreAnswer(NamedTuple):
     serial: UInt63
     values: tuple[Opaque, ...]
     amount: UInt63
-    """For ADD, the counter's new value. For SET, 1 if ``values`` holds notes (see ``NOTES_PREFIX``)."""
+    """For ADD, the counter's new value. For SET, a flag: 1 if ``values`` holds the notes of all nodes."""
     problem: Text
     """The error message, or empty on success."""
     round_over: bool

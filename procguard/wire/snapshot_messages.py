@@ -113,7 +113,7 @@ class QuorumView(NamedTuple):
     age_s: Seconds
     replica_ids: tuple[Name, ...]
     stands: bool = False
-    """Whether this is a standing quorum, which its members reuse without a request per step."""
+    """Whether this is a *standing* quorum: one that its members reuse for many steps without new requests."""
 
 
 class NoticeView(NamedTuple):
@@ -179,10 +179,7 @@ class CostView(NamedTuple):
     training_ratio: Share | None
     """The effective training time ratio, ``1 - seconds_lost / observed_s``; None before the first quorum."""
     seconds_settled: Seconds | None = None
-    """``seconds_lost`` without the estimate for any ongoing outage, so that it never decreases.
-
-    None if the lighthouse is from an earlier release.
-    """
+    """The settled (final) part of ``seconds_lost``. It excludes any ongoing outage, and never decreases."""
 
 
 class RunView(NamedTuple):

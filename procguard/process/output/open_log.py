@@ -38,7 +38,7 @@ class OpenLog:
         self.delivered = status.st_size if status.st_nlink else 0
         """The offset of the first byte that still has to be copied to the configured log path."""
         self._size_when_detached: int | None = None
-        """None while attached. A renamed file is never shrunk below this size, to preserve old output."""
+        """The file's size when it was detached, or None. A renamed file keeps this much of its old output."""
         close_in_children(self)
 
     @classmethod
@@ -90,7 +90,9 @@ class OpenLog:
         blocks = (self.delivered - start - 1) // BLOCK_BYTES * BLOCK_BYTES
         if not must_truncate and blocks > 0 and collapse_range(self._fd, start, blocks):
             self.delivered -= blocks
-        elif self._copy() or keep == 0:  # never truncate a renamed file after a failed copy
+        # If the copy fails, a renamed file is left intact, so that the uncopied output can still be read. A
+        # deleted file is truncated regardless, which frees its disk space.
+        elif self._copy() or keep == 0:
             os.ftruncate(self._fd, keep)
             self.delivered = keep
 

@@ -11,7 +11,7 @@ Misbehaving peers are handled as follows:
 - Spoofed routing IDs: libzmq rejects an ID that is already in use. Frames are also dropped unless their ID
   has the format that libzmq generates (5 bytes with a leading zero).
 - Multipart messages: these are dropped. However, libzmq buffers an incomplete message without limit, so a
-  peer could exhaust the server's memory. Authentication restricts this to peers with an authorized key.
+  peer could exhaust the server's memory. With authentication, only authorized peers can send messages.
 - Forged unsubscriptions: a peer that knows a listener's topic can cancel its subscription, so each listener
   keeps its topic secret.
 - Revoked keys: the handshake checks a key only once, so each frame's sender is checked against the current
@@ -212,7 +212,6 @@ class ZmqLighthouseTransport:
             return
 
     def _authenticate_frame(self, authenticator: Authenticator, peer: bytes, payload: zmq.Frame) -> Inbound:
-        """Look up the sender's key, and return a ``Frame``, ``OperatorFrame`` or ``KeyRefused``."""
         public = str(payload.get("User-Id"))
         listed = authenticator.find(public)
         if listed is None:
@@ -235,7 +234,6 @@ class ZmqLighthouseTransport:
             self._cached_members.clear()
 
     def _check_descriptors(self, arrived: list[Inbound]) -> None:
-        """Emit ``DescriptorsLow`` when usage crosses ``FD_WARNING_FRACTION`` of the descriptor limit."""
         now = time.monotonic()
         if now < self._fds_checked_at + FD_CHECK_INTERVAL_S:
             return

@@ -47,7 +47,7 @@ def watch_handshakes(context: Context, server: Socket) -> Socket:
     """Start monitoring ``server``, and return the socket that receives the events."""
     server.monitor(_ADDRESS, _EVENTS)
     monitor = context.socket(zmq.PAIR)
-    # This queue is unbounded because a full one would block libzmq's only I/O thread, and thus close().
+    # Make the queue unbounded. A full queue would block libzmq's only I/O thread, and ``close`` would hang.
     monitor.set(zmq.RCVHWM, 0)
     monitor.connect(_ADDRESS)
     return monitor

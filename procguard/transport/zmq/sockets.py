@@ -192,7 +192,7 @@ def _listen_shared(host: str, port: int) -> socket.socket:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        # A forked child closes every inherited socket that has this unusual send buffer size.
+        # This buffer size serves as a marker: a fork hook closes all marked sockets in the child process.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARKER_SNDBUF_BYTES)
         listening.setblocking(False)
         listening.bind(address)

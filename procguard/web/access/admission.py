@@ -6,8 +6,8 @@
 - To prevent CSRF, a request that relies on the cookie or on loopback access must be same-origin.
 
 Wrong tokens are rate limited per address, and repeats of the same wrong token count once. The correct token
-always works, because a legitimate client may share an address with an attacker. Protection against brute
-force therefore comes from the token's length.
+is accepted even from a rate-limited address, because a legitimate client may share an address with an
+attacker. Only the token's length protects against brute force.
 """
 
 from __future__ import annotations
@@ -189,7 +189,6 @@ def _digest_of(token: str) -> bytes:
 
 
 def _host_of(netloc: str) -> str:
-    """Return the host without the port or IPv6 brackets."""
     if netloc.startswith("["):
         return netloc[1:].partition("]")[0].lower()
     return netloc.partition(":")[0].lower()

@@ -50,9 +50,10 @@ class HealthRoutes:
         return Healthy()
 
     async def readyz(self) -> Healthy:
-        """Readiness probe. Returns 503 unless the guard is supervising or the lighthouse is reachable.
+        """Readiness probe. Returns 503 if not ready. Without a token, the response has no body.
 
-        Without a token, the response has a status code but no body.
+        A guard (process supervisor) is ready while it supervises its workers. A server that runs without a
+        guard is ready while it can reach the lighthouse (quorum server).
         """
         if self._snapshots is None:
             if error := (await self._lighthouse.snapshot_result()).error:
