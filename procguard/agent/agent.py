@@ -176,7 +176,7 @@ class LocalElasticAgent:
 
     @property
     def told_to_all(self) -> str:
-        """The failure reason that is told (reported) to all nodes, regardless of which node failed."""
+        """The reason for the job's failure, as told to all nodes."""
         return self._calls.failure_reason or self._no_restart_reason
 
     @property
@@ -376,8 +376,8 @@ class LocalElasticAgent:
             case core.StopWorkers():
                 self._stop(effect)
             case core.KillWorkers() if not self._supervisor.is_present:
-                # A second stop signal kills the workers, except if the agent has a supervisor (parent
-                # process). One signal could then arrive twice: from the scheduler and via the supervisor.
+                # A second stop signal kills the workers only if the agent has no supervisor. A supervisor
+                # forwards signals, so a supervised agent may receive the scheduler's signal twice.
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )

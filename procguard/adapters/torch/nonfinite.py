@@ -34,8 +34,8 @@ EXCLUDED, LAST_CHECK_FINITE = 0, 1
 """Indices of the flags in the last bucket.
 
 - ``EXCLUDED``: this replica sent zeros instead of its gradients.
-- ``LAST_CHECK_FINITE + rank``: this rank's most recently checked gradients were finite. There is one such
-  flag for each rank of a replica.
+- ``LAST_CHECK_FINITE + rank``: the last check on ``rank`` found finite gradients. A replica whose gradients
+  overflowed reads this flag to learn whether the same rank overflowed on all other replicas too.
 """
 
 _log = logging.getLogger(__name__)
@@ -45,9 +45,9 @@ class FiniteCheck:
     """Checks one model's gradients for non-finite values in each step.
 
     Args:
-        spans_replica: whether all ranks of the replica finish the backward pass together, which pipeline
-            stages do not. If False, the ranks cannot agree on an exclusion, so non-finite gradients always
-            fail the step.
+        spans_replica: whether all ranks of the replica finish the backward pass together (False for pipeline
+            parallelism). If False, the ranks cannot agree on an exclusion, so steps with non-finite gradients
+            are always discarded.
     """
 
     def __init__(self, manager: Any, *, spans_replica: bool) -> None:

@@ -50,12 +50,12 @@ class Optimizer(torch.optim.Optimizer):
 
         adamw = torch.optim.AdamW(model.parameters())
         optimizer = Optimizer(manager, adamw, CosineAnnealingLR(adamw, T_max=STEPS))
-        optimizer.zero_grad()            # starts the step; may also be called after step()
+        optimizer.zero_grad()            # starts a step (the next one, if called after step())
         loss(model(batch)).backward()
         optimizer.step()                 # returns whether the step committed
 
-    ``GradScaler.step`` accepts this optimizer if the Manager has ``use_async_quorum=False``. A step whose
-    gradients overflowed commits and leaves the weights unchanged on all replicas.
+    ``GradScaler.step`` accepts this optimizer if the Manager has ``use_async_quorum=False``. If the gradients
+    overflow, the step still commits, but no replica updates its weights.
 
     ``scheduler`` advances once per committed step. Recovering replicas load its state from a peer
     automatically, but you must add it to your own checkpoints.

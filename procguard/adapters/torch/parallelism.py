@@ -53,7 +53,7 @@ def describe(model: nn.Module) -> str:
     trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
     shapes = [(tuple(each.shape), str(each.dtype)) for each in trained.values()]
     size = sum(each.numel() for each in trained.values())
-    # Replicas may run different ProcGuard releases, so an unsharded model's summary must never change.
+    # Do not change the summary's format, because replicas on different ProcGuard releases compare it.
     summary = f"{len(shapes)} parameters of {size:,} elements (shapes {_checksum(shapes)})"
     if not any(is_dtensor(each) for each in trained.values()):
         return summary

@@ -135,8 +135,8 @@ def prepare(
         ``model`` or ``optimizer`` is a list, the corresponding result is a list too.
 
     Raises:
-        UsageError: training with these arguments would not match single-process training, or
-            ``checkpoint_dir`` belongs to another model or a running job.
+        UsageError: the arguments are invalid or unsupported, or ``checkpoint_dir`` belongs to another model
+            or a running job.
         CheckpointError: all checkpoints in ``checkpoint_dir`` are damaged.
     """
     options: dict[str, Any] = {

@@ -51,7 +51,7 @@ class PreparedModel(DistributedDataParallel):
         super().__init__(manager, module, whole_replica=WholeReplica(local_group, overlaps))
         self.training = module.training
         self._sampler, self._duplicates = sampler, duplicates
-        # Replicas cannot mix this class with its base class, because their bucket sizes differ.
+        # If one replica uses this class, all must, because the base class uses different bucket sizes.
         manager.require_alike("a model from prepare()")
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -156,10 +156,11 @@ class PreparedOptimizer(Optimizer):
         shared.optimizers.append(self)
 
     def step(self, closure: Any = None) -> bool:
-        """Update the weights if the step commits, and return whether it did.
+        """Update the weights if the step commits, and return whether they were updated.
 
-        With several optimizers, only the last one to step in an iteration commits. The others update their
-        weights provisionally and return whether they did. Their updates are rolled back if the commit fails.
+        With several optimizers, the last ``step`` call of an iteration triggers the commit. Each earlier call
+        applies a provisional update, which is rolled back if the commit fails. In a step that has already
+        failed, or in a joining replica's warm-up step, these calls skip the update and return False.
         """
         if "found_inf" in self.__dict__ and (scaler := _calling_scaler()) is not None:
             self._prepared_step.discovered.use_scaler(scaler)
@@ -176,7 +177,6 @@ class PreparedOptimizer(Optimizer):
         return self._prepared_step.step(self, self._apply)
 
     def advance_scheduler(self, steps: int, epochs: int) -> None:
-        """Advance the scheduler by ``steps`` or by ``epochs``, depending on ``scheduler_interval``."""
         if self.scheduler is not None and self.scheduler_interval != "manual":
             for _ in range(steps if self.scheduler_interval == "step" else epochs):
                 self.scheduler.step()

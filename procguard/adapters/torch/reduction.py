@@ -102,7 +102,7 @@ class Reduction:
         self.is_non_participant = False
         """Whether this replica contributes no gradients, for example while it loads a peer's state.
 
-        That state may unfreeze parameters, so such a replica also receives gradients for frozen parameters.
+        Such a replica receives gradients even for its frozen parameters, in case the peer has unfrozen them.
         """
         self._quorum_id = 0
         self._order = order
@@ -119,8 +119,8 @@ class Reduction:
         self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
 
-        The sync reads results that can still fail the step, so no peer may commit until the sync is done.
-        Postponing the sync therefore requires a barrier before each commit.
+        The sync may reveal an error, such as non-finite gradients. Postponing the sync is safe only if a
+        barrier precedes each commit, so that no peer can commit before the error is found.
         """
         self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
         self._pending_readback: Readback | None = None
@@ -131,7 +131,6 @@ class Reduction:
         return index in self._missing[bucket]
 
     def ready(self, bucket: int, index: int) -> None:
-        """Copy a gradient into its bucket, and start reducing the buckets that are complete."""
         self._copy_to_bucket(bucket, index)
         if self._exchange is not None:
             self._exchange.poll()
@@ -251,7 +250,7 @@ class Reduction:
         extras = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
         if self._started == len(self._bucket_order):
             if not (self._waits_for_backward or self._postpones_finite_check):
-                self._handle_nonfinite()  # may fail the step; peers cannot have committed yet
+                self._handle_nonfinite()  # no peer can commit until the last bucket is sent
             if self._check is not None and self._check.exclusion_enabled:
                 extras |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
         bucket = self._buckets[number]
@@ -281,8 +280,8 @@ class Reduction:
             return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
         for number, bucket in enumerate(self._buckets):
-            # A joining replica runs its warm-up step alone and contributes no gradients, so every parameter
-            # looks unused. Keep ``.grad`` in that step, because the training loop expects gradients.
+            # Before joining the job, a replica may run a local warm-up step. It contributes no gradients in
+            # that step, so every parameter looks unused. Keep ``.grad`` anyway, for the training loop to use.
             if (
                 bucket.may_have_unused(contributed=not self.is_non_participant)
                 and not self._manager.is_rehearsing()

@@ -4,10 +4,10 @@ A resumed script repeats its setup, such as weight initialization. After a mid-e
 repeats the code at the top of the epoch, such as a learning rate decay. The checkpoint already includes these
 effects, so they must not apply twice.
 
-Before the first step, this module restores the weights, and reverts the training loop's changes to
-hyperparameters and to state that the script registered with the Manager. The module does not reload the whole
-checkpoint, because the script may have deliberately changed hyperparameters during its setup. A replica that
-heals from a peer does not need this module, because it simply loads the peer's state again.
+Before the first step, this module restores the weights. It also reverts any changes that the training loop
+made to the hyperparameters or to the script's additional state (see ``Manager.register_state_dict_fn``). It
+does not reload the whole checkpoint, because the script's setup may have changed hyperparameters on purpose.
+A replica that recovers from a peer does not need this module, because it can reload the peer's state.
 """
 
 from __future__ import annotations

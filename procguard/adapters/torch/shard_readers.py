@@ -195,7 +195,7 @@ def _close_in_worker(key: Key) -> None:
 
 
 def _reduce_tensor(tensor: torch.Tensor) -> Any:
-    """Pickle a tensor by value. In shared memory, each sample would occupy a file descriptor."""
+    """Pickle a tensor by value. By default, torch uses shared memory and a file descriptor per tensor."""
     try:
         return torch.from_numpy, (tensor.numpy().copy(),)
     except (TypeError, RuntimeError):  # NumPy lacks this dtype or layout

@@ -44,7 +44,7 @@ class Difference(NamedTuple):
 def tolerance(dtype: torch.dtype, steps: int) -> float:
     """Return the largest relative difference that rounding errors can explain after ``steps`` updates.
 
-    All replicas apply the same gradients, so rounding errors add up as a random walk and are not amplified.
+    Replicas apply the same gradients, but may round each update differently. These errors form a random walk.
     """
     return min(TOLERANCE_MAX, max(TOLERANCE_MIN, 4 * torch.finfo(dtype).eps * math.sqrt(steps)))
 

@@ -1,8 +1,8 @@
 """Reads an ``IterableDataset`` for ``ElasticLoader``. The read position advances only when a step commits.
 
 Several shards are read concurrently, each in a slot called a *lane* (see ``stream_plan``). In each step, the
-ranks read their lanes and exchange the new shard positions. If a shard was exhausted, they repeat this with
-the next shard until the global batch is full.
+ranks read their lanes and exchange the new shard positions. When a shard runs out, its lane moves to the next
+shard. The ranks keep reading and exchanging positions until the global batch is full.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class StreamSource:
         description = f", stream of {self._layout}, open_shards={open_shards}"
         self.sampler = StreamSchedule(manager, order, global_batch_size, description)
         self._placeholders = self._shards.probe()
-        """Dummy samples, for steps in which this rank must return a batch but could not read a full one."""
+        """Dummy samples. The training loop expects a batch even in a step in which this rank has no data."""
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples for the step: maps an index in the global batch to ``(sample ID, sample)``."""

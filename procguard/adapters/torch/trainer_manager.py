@@ -68,10 +68,10 @@ def process_group_for(device: torch.device) -> TorchProcessGroup:
 
 
 def resume(manager: Manager, saved: dict[str, int]) -> None:
-    """Load a saved ``Manager.state_dict``.
+    """Load a saved ``Manager.state_dict``, and mark the state as older than that of any running peer.
 
-    If a peer is already training, this replica will still heal from it, even at the same step, because a
-    checkpoint does not record which layers the framework's callbacks have unfrozen.
+    A checkpoint omits some state, such as which layers the framework's callbacks have unfrozen. This replica
+    must therefore heal from a running peer even if both are at the same step.
     """
     manager.load_state_dict(saved | {"committed_in": min(saved.get("committed_in", 0), 0)})
 
@@ -122,7 +122,7 @@ class WriterElection:
         return len(self._earlier_members)
 
     def must_write(self) -> bool:
-        """Return whether this replica is first in the quorum, or all before it exited without writing."""
+        """Return whether this replica is first in the quorum, or must replace a writer that has exited."""
         if not self._earlier_members:
             return True
         return all(self._has_exited(each) for each in self._earlier_members) and not self._is_written()
@@ -130,7 +130,7 @@ class WriterElection:
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logging and for saving the final model.
 
-        An earlier quorum member that exited gracefully counts as alive, because it saves the model itself.
+        This role passes to the next member only on failure. A replica that exits gracefully saves the model.
         """
         return self.has_written or all(
             self._has_exited(each, failures_only=True) for each in self._earlier_members

@@ -113,9 +113,9 @@ class TrainerReplica:
 
     @property
     def _needs_prepared_model(self) -> bool:
-        """Whether to wrap the model in ``PreparedModel`` instead of ProcGuard's ``DistributedDataParallel``.
+        """Whether the job needs ``PreparedModel``, which supports several ranks and ``global_batch_size``.
 
-        The latter is preferred, because it interoperates with replicas that run the previous release.
+        Other jobs use ProcGuard's ``DistributedDataParallel``, which also works with peers on older releases.
         """
         return self.ranks > 1 or self.global_batch_size is not None
 
@@ -133,7 +133,6 @@ def loader_options(
 
 
 def reject_accumulation(global_batch_size: int | None, option: str, value: int) -> None:
-    """Raise ``UsageError`` if the framework's gradient accumulation is used with ``global_batch_size``."""
     if global_batch_size is not None and value != 1:
         raise UsageError(
             f"{option}={value} conflicts with global_batch_size={global_batch_size}, which determines how "

@@ -202,8 +202,8 @@ class TrainingManager(VerifyingManager):
         failed = {
             (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
         }
-        # If a peer has already finished training, it used the quorum of the last committed step to choose the
-        # main process. Use the same quorum here, so that both replicas agree.
+        # All replicas must agree on the main process. A peer that has finished training never sees a newer
+        # quorum, so if there is such a peer, use the quorum of the last committed step.
         last = self._last_committed if self.must_end_with_peer else None
         members = self.members() if last is None else self._members_of(last)
         ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)

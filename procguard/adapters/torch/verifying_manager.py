@@ -137,8 +137,8 @@ class VerifyingManager(Manager):
     def _compare_with_peer(self, current: Round, healed_at: int) -> None:
         """Log how the local state differs from a peer's state, and decide whether to load the peer's state.
 
-        The peer's state is loaded only if its ``must_match`` values are finite and differ from the local
-        values by more than rounding errors.
+        The peer's state is loaded if the entries named in ``must_match`` differ by more than rounding errors.
+        It is never loaded if the peer has NaN or infinite values in these entries.
         """
         check, step = self._heal_check, self._committed_step()
         assert check is not None

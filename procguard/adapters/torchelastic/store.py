@@ -76,8 +76,8 @@ class RoundStore(Store):
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
             self._rendezvous.finished(is_final=True)
-            # Always return 0 for the exit barrier's counter. An agent that saw it reach the number of nodes
-            # would release the barrier, which only the lighthouse may do.
+            # Only the lighthouse may release the exit barrier. torch's agent releases the barrier itself when
+            # this counter equals the number of nodes, so always return 0.
             return 0
         try:
             return self._request(StoreOperation.ADD, [key], amount=amount)[1]

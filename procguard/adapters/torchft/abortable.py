@@ -64,7 +64,7 @@ class AbortableGroup:
         gloo_class: torchft's ``ProcessGroupGloo``.
 
     Attributes:
-        begun: the number of all-reduces started so far.
+        allreduce_count: the number of all-reduces started so far.
     """
 
     def __init__(self, pg: Any, gloo_class: Any) -> None:
@@ -97,7 +97,8 @@ class AbortableGroup:
         quorum.end(error)
         with self._lock:
             if self._quorum is quorum:
-                _abort(self._innermost, error)  # torchft's wrapper groups cannot be reused after an abort
+                # Abort only the inner group, because torchft's wrappers cannot be reused after an abort.
+                _abort(self._innermost, error)
         _start_thread("abandoned", release_when, lambda: not running, held)
 
     def run_abortably(self, call: Callable[..., T], *arguments: Any) -> T:
@@ -180,8 +181,8 @@ class AbortableGroup:
 class NativeGroup:
     """Adapts a native PyTorch process group, whose methods cannot be patched.
 
-    Replicas may reuse a quorum only after a step that ran an all-reduce. This class cannot observe
-    all-reduces, so their count (``begun``) stays 0, and every step requests a new quorum.
+    Normally, a step can reuse the previous step's quorum if an all-reduce has shown that the peers are still
+    training. This class cannot observe all-reduces, so every step requests a new quorum.
     """
 
     begun = 0

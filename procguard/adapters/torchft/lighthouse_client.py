@@ -175,9 +175,9 @@ class _Member:
                 self._transport.stop_heartbeats()
 
     def keep_alive(self, timeout_s: float) -> None:
-        """Resend the join request, because the lighthouse does not acknowledge plain heartbeats.
+        """Resend the join request as a heartbeat, because the caller needs an acknowledgment.
 
-        This is a no-op during a concurrent call, because ``quorum`` sends its own heartbeats.
+        Plain heartbeats get no reply. This is a no-op while another call is keeping the replica alive.
         """
         if self._lock.acquire(blocking=False):
             try:

@@ -69,13 +69,13 @@ class ManagerClient:
                 self._get_group()
 
     def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Register a rank with the lighthouse, which gives the rank its place ("seat") in the job.
+        """Take a seat in the job, that is, register a rank with the lighthouse.
 
         Call this early, so that a crash during startup is detected too. Not part of torchft's API.
 
         Args:
             group_rank (int): Rank of this process in its replica group.
-            ends (Abortable): The object that ends (aborts) this rank's collectives when a peer fails.
+            ends (Abortable): A process group wrapper that ends this rank's collectives when a peer fails.
 
         Raises:
             RuntimeError: If the rank cannot join.

@@ -276,8 +276,8 @@ class StateOrigin:
     """Tracks the ID of the quorum that committed this rank's current weights.
 
     After a heal (loading state from a peer), the rank inherits the peer's quorum ID. torchft does not report
-    when a heal completes, so completion is assumed once the rank votes to commit or requests a quorum at the
-    peer's step. The ID is unknown for weights from any other source, such as a checkpoint on disk.
+    when a heal completes. A heal counts as complete once the rank reports the peer's step in a quorum
+    request, or votes to commit. The ID is unknown for weights from other sources, such as a checkpoint.
     """
 
     def __init__(self) -> None:
@@ -295,7 +295,6 @@ class StateOrigin:
         return self._committed_in
 
     def enter(self, quorum: Quorum, step: int, result: QuorumResult) -> None:
-        """Record a new quorum and, if this rank must heal, the step and quorum ID of the peer's weights."""
         self._quorum_id = quorum.quorum_id.packed
         source = result.recover_src_replica_rank
         self._peer_version = None if source is None else weights_version(quorum.participants[source])

@@ -158,8 +158,8 @@ class BaseTrainer(Trainer):
             # Finish pending checkpoints before Trainer loads the best model's weights.
             self._manager.finish_checkpoints()
         loss, steps = self.local_loss_totals()
-        # Trainer reports its total loss divided by the number of steps that this process ran. Rescale the
-        # total, so that the reported mean also covers the steps that this process missed.
+        # Trainer reports its total loss divided by the number of steps that this process ran. Adjust the
+        # total so that this division yields the mean loss of the whole job, including the missed steps.
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:

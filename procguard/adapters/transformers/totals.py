@@ -11,7 +11,7 @@ class JobTotals:
     """Accumulates the tokens and FLOPs of all replicas, excluding steps discarded after a failure.
 
     Attributes:
-        operations: This rank's FLOPs, summed across replicas. Trainer then sums them across ranks.
+        operations: The FLOPs of the same rank in all replicas. Trainer adds up the values of all ranks.
     """
 
     def __init__(self, trainer: Any) -> None:

@@ -145,8 +145,8 @@ class ProcGuardTrainer(BaseTrainer):
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._set_replica_index, all_ranks=replica.ranks > 1
         )
-        # ElasticLoader shards the training data, so Accelerate must not shard it again. Trainer prepares the
-        # training loader first, and ``set_initial_training_values`` then removes this patch.
+        # ElasticLoader shards the training data, so Accelerate must not shard it again. Make
+        # ``prepare_data_loader`` a no-op until Trainer has prepared the training loader.
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         persistent = self.args.dataloader_persistent_workers
         # Disable persistent DataLoader workers, which keep their RNG state between evaluations. A healed
@@ -255,8 +255,9 @@ class ProcGuardTrainer(BaseTrainer):
                 # Divide the loss by the mean token count across replicas, to weight all tokens equally.
                 self.manager.allreduce(count).wait()
             else:
-                # ``loss_divisor`` works with per-rank values, but Trainer sums the token count over the ranks
-                # and multiplies the loss by their number. Divide the count and scale the divisor to match.
+                # ``loss_divisor`` expects one rank's token count, but Trainer has summed ``count`` over all
+                # ranks, so pass the average. Trainer will also multiply the loss by the number of ranks. To
+                # cancel that factor, multiply the divisor by the same number.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         return self._remaining_batches[: self.args.gradient_accumulation_steps], count
@@ -354,8 +355,8 @@ class ProcGuardTrainer(BaseTrainer):
         step = self.state.global_step
         self._load(state)
         if self._epochs.on_heal(state[EPOCHS], step):
-            # Healing into a new epoch runs ``on_epoch_begin``, but the peer's state already reflects that
-            # hook. Reload the state so that the hook does not take effect twice.
+            # The peer is in a later epoch, so ``on_heal`` has just called ``on_epoch_begin``. The peer had
+            # already made that call. Reload the peer's state, so that the callbacks do not take effect twice.
             self._load(state)
         self._writer.on_healed()
 

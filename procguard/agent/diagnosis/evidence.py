@@ -52,8 +52,8 @@ class Call(msgspec.Struct, frozen=True):
     Attributes:
         number: The call's sequence number in its process group.
         tensors: A description of the input tensors, including their shapes.
-        is_unusual: The combination of ``name`` and ``tensors`` differs from all of the rank's earlier
-            recorded calls in this process group.
+        is_unusual: No earlier call by this rank in this process group had the same ``name`` and ``tensors``.
+            When ranks make mismatched calls, an unusual call is more likely to be the wrong one.
     """
 
     number: int
@@ -107,8 +107,9 @@ class CaughtException(msgspec.Struct, frozen=True):
         when: One of:
 
             - ``now``: The rank is handling the exception, or exited while handling it.
-            - ``recently``: The rank logged it and has not completed a collective since.
-            - ``earlier``: The rank has completed a collective since, or the exception is stale.
+            - ``recently``: The rank logged the exception, which may have caused the current hang or failure.
+            - ``earlier``: The exception is probably unrelated, because the rank completed a collective after
+              logging it, or logged it too long ago.
 
         thread: The name of the thread that the exception terminated, if any.
     """
@@ -126,7 +127,7 @@ class RankState(msgspec.Struct, frozen=True):
 
     Attributes:
         groups: Its process groups by name. None if its collectives are unknown.
-        condition: What prevents the process from reporting its own state, such as "is suspended".
+        condition: Why the process does not answer queries, as a phrase that completes "The rank ...".
         error: Its uncaught exception, or the communication error that stopped it, as "Type: message".
         exit: How the process failed, such as "SIGABRT". Empty if the agent terminated it.
         failed_at: Unix time of the exception or exit.

@@ -29,7 +29,7 @@ CLOSE_TIMEOUT_S = 1.0
 
 
 class Stall(NamedTuple):
-    """The workers of a round exceeded the progress timeout and must be restarted."""
+    """Requests a restart after a round's progress timeout. A ``Hang``, by contrast, concerns one process."""
 
     round: Round
     why: str

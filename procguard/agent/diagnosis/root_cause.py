@@ -2,7 +2,7 @@
 
 A rank is blamed only if it failed with an error of its own, called a different collective than its peers, or
 never entered an operation in which its peers are blocked (a ``Blockage``). Waiting or losing a connection is
-not evidence against a rank. A rank is *aborted* if a native thread, such as Gloo's, aborted its process.
+not evidence against a rank. An *aborted* rank died of a SIGABRT from a native thread, such as Gloo's.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ SYNCHRONIZING_OPS = ("all_reduce", "all_gather", "barrier")
 
 
 def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -> Diagnosis:
-    """Find the root cause. Unless the job ``is_stalled``, a rank that is late is assumed to be just slow."""
+    """Find the root cause. A rank can be blamed for being late only if the job has stalled."""
     ordered = sorted(ranks, key=lambda state: state.rank)
     states = _infer_communication_errors({state.rank: state for state in ordered}, world_size)
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
@@ -78,7 +78,7 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 
 
 def _infer_communication_errors(states: States, world_size: int) -> States:
-    """Mark the ranks that failed while waiting for an absent peer as having a communication error.
+    """Infer a communication error for each rank that failed while waiting for an absent peer.
 
     Such a rank must not be blamed, even if its script swallowed the real error, raised a different one, or
     enforced its own timeout.
@@ -181,9 +181,9 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
                 f"mismatched collectives: {join_truncated([called[t] for t in others])}, but {called[usual]}"
             )
             return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # An aborted rank leaves no record of its last call, so the records can hide a mismatch. If only one
-        # rank recorded this collective, compare the call with that rank's earlier calls. If the call is
-        # unusual, blame that rank for aborting the others.
+        # If a rank sends an oversized tensor, Gloo aborts the receivers, and their calls go unrecorded. To
+        # detect this case, look for a call that only one rank recorded. Blame that rank if none of its
+        # earlier calls had the same type and shape.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual

@@ -125,7 +125,7 @@ class DefaultStore:
         """Return a number for this ``init_process_group`` call: 0 for the first, 1 for the second, etc.
 
         The number becomes a key prefix, so that a new process group does not read stale addresses from the
-        store. The counter is kept in a file, because a worker may consist of several processes.
+        store. The counter is in a file, because a worker may be a shell script that runs several programs.
         """
         with suppress(OSError), open(f"{self._prefix}.uses-{world_size}", "ab") as uses:
             count = uses.tell()

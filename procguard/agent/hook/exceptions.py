@@ -29,7 +29,7 @@ else:
 
 CHAIN_MAX = 8
 RECENT_S = 60.0
-"""How long after it was logged an exception is still considered a possible cause of a failure."""
+"""The maximum age at which a logged exception is still considered a possible cause of a failure."""
 TEXT_CHARS_MAX = 8_000
 
 CollectiveProgress = dict[str, tuple[int, int]]

@@ -76,8 +76,8 @@ class ImportLog:
     def _detect_seed(self) -> bool:
         """Return True once, when the script first appears to have seeded ``random``.
 
-        A change of the RNG state normally counts as seeding. While an installed package is being imported,
-        the package may just be drawing random numbers, so only a freshly seeded state counts.
+        Any change of the RNG state normally counts as seeding. But installed packages may draw random numbers
+        on import, so a change during such an import counts only if it looks like ``random.seed()``.
         """
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False
