@@ -1,8 +1,9 @@
 """Handles ``Hello``, the message with which each rank joins a job or reconnects to the lighthouse.
 
-A *member* is one incarnation of a replica group, with one ``Slot`` per rank. A *listener* is a rank's monitor
-process, which subscribes to failure notifications under a unique pub/sub topic. ``admission`` decides whether
-to accept a Hello, and this module applies the decision.
+A *member* is a replica group that has joined a job, with one ``Slot`` per rank. A group that restarts becomes
+a new member with a new ID, called its *incarnation*. A *listener* is a rank's monitor process, which
+subscribes to failure notifications under a unique pub/sub topic. ``admission`` decides whether to accept a
+Hello, and this module applies the decision.
 
 A restarted lighthouse rebuilds its state from the Hellos of reconnecting members, which report their
 incarnation and their last quorum. The other members of that quorum are *suspect* (possibly failed), and are
@@ -207,9 +208,9 @@ class JoinRequests:
                 return
 
     def _welcome(self, peer: bytes, hello: Hello, member: Member) -> None:
-        """Send ``Welcome``.
+        """Send ``Welcome``. If the recipient is a listener, first wait for its subscription.
 
-        For a listener, defer it until it has subscribed, so it misses no notification.
+        A listener that started work before subscribing could miss a failure notification.
         """
         topic = hello.topic
         if topic and topic not in self._subscribed_topics:
@@ -225,7 +226,6 @@ class JoinRequests:
         self._outbox.send(peer, welcome)
 
     def subscribed(self, topic: bytes) -> None:
-        """Record a new subscription, and send the listener's deferred ``Welcome``, if any."""
         self._subscribed_topics[topic] = None
         drop_oldest(self._subscribed_topics, TOPICS_MAX)
         if topic not in self._deferred_welcomes:

@@ -103,8 +103,8 @@ class Leases:
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """Handle an expired timer. Evict the rank's member, unless the eviction must be postponed."""
         text = ""
-        # Recheck the stall before evicting: another rank of the member may have made progress or paused stall
-        # detection, and a suspect rank may only look stalled because its heartbeats were lost.
+        # Any rank of the member can extend the deadline by making progress or pausing stall detection, so
+        # recompute it. If this rank is suspect, its progress reports may have been lost, so keep waiting.
         if timer is Timer.STALLED:
             due = None if slot.suspect else slot.member.watchdog.deadline(slot.progress_timeout_s)
             if due is None or due > now:

@@ -1,8 +1,10 @@
 """The lighthouse's registry of jobs and members, which also records failures and departures.
 
-A *member* is one incarnation of a replica group: it lasts from joining until it *ends*, that is, fails or
-leaves. Each rank registers with a ``Hello`` message and is stored as a ``Slot``. A *token* is the unique ID
-of a rank's process. A rank's *listener* (its monitor process) subscribes to a unique ZeroMQ *topic*.
+A *member* is a replica group that has joined a job. It *ends* when it fails or leaves. If the group joins
+again, it becomes a new member.
+
+Each rank registers with a ``Hello`` message and is stored as a ``Slot``. A *token* is the unique ID of a
+rank's process. A rank's *listener* (its monitor process) subscribes to a unique ZeroMQ *topic*.
 
 This module handles the messages that end a member, such as ``Leave``, ``Obituary`` (a report that a process
 has exited) and an operator's ``Kill``. ``leases`` handles timeouts. All paths go through ``MemberList.end``,
@@ -143,8 +145,8 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            # An evicted member might still be training in a standing quorum, which is a quorum that is reused
-            # across steps. The exit proves that the old quorum has stopped, so a new one can form safely.
+            # An evicted member might still be training in its old quorum, which blocks the next quorum. Every
+            # collective needs all members, so this exit proves that the old quorum has stopped.
             elif (standing := self.jobs[member.job_id].standing) is not None:
                 standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:

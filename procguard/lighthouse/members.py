@@ -1,12 +1,14 @@
 """The lighthouse's records of jobs, members and ranks, and the state machine of a member.
 
-A *member* is one incarnation of a replica group, with one ``Slot`` per rank. If any rank is *suspect*
-(possibly failed), the member is suspect. If any rank fails or leaves, the member is removed.
+A *member* is a replica group that has joined a job, with one ``Slot`` per rank. A group that restarts becomes
+a new member with a new ID, called its *incarnation*. If any rank is *suspect* (possibly failed), the member
+is suspect. If any rank fails or leaves, the member is removed.
 
-A rank registers by sending ``Hello``. Its *listener* is the monitor process or thread that sends its
-heartbeats. A *standing quorum* is reused across steps, so its members send no quorum requests.
+A rank registers by sending ``Hello``. Each rank has a *listener*: a monitor process or thread that listens
+for failure notifications and also sends the rank's heartbeats. A *standing quorum* is reused across steps, so
+its members send no quorum requests.
 
-``TRANSITIONS`` covers every state change that a client can cause. Any other is a bug and fails an assertion.
+``TRANSITIONS`` covers every state change that a client can cause. Any other change fails an assertion.
 """
 
 from __future__ import annotations
@@ -54,8 +56,6 @@ s, or ``join_timeout`` if that is longer.
 
 
 class Trigger(Enum):
-    """An event that can change a member's state."""
-
     HELLO = auto()
     HEARTBEAT = auto()
     CONNECTION_LOST = auto()
@@ -64,7 +64,7 @@ class Trigger(Enum):
     LEASE_EXPIRED = auto()
     """A rank sent no heartbeat within its heartbeat timeout."""
     OBITUARY = auto()
-    """An exit report arrived for a rank whose process ended without leaving gracefully."""
+    """A rank's process was reported to have exited without leaving gracefully."""
     STOPPED = auto()
     """A rank's process stayed suspended (SIGSTOP) for too long."""
     STALLED = auto()
@@ -112,8 +112,6 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
 
 
 class ListenerInfo(NamedTuple):
-    """The connection details of a rank's listener."""
-
     topic: bytes
     peer: bytes
     group_address: str
@@ -170,7 +168,7 @@ class Slot:
         self.step = 0
         self.heartbeat_at = now
         self.returned_at = -inf
-        """When the rank's heartbeats last resumed after an outage, or ``stopped`` last changed."""
+        """When the rank last recovered from a heartbeat outage or suspension. Invalid while ``stopped``."""
         self.compute_us = self.nonfinite_steps = 0
         self.saved: tuple[SavedState, float] | None = None
         """The rank's latest report on its snapshots and checkpoints, and the time that the report arrived."""
@@ -189,7 +187,7 @@ class Slot:
 
 
 class Member:
-    """One incarnation of a replica group. Compared by identity."""
+    """A replica group, from when it joins a job until it fails or leaves. Compared by identity."""
 
     __slots__ = (
         "answer",
@@ -298,7 +296,7 @@ class Member:
 
     @property
     def is_rejoining(self) -> bool:
-        """Whether the group is rejoining in-process (without a restart) and still waits for some ranks."""
+        """Whether the group is rejoining after an eviction or lighthouse restart, and lacks some ranks."""
         return self.prior_requests > 0 and not self.has_requested and not self.complete
 
     @property
@@ -375,20 +373,18 @@ class Job:
         self.launch: Launch | None = None
         """The latest launch. A launch is one run of the job, including all replica restarts."""
         self.previous: QuorumClaim | None = None
-        """The most recent quorum."""
         self.is_quorum_restored = False
-        """Whether ``previous`` predates a lighthouse restart and was restored from a member's report."""
+        """Whether ``last_quorum`` predates a lighthouse restart and was restored from a member's report."""
         self.is_restored_quorum_invalid = False
         """Whether the restored quorum was invalidated because some of its members never received it."""
         self.formed_at = 0.0
-        """When ``previous`` was formed or restored."""
+        """When ``last_quorum`` was formed or restored."""
         self.standing: StandingQuorum | None = None
-        """The state of ``previous`` if it is a standing quorum, otherwise None."""
+        """The state of ``last_quorum`` if it is a standing quorum, otherwise None."""
         self.standing_quorum_count = 0
         self.shrink_only = False
         """Whether the last quorum admits no new replicas."""
         self.divergence: Divergence | None = None
-        """The most recent divergence of replica states."""
         self.diverged_at = 0.0
         self.waiting: Waiting | None = None
         """Why the next quorum cannot form yet, as of the last evaluation of the quorum rules."""

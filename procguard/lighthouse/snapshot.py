@@ -55,7 +55,7 @@ def _job_view(job: Job, run: RunView | None, now: float) -> JobView:
     quorum = None
     waiting = job.waiting.message() if job.waiting else None
     if job.has_standing_quorum and waiting and waiting.reason is Reason.NOBODY_ASKED:
-        waiting = None  # a job that reuses its quorum is not waiting for quorum requests
+        waiting = None
     if job.previous:
         names = tuple([replica_id for replica_id, _ in job.previous.members])
         quorum = QuorumView(job.previous.quorum_id, now - job.formed_at, names, job.has_standing_quorum)

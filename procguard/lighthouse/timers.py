@@ -18,7 +18,7 @@ from procguard.wire.messages import Settings
 RECONNECT_TIMEOUT_FACTOR = 2
 """The reconnect timeout after a lighthouse restart, as a multiple of the heartbeat timeout."""
 RECONNECT_WINDOW_S_MAX = 60.0
-"""After a lighthouse restart, each reconnect extends the reconnect timeout, up to about this total."""
+"""Roughly the longest time that a restarted lighthouse waits for its clients to reconnect."""
 
 
 def reconnect_timeout_s(settings: Settings) -> float:
@@ -47,7 +47,7 @@ class Timer(IntEnum):
     NODES_AWAITED = auto()
     """Waits for more nodes, once an elastic rendezvous has the minimum number."""
     RESTART_LIMIT = auto()
-    """Delays failing a run for too many restarts, in case a lost node caused the last worker failure."""
+    """Waits before a run fails at its restart limit, in case a lost node caused the last worker failure."""
     NODES_RECONNECT = auto()
     """Waits for the nodes of the last elastic rendezvous to reconnect after a lighthouse restart."""
     SETTLE = auto()

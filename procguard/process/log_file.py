@@ -84,7 +84,11 @@ class LogFile:
                 )
 
     def end_run(self) -> None:
-        """Mark the end of a run. If the file was deleted or renamed, move its last output to ``path``."""
+        """Mark the end of a run.
+
+        If the log was deleted or renamed during the run, the worker kept writing to the old file. Read the
+        remaining output through a descriptor that is still open, and append that output to ``path``.
+        """
         with self._run_lock:
             detached = self._open_log is not None and not self._open_log.is_attached
         if detached:
@@ -146,7 +150,7 @@ class LogFile:
                     copy(source, target, 0, whole)
                 self._write_marker(source)
                 self._cut_with_backup(source)
-                with contextlib.suppress(OSError):  # ``settle`` retries the rename
+                with contextlib.suppress(OSError):  # if renaming the backup fails, ``reconcile`` retries
                     self._rename_temp_backup()
             elif not keep and size >= BLOCK_BYTES:
                 self._write_marker(source, size // BLOCK_BYTES * BLOCK_BYTES)
@@ -172,7 +176,7 @@ class LogFile:
         return self.path.with_name(f"{self.path.name}.tmp")
 
     def _refresh_position(self, *, is_final: bool = False) -> Position:
-        """Implements ``settle``. Pass ``is_final`` when the worker has exited."""
+        """Implements ``reconcile``. Pass ``is_final`` when the worker has exited."""
         if self._position is None:
             self._position = read_position(self.path)
         if self._position.stage is not Stage.IDLE:
@@ -194,7 +198,7 @@ class LogFile:
                 self._save_position(self._position.after_cut(self._last_observed_size, kept=False))
                 self._run_start = 0
             if detached is not None:
-                with contextlib.suppress(OSError):  # ``settle`` retries the move
+                with contextlib.suppress(OSError):  # if moving the output fails, ``reconcile`` retries
                     detached.move_output(0 if is_final else self.bytes_max or 0)
                 size = size_of(self.path)
             self._last_observed_size = size

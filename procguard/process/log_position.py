@@ -3,9 +3,9 @@
 ``x.log`` holds the newest output, ``x.log.1`` the output before that, and so on. Offsets count from the first
 byte ever written. The *position file*, ``.x.log.start``, stores the offset at which ``x.log`` begins.
 
-A rotation copies the front of ``x.log`` to a backup, overwrites the first bytes with a random marker, and
-then *cuts* (removes) the front. The position file also records this progress, so that an interrupted rotation
-can be finished after a crash.
+A rotation copies the front of ``x.log`` to a backup, and then *cuts* (removes) the front. The position file
+records each stage, so that a rotation can be finished after a crash. To make it possible to tell whether the
+cut happened, a random *marker* is written over the first bytes of ``x.log`` just before the cut.
 """
 
 from __future__ import annotations
@@ -24,8 +24,6 @@ _RECORD_BYTES = 256
 
 
 class Stage(str, Enum):
-    """The progress of a rotation."""
-
     IDLE = "idle"
     MARKING = "marking"
     """The marker is about to be written, or may have been written already."""
@@ -45,7 +43,7 @@ class Position(NamedTuple):
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0
-    """The number of bytes that the rotation in progress will discard, or 0 if it makes a backup."""
+    """The number of bytes to cut. If the rotation makes a backup, 0 stands for the size of that backup."""
 
     def after_cut(self, size: int, *, kept: bool) -> Position:
         """Return the position after cutting ``size`` bytes. ``kept`` means that they were backed up."""

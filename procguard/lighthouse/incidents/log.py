@@ -113,7 +113,7 @@ class IncidentLog:
         self._progress_at = 0.0
         """When the last step was reported or the last quorum formed."""
         self._requested_at: float | None = None
-        """When a member last requested a new quorum after a successful step."""
+        """The time of the latest quorum request that followed a successful step."""
         self._discarded_step: int | None = None
         """The highest step that was discarded in the last quorum, if any."""
 
@@ -136,7 +136,6 @@ class IncidentLog:
         notified_ranks: int = 0,
         hosts: tuple[str, ...] = (),
     ) -> None:
-        """Open an incident for the failure or departure that ``notice`` announces."""
         was_in = self._was_in_quorum(notice, last_quorum)
         if notice.left:
             self._departures += 1
@@ -211,7 +210,8 @@ class IncidentLog:
 
     def _record_commit(self, replica_id: str, step: int, now: float) -> None:
         if step > self._committed_step:
-            # After a lighthouse restart, a run starts with reported steps instead of a quorum.
+            # A restarted lighthouse may find the job already training in an old quorum. In that case, start
+            # the run as soon as the step count advances.
             if self._run_started_at is None and self._committed_step:
                 self._run_started_at = now
             self._executed_steps += step - self._committed_step

@@ -36,8 +36,8 @@ class Launch:
         members: the most recent member for each replica group name.
         holders: the members of the last quorum, which hold the training state, by replica ID.
         synced: the members that caught up with the job and have not missed a quorum since.
-        synced_at_finish: the value of ``synced`` when a replica finished training. These members may still
-            run their remaining steps, although the job counts as finished.
+        synced_at_finish: a copy of ``synced``, taken when a replica finished training. The job then counts as
+            finished, but any of these members that lag behind that replica may still run their last steps.
         nodes: the last report of each launcher, by node rank.
         notified_groups: the (node rank, group name) pairs whose launcher was told that the job has ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
@@ -93,10 +93,10 @@ class Launch:
         )
 
     def recoverable_step_bound(self, member: Member) -> int:
-        """Return the step number below which ``member`` can get its training state from a healthy peer.
+        """Return a bound such that ``member`` can recover its state from a peer if ``member.step < bound``.
 
-        A peer can supply the state if it is ahead of ``member``. A peer at the same step might be hung, so it
-        qualifies only if it has shown that it is responsive by requesting a quorum.
+        Any healthy peer that is ahead of ``member`` can supply the state. A peer at the same step might be
+        hung, so it qualifies only if it has shown that it is responsive by requesting a quorum.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
@@ -104,8 +104,9 @@ class Launch:
     def depends_on(self, member: Member) -> bool:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.
 
-        A peer that reports being one step behind counts as up to date, because replicas train in lockstep. A
-        member outside the last quorum can also have the only copy, if its peers have all failed.
+        Replicas commit each step together but report it at different times, so a peer that appears to be one
+        step behind counts as up to date. If all peers have failed, ``member`` may have the only copy even if
+        it was not in the last quorum.
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
@@ -113,10 +114,7 @@ class Launch:
         return self.peer_step(member) < max(step - 1, min(step, 1))
 
     def awaits_exit_code(self, now: float, exclude_node: int) -> bool:
-        """Return whether a group on another node has finished training but has not reported its exit code.
-
-        The job's result depends on that exit code.
-        """
+        """Return whether the job's result depends on an exit code that another node has yet to report."""
         return any(
             rank != exclude_node
             and now - node.reported_at < UNRESPONSIVE_GRACE_S
@@ -125,10 +123,7 @@ class Launch:
         )
 
     def is_running(self, now: float, exclude_node: int | None = None) -> bool:
-        """Return whether any replica is running or will be restarted.
-
-        The report from the launcher of ``exclude_node`` is ignored.
-        """
+        """Return whether any replica is running or will be restarted. Ignores ``exclude_node``'s report."""
         for rank, node in self.nodes.items():
             if node.running and rank != exclude_node and now - node.reported_at < LAUNCHER_SILENCE_S:
                 return True

@@ -39,9 +39,8 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            # A script with several training phases leaves and rejoins the job between phases. If a group's
-            # process is still running, the departure that its launcher reports may belong to the previous
-            # phase, so ignore that departure.
+            # A script with several training phases leaves the job after each phase, so a reported departure
+            # may date from an earlier phase. Ignore the departure until the group's process has exited.
             is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
@@ -102,8 +101,8 @@ class Launchers:
         # A group that has not joined may still be starting. When it joins, it learns that the job is over.
         if member is None:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        # A replica that was not in the last quorum is obsolete. However, a launch that resumes from the job's
-        # final checkpoint can end without forming any quorum. Let its replicas exit on their own.
+        # Stop any replica that was not in the last quorum, with one exception. A launch that resumes from the
+        # job's final checkpoint may never form a quorum, so let its up-to-date replicas exit on their own.
         if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > UNRESPONSIVE_GRACE_S:
@@ -111,8 +110,8 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # A replica kept training after it was evicted, and finished the job. Meanwhile, this group rolled
-            # back to an earlier step, so it is only repeating completed work.
+            # Another replica was wrongly presumed dead, so ``group`` rolled back to an earlier step. The
+            # other replica has since finished the job, so ``group`` is only repeating completed work.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
@@ -120,7 +119,8 @@ class Launchers:
 def is_concluded(view: OutcomeView) -> bool:
     """Return whether the job has ended and no replica needs a restart.
 
-    A restart is needed if every replica that finished training then failed, such as while saving the model.
+    A replica can still fail after its last training step, for example while saving the model. If that happens
+    to all of the replicas that finished training, a restart is needed.
     """
     if view.outcome is not JobOutcome.FINISHED:
         return view.is_final

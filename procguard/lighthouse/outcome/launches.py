@@ -154,7 +154,8 @@ class Launches:
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
-                # This member is one step behind, and all replicas ahead have exited. Roll back to its step.
+                # A replica may commit one more step than its peers and then crash. Remove that step from the
+                # job's record, so that the job can still finish when the peers leave gracefully.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
@@ -182,7 +183,8 @@ class Launches:
         if not continues and launch.record.is_final:
             if any(member.provenance or member.health.report for member in members):
                 return self._reject_late(job, launch, members, now)
-            # These replicas are late, but their older release ignores rejections. Begin a new launch.
+            # These replicas arrived after the job ended. They run an older version of ProcGuard that would
+            # train even if rejected, so track their training as a new launch.
             launch, reached = self._begin(job.job_id, launch), 0
         lost = 0 if is_retry else max(0, reached - step)
         if lost and (waiting := self._wait_for_newer_state(job, launch, members, step, now)):
@@ -227,7 +229,7 @@ class Launches:
     ) -> Waiting | None:
         """Delay the quorum if an absent replica may return with a newer state. Return None to form it now.
 
-        The delay is limited to the estimated time to redo the missing steps, or ``join_timeout`` if longer.
+        The maximum delay is the larger of ``join_timeout`` and the estimated time to redo the missing steps.
         """
         absent = [each for each in launch.holders.values() if each.step > step and _may_return(each, now)]
         repeat_s = (launch.record.step - step) * (job.health.progress.step_s or 0.0)
@@ -280,9 +282,9 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
 def _is_phase_behind(launch: Launch, last: Departure) -> bool:
     """Return whether a restarted script is entering a training phase that the job has already finished.
 
-    Suppose that a script calls ``train()`` twice, and one replica crashes during the second call. After the
-    restart, that replica's first call loads its peers' state and finishes together with their second call.
-    The replica then makes its own second call, which must not begin a new launch.
+    Suppose that a script has two phases, and one replica crashes in phase 2. Its script restarts in phase 1,
+    but loads the peers' state and so actually helps them finish phase 2. When the script later enters phase 2
+    itself, that work is already done, so the script must not begin a new launch.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [

@@ -27,7 +27,7 @@ class JobRecord:
         step: the newest committed step.
         replicas: the number of replica groups, or 0 if no launcher has reported it.
         has_members: whether any replica has joined the lighthouse. If not, ``step`` comes from launchers.
-        last_loss: a description of the most recent rollback.
+        last_rollback: a description of the most recent rollback.
         departures: the last departure of each replica group.
     """
 
@@ -63,7 +63,7 @@ class JobRecord:
             self._stopped_at = self.step
 
     def restarted(self, group: str, *, revoke_finish: bool = False) -> None:
-        """Record that a group has restarted. If its previous exit code is unknown, assume that it failed.
+        """Record that a group has restarted. If the old process's exit code is unknown, assume a failure.
 
         Args:
             revoke_finish: change a ``FINISHED`` departure to ``FAILED``. This is for a script that left the
@@ -105,7 +105,7 @@ class JobRecord:
     def resumed(self, step: int, lost: int = 0, why: str = "") -> None:
         """Record that a quorum starts at ``step``, and has to repeat ``lost`` committed steps."""
         if self.is_final and step < self.step and not lost:
-            return  # lagging replicas are catching up with one that has finished
+            return  # not a rollback: slower replicas are running the last steps of a finished job
         # A rollback invalidates any finish or stop at or after the step that training resumes from.
         if step < self.step:
             self._stopped_at = -1
@@ -160,7 +160,8 @@ class JobRecord:
     def awaits_exit_of(self, group: str) -> bool:
         """Return whether the job's result depends on the exit code of ``group``, which is not known yet.
 
-        This is the case if ``group`` completed training, and no such group has exited successfully so far.
+        One successful exit after training decides the result. Until then, the exit code of every group that
+        completed training matters.
         """
         exit_codes = {each.group: each.exit_code for each in self.finishers}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()

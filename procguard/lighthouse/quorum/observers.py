@@ -51,8 +51,8 @@ class Observers:
     """The observers of all jobs.
 
     Args:
-        wait_s: how long an observer may wait for the next step boundary. The limit is extended by a few step
-            times (``EXTRA_WAIT_STEPS``), and by any pauses that the replicas have announced.
+        wait_s: how long an observer may wait for the next step boundary. The time needed for
+            ``EXTRA_WAIT_STEPS`` training steps is added. Deliberate pauses in training do not count.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:

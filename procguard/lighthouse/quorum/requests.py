@@ -101,7 +101,7 @@ class QuorumRequests:
         if self._observers.handle_request(job, member, peer, request, now):
             return
         is_outdated = participant.round < (member.request.round if member.request else member.answered_round)
-        if not is_outdated:  # a stale request may come from a connection that has since closed
+        if not is_outdated:  # do not reply on a stale request's connection, which may have closed
             member.request_peer = peer
         if participant.round == member.answered_round and member.answer is not None:
             to = peer, self._ids.epoch
@@ -282,11 +282,11 @@ class QuorumRequests:
                 self._outbox.send(m.request_peer, drain)
 
     def invalidate_restored_quorum(self, job: Job) -> None:
-        """Break the deadlock that occurs if the lighthouse restarts partway through sending a quorum.
+        """Invalidate the last quorum from before a lighthouse restart, to break a possible deadlock.
 
-        Some members have received the quorum and are blocked in a collective, while the others are still
-        waiting for the quorum. Invalidating the quorum makes all of them request a new one. This is harmless
-        for a member that is not actually blocked.
+        The lighthouse may have restarted partway through sending that quorum. The members that received the
+        quorum are then blocked in a collective, while the others are still waiting for the quorum. After the
+        invalidation, all members request a new quorum, which is harmless even if none was blocked.
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]

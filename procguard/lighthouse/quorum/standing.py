@@ -1,12 +1,14 @@
 """Tracks a *standing quorum*: a quorum that its members reuse at every step instead of requesting a new one.
 
 Members stop using the quorum if they lose contact with the lighthouse (the quorum server) for longer than a
-timeout, the *lease*. Until the lease expires, even silent members may still be training, so no other quorum
-may form. However, a collective needs every member. A new quorum may therefore form early if one member is
-known to have exited or has requested a new quorum.
+timeout, the *lease*. Until the lease expires, even silent members may still be training, so normally no other
+quorum may form.
 
-To change the membership, the lighthouse broadcasts a ``Regroup``, which tells the members at which step to
-request a new quorum. It picks a step far enough ahead that every member is notified in time.
+However, every step needs all members. Once any member has exited or requested a new quorum, the standing
+quorum cannot complete another step, so the next quorum may form without waiting for the lease.
+
+To change the membership, the lighthouse broadcasts a ``Regroup`` message, which tells the members at which
+step to request a new quorum. That step is far enough ahead for every member to be notified in time.
 """
 
 from __future__ import annotations
@@ -37,11 +39,12 @@ CONFIRMED_EXIT_CAUSES = frozenset(
         CauseKind.SUPERSEDED,
     }
 )
-"""The departure causes that prove that a member has stopped training.
+"""The departure causes after which a member is assumed to have stopped training.
 
-A heartbeat timeout is not among them, because a partitioned member can keep training. A closed connection
-without a reconnect counts as an exit, although a firewall reset would look the same. A new process with the
-same replica ID also counts, because a replacement starts only after the old process has exited.
+A heartbeat timeout is not included, because a partitioned member can keep training. ``CONNECTION_LOST`` is
+included, because a connection that stays closed almost always means that the process has exited. (A firewall
+that resets connections can break this assumption.) ``SUPERSEDED`` is included, because a replica's
+replacement starts only after the old process has exited.
 """
 
 
@@ -103,8 +106,7 @@ class StandingQuorum:
     def on_member_request(self, step: int, now: float) -> Regroup | None:
         """Record that a member has stopped using this quorum and has requested a new one for ``step``.
 
-        Returns the ``Regroup`` to broadcast, or None if an earlier ``Regroup`` already makes the other
-        members request a new quorum by this step.
+        Returns the ``Regroup`` message to broadcast, or None if an earlier message is sufficient.
         """
         if not self.is_over:
             self.is_over, self._over_at = True, now

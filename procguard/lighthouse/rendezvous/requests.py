@@ -35,12 +35,8 @@ from procguard.wire.rendezvous_messages import (
 from procguard.wire.snapshot_messages import MemberState, RunView
 
 JOB_PREFIX = "rdzv/"
-"""A run's job ID is this prefix followed by the run ID."""
 EVICTION_DELAY_S_MAX = 600.0
-"""The maximum time to postpone evicting a node that has stopped sending heartbeats.
-
-If the node's workers use a longer quorum timeout, that timeout applies instead.
-"""
+"""How long a silent node's eviction may be postponed. Raised to the workers' quorum timeout if necessary."""
 
 INITIAL_STATUS = Run("").status(0)
 
@@ -56,7 +52,7 @@ class RendezvousRequests:
         outbox: Outbox,
     ) -> None:
         self.runs: dict[str, Run] = {}
-        """Runs by job ID."""
+        """Maps each job ID to its run."""
         self._settings = settings
         self._members = members
         self._leases = leases
@@ -262,7 +258,11 @@ class RendezvousRequests:
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
-        """Answer pending node reports. Once the restart limit is hit, first wait to see if the run ends."""
+        """Answer pending node reports.
+
+        If a worker has failed and the run has no restarts left, hold back the answers. A lost node may yet
+        turn out to have caused the failure, so it is not known whether the run will end.
+        """
         if run.exceeds_restart_limit:
             return
         for name, serial in run.unanswered.items():

@@ -34,7 +34,6 @@ from procguard.wire.rendezvous_messages import (
 
 NO_ROUND = RoundId(0, 0)
 NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
-"""The placeholder for a run with no waiting nodes. ``GOES_ON`` means that the current round continues."""
 
 
 class LiveNode(NamedTuple):
@@ -44,8 +43,6 @@ class LiveNode(NamedTuple):
 
 
 class Node:
-    """The state that a node last reported."""
-
     __slots__ = ("can_restart", "incarnation", "offer", "peer", "serial")
 
     def __init__(self, incarnation: Incarnation) -> None:

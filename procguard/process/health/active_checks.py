@@ -65,7 +65,7 @@ class IdleCheck:
 class UrlCheck:
     """Schedules health URL requests one at a time, and counts consecutive failures, including timeouts.
 
-    Failures recorded with ``counts=False`` are not counted. Use this while the worker is still starting.
+    While the worker is still starting, pass ``count_failure=False`` so that failures are ignored.
     """
 
     def __init__(self, rule: UrlCheckRule, now: float, number: int = 0) -> None:
@@ -87,7 +87,6 @@ class UrlCheck:
         return self._next_at if self._deadline is None else min(self._next_at, self._deadline)
 
     def overdue(self, now: float) -> bool:
-        """Whether the current request has timed out."""
         return self._deadline is not None and now >= self._deadline
 
     def next(self, now: float) -> int | None:

@@ -44,7 +44,7 @@ class Cause(str, Enum):
     URL_FAILS = "url_fails"
     """Too many consecutive checks of the worker's health URL failed."""
     IDLE = "idle"
-    """The worker was idle for too long: no heartbeats, no output, and low CPU and memory usage."""
+    """The worker showed no sign of activity, such as heartbeats, output or CPU usage, for too long."""
     NOT_READY = "not_ready"
     """The worker did not report that it was ready within ``start_period``."""
     NOT_STOPPING = "not_stopping"
@@ -53,8 +53,6 @@ class Cause(str, Enum):
 
 @dataclass(frozen=True, slots=True)
 class UrlCheckRule:
-    """Request the health URL every ``interval_s``, with a timeout of ``timeout_s``."""
-
     interval_s: float = 5.0
     timeout_s: float = 2.0
     failures_max: int = 3

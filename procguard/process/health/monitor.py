@@ -98,8 +98,9 @@ class ProcessMonitor:
             quarter of ``heartbeat_timeout``.
         heartbeat_timeout: Seconds without a heartbeat before a worker fails. Applies only after the worker's
             first heartbeat.
-        zombie_detection: Fail a worker that is idle for ``heartbeat_timeout``: below both thresholds, with
-            no heartbeat, output, or successful health check.
+        zombie_detection: Mark a worker as failed if it is idle for ``heartbeat_timeout``. An idle worker
+            stays below ``cpu_threshold`` and ``memory_threshold``, and has no heartbeat, output, or
+            successful health check.
         cpu_threshold: Idle threshold for the worker's process tree, in percent of one core.
         memory_threshold: Idle threshold for the worker's process tree, in percent of system memory.
         process_manager: Source of start and exit events. Without one, register processes by ``pid``.

@@ -125,7 +125,7 @@ class MonitoredWorkers:
         self._failed: list[FailureDetails] = []
         self._changed: dict[str, HealthStatus] = {}
         self.with_heartbeat_timer: set[str] = set()
-        """Workers whose heartbeats only postpone an existing deadline, and so need not wake the monitor."""
+        """Workers whose heartbeat timer is running. The monitor need not wake up to extend that timer."""
 
     def __contains__(self, worker_id: str) -> bool:
         return worker_id in self._workers

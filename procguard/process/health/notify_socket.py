@@ -158,7 +158,7 @@ class NotifySocket:
             ) from None
 
     def repair(self, loop: EventLoop, on_readable: Callable[[], None]) -> bool:
-        """Try to recreate the socket file if it was deleted, and return whether it was missing."""
+        """Return whether the socket file was missing. If it was, also try to recreate it."""
         if os.path.lexists(self.path):
             return False
         old = self._socket

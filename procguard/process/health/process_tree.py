@@ -27,7 +27,11 @@ _STAT_BYTES_MAX = 1024
 
 
 class ProcessTree:
-    """A process and its descendants. The root's ``stat`` file stays open, which guards against PID reuse."""
+    """A process and its descendants.
+
+    The root's ``stat`` file is kept open. An open /proc file always refers to the original process, even if
+    the PID is reused.
+    """
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
