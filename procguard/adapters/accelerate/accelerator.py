@@ -50,9 +50,9 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader.
-            Accelerate advances an LR scheduler once per process. If ``replicas`` is above 1, the processes of
-            the other replicas count too. For this to work, prepare the scheduler together with its optimizer.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. If it is
+            above 1, each step advances an LR scheduler once per process of the whole job, rather than once
+            per process of this replica. Pass the scheduler and its optimizer to the same ``prepare`` call.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -120,7 +120,7 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether the training loop is skipping an epoch that the job has already completed."""
+        """Whether the script's loop is in an epoch that the job has already completed, as after a restart."""
         return self._train_loader is not None and self._train_loader.is_catching_up
 
     @property
@@ -435,8 +435,9 @@ class Accelerator(accelerate.Accelerator):
         elif output_dir is None:
             raise UsageError("save_state() requires output_dir unless automatic_checkpoint_naming is enabled")
         path = Path(output_dir).absolute()
-        # Saving is a no-op while the loop skips completed epochs. The exception is a missing checkpoint for
-        # the last completed epoch, because the previous run may have exited before writing it.
+        # After a restart, the script's loop skips the epochs that are already complete, and their checkpoints
+        # are not saved again. However, the previous run may have exited just before saving the last completed
+        # epoch, so write that one checkpoint if it is missing.
         data = self._train_loader
         if data is not None and data.is_catching_up and (path.exists() or not data.has_just_resumed):
             return path

@@ -30,7 +30,7 @@ class CommittingOptimizer(AcceleratedOptimizer):
 
 
 class CommittingScheduler(AcceleratedScheduler):
-    """A scheduler that does not advance on failed steps, or while the loop skips completed epochs."""
+    """A scheduler that ignores failed steps, and any completed epochs that a restarted script revisits."""
 
     accelerator: Any
     repeat_per_replica = False

@@ -61,7 +61,8 @@ class Task:
 class GroupQuorum:
     """The state of one quorum: its pending tasks in call order and, once it has ended, its error.
 
-    A thread that removes a task must complete the task's future. ``timeout_s`` is the timeout per collective.
+    Several threads may race to finish a pending task. The thread that removes the task from the quorum, with
+    ``claim`` or ``end``, must complete the task's future. ``timeout_s`` is the timeout per collective.
     """
 
     def __init__(

@@ -109,8 +109,8 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         """Start reducing ``buffers`` elementwise with ``op`` (sum, avg, max or min).
 
         All ranks must make the same calls, with the same ``step``, in the same order. They get bitwise
-        identical results. Sums use the arrays' dtype, and ``avg`` rounds integers down. The arrays are
-        written only on success, regardless of ``in_place``.
+        identical results. Sums use the arrays' dtype, and ``avg`` rounds integers down. The result is written
+        to ``buffers`` only if the collective succeeds. This backend ignores ``in_place``.
 
         Raises:
             UsageError: an operand is unsupported. Communication errors surface in the returned work.

@@ -224,8 +224,8 @@ class Ring:
         poller.register(self._wakeup, select.POLLIN)
         if self._incoming:
             poller.register(self._predecessor, select.POLLIN)
-        # Data flows one way on each connection, so the socket to the successor becomes readable only at EOF.
-        # Once this rank has sent its last segment, that EOF is harmless.
+        # The successor never sends data to this rank, so its socket becomes readable only if it disconnects.
+        # A disconnect is an error unless this rank has already sent its last segment.
         if self._outgoing:
             poller.register(self._successor, select.POLLIN | select.POLLOUT)
         elif not self._is_last_step:

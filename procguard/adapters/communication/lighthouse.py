@@ -59,7 +59,7 @@ POLL_INTERVAL_S = 1.0
 WAIT_READY_POLL_INTERVAL_S = 0.05
 CLOSE_TIMEOUT_S = 5.0
 RECONNECT_TIMEOUTS = 2.0
-"""After a lighthouse restart, members get this many heartbeat timeouts to reconnect."""
+"""How long members have to reconnect after a lighthouse restart, as a multiple of the heartbeat timeout."""
 
 UNKNOWN_PROCESS = Process("", "", 0, 0)
 PROCESS_EXIT_CAUSES = frozenset(
@@ -81,7 +81,7 @@ class LighthouseAdapter(CommunicationAdapter):
         job_id: The job that the workers belong to.
         keys: A key file or key directory, if the lighthouse requires authentication.
         replica_ids: Maps worker IDs to replica IDs. By default, a worker's replica ID is its worker ID.
-        is_living: Returns whether a process is still running. Defaults to ``is_process_alive``.
+        is_living: A replacement for ``is_process_alive``, which checks whether a process is still running.
         connect: Creates the transport to the lighthouse. Defaults to ZeroMQ.
     """
 
@@ -290,7 +290,6 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._handle_notification(frame)
 
     def _run_without_transport(self) -> None:
-        """Until the adapter is closed, report heartbeats for the workers last known to be healthy."""
         with self._changed:
             self._transport_lost = True
             self._changed.notify_all()
@@ -335,7 +334,6 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._joined_quorum[member.replica_id] = member.incarnation, job.quorum.quorum_id
 
     def _update_last_alive(self, snapshot: Snapshot) -> None:
-        """Record the live members. After a lighthouse restart, also keep those that may still reconnect."""
         members = self._members()
         may_reconnect = snapshot.uptime_s < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         self._last_alive = {

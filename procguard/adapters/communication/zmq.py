@@ -216,7 +216,6 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         return {"PROCGUARD_GUARD": self.address, "PROCGUARD_WORKER_ID": worker_id}
 
     def _rejection_reason(self, worker_id: str) -> str:
-        """Return why a command cannot be sent, or an empty string if it can."""
         if self._closing:
             return "the adapter is closed"
         if self._transport is None or self._connections is None:
@@ -297,8 +296,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 reply = connections.handle_hello(frame.peer, message)
                 sender_id = message.replica_id if isinstance(reply, Welcome) else None
         if isinstance(message, Hello) and is_legacy(frame.payload):
-            # Reject a worker that uses an older protocol version. The worker keeps resending its ``Hello``.
-            # Count each one as a heartbeat, so that the guard does not mistake the worker for a failed one.
+            # A worker with an older protocol version is rejected, but stays alive and resends ``Hello``.
+            # Count each ``Hello`` as a heartbeat, so that the guard does not treat the worker as failed.
             reply = reject_legacy("worker", message)
             if sender_id is not None and sender_id not in self._legacy_workers:
                 self._legacy_workers.add(sender_id)

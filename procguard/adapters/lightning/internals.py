@@ -248,12 +248,12 @@ class TrainingLoops:
         if self.epochs_done != epoch:
             call._call_callback_hooks(self._trainer, "on_train_epoch_start")
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
-            # The peer had already run the epoch start hooks, so their effects have now been applied twice.
-            # Reload the peer's state to undo the second run.
+            # This replica has just run the epoch start hooks, but the peer's state already included their
+            # effects. Reload that state so that the effects are not applied twice.
             self.load(state)
 
     def call_batch_start_hooks(self, batch: Any, batches_left: int) -> None:
-        """Call ``on_train_batch_start`` for a retried batch, whose index is ``batch_idx - batches_left``."""
+        """Call ``on_train_batch_start`` during a retry. ``batches_left`` more batches follow in the step."""
         arguments = "on_train_batch_start", batch, self._epoch.batch_idx - batches_left
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)

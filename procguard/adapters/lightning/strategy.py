@@ -380,15 +380,19 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.model.step_counted()
         self._log_directories.has_logged = True
         self._trainer.should_stop |= self._ends_schedule
-        # Forward stop requests to the Trainer only when checkpoint_dir is unset. When it is set, ProcGuard
-        # exits the process during the next step, and Trainer.should_stop would end the epoch prematurely.
+        # Setting ``Trainer.should_stop`` makes Lightning treat the current epoch as finished. A job with
+        # ``checkpoint_dir`` must be able to resume mid-epoch, so leave the flag unset for such a job.
+        # ProcGuard will save a checkpoint and exit during the next step.
         if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
         self._writer.clear()
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Reassign global rank 0 to the first surviving replica, because Lightning logs only on that rank."""
+        """Run a validation step, after making sure that a live replica can log the metrics.
+
+        Lightning logs only on global rank 0, so that rank is reassigned to the first surviving replica.
+        """
         if self._manager is not None and WriterElection(self._manager).is_first_alive():
             self._set_replica_index(0)
         return super().validation_step(*args, **kwargs)
@@ -415,7 +419,7 @@ class ProcGuardStrategy(ReplicaStrategy):
                 )
 
     def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
-        """Gather from the ranks of this replica, which together hold all evaluation data."""
+        """Gather from the ranks of this replica only. Each replica evaluates the full dataset on its own."""
         if self._manager is not None and self._trainer.training:
             raise UsageError(
                 "all_gather is not supported during training because replicas exchange only gradients. Use "

@@ -80,8 +80,8 @@ class GlooBackend:
 def _all_done(keep_alive: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
     """Return whether all futures are done.
 
-    ``keep_alive`` holds references to the tensors being reduced, so that they are not freed on one of
-    PyTorch's background threads.
+    ``keep_alive`` holds the tensors being reduced, so that a PyTorch background thread never drops the last
+    reference. Freeing a tensor there can take the GIL, which aborts the process during interpreter shutdown.
     """
     return all(future.done() for future in futures)
 
@@ -130,7 +130,6 @@ def check_gloo_interfaces() -> list[str]:
 
 
 def _gloo_devices(host: str) -> list[Any]:
-    """Return Gloo devices for the interfaces in GLOO_SOCKET_IFNAME or, if it is unset, for ``host``."""
     if names := check_gloo_interfaces():
         return [dist.ProcessGroupGloo.create_device(interface=name) for name in names]
     with suppress(RuntimeError):  # behind NAT, this host may be unable to resolve its own name

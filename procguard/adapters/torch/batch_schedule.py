@@ -1,7 +1,8 @@
 """Assigns batches to a rank in each training step. Used by the elastic data loaders.
 
-The job's samples are cut into equal, consecutively numbered *shares*. Each replica normally trains on one
-share per step. With a fixed global batch size, it may get several shares or none.
+The job's samples are cut into equal, consecutively numbered *shares*. In each step, a replica normally takes
+one share and splits it into batches for its ranks. With a fixed global batch size, a replica may get several
+shares or none.
 
 The assignment depends on the quorum (the replicas that take part in the step), so fetching the first batch
 starts the step. A step ends when it commits (its update is applied) or is discarded.
@@ -66,12 +67,13 @@ class BatchSchedule:
 
     Attributes:
         global_batch: splits a fixed global batch among the replicas. None if the size is not fixed.
-        step_places: the place (position) of each of this rank's batches in the job's data.
+        step_places: where each of this rank's batches is located in the job's data.
         step_shares: the shares that all replicas together train on.
         own_shares: the shares that this replica trains on.
         skips_bad_batches: whether to skip a batch that repeatedly fails its step, instead of raising.
         is_abandoned: whether the loop abandoned the current step. If so, the next fetch starts a new step.
-        requested_epoch: the argument of ``set_epoch``, kept until the next pass over the data begins.
+        requested_epoch: the epoch that the script passed to ``set_epoch``. The loader uses this value to
+            detect that the script is repeating a completed epoch.
         contributes: False if this rank is running on placeholder batches.
     """
 

@@ -83,7 +83,8 @@ class Bucket:
         part, gradient = self._views[index], local(gradient)
         is_in_place = gradient is not None and gradient.data_ptr() == part.data_ptr()
         with torch.no_grad():
-            if gradient is None or scale == 0:  # multiplying by 0 would keep NaNs
+            # A ``scale`` of 0 excludes the gradient. Multiplying would not work, because NaN * 0 is NaN.
+            if gradient is None or scale == 0:
                 part.zero_()
                 self._unused.append(index)
             elif not is_in_place or scale != 1:
@@ -117,7 +118,7 @@ class Bucket:
         return self.flat[self._extras_offset : self._extras_end]
 
     def use_counts(self) -> torch.Tensor:
-        """Return for each parameter how many ranks had a gradient, after the reduction."""
+        """Return the per-parameter counts of ranks that had a gradient. Call this after the reduction."""
         assert self.flat is not None
         return self.flat[self._use_counts_offset : self._extras_offset]
 
@@ -150,7 +151,7 @@ class Bucket:
             self.flat, self._views = None, []
 
     def discard_buffer(self, flat: torch.Tensor) -> None:
-        """Stop using ``flat`` after an aborted reduction. Its gradients become zeros in a new tensor."""
+        """Replace ``flat`` after an aborted reduction, and reset the gradients that it held to zero."""
         if self.flat is flat:
             self.flat = self._version = None
         lost = flat.untyped_storage().data_ptr()

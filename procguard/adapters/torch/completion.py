@@ -63,9 +63,9 @@ class Operation(NamedTuple):
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
     has_started_on_device: Callable[[], bool] = lambda: False
-    """Whether the GPU has finished the work queued before the operation.
+    """Whether the GPU has finished all the work that was queued before the operation.
 
-    From then on, synchronizing with that GPU may block on the peers.
+    From then on, synchronizing with that GPU may block until the peers join the operation.
     """
 
 
@@ -212,7 +212,7 @@ class InterpreterExit:
                 self._changed.notify_all()
 
     def register(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` at interpreter exit, just before ``delay`` starts to block its callers."""
+        """Run ``callback`` at the start of interpreter shutdown, while threads may still call PyTorch."""
         self._callbacks[callback] = None
 
     def unregister(self, callback: Callable[[], None]) -> None:

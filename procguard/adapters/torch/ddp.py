@@ -114,7 +114,8 @@ class DistributedDataParallel(nn.Module):
         self._averaged = [parameter for parameter in parameters if parameter.requires_grad]
         """The parameters that were trainable at construction or are trainable now.
 
-        The set is independent of freezing history, so that a restarted replica builds the same buckets.
+        A parameter that was unfrozen only temporarily is left out. A restarted replica would not know about
+        that parameter, and all replicas must build the same buckets.
         """
         self._register_as_owner()
         loop_of(manager).device = compute_device(self._averaged[0])
@@ -132,7 +133,11 @@ class DistributedDataParallel(nn.Module):
         self._stale = _StaleGradients()
         self._torch_wrappers = ddp_modules(module)
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
-        """Whether to send buckets during backward. PyTorch's DDP prevents this by rewriting gradients."""
+        """Whether to send buckets during the backward pass, rather than after it.
+
+        This is False if ``module`` itself contains a ``torch.nn.parallel.DistributedDataParallel``, because
+        that inner wrapper overwrites the gradients at the end of the backward pass.
+        """
         self._ranks_verified = self._spans_replica
         self._reduction_finished_step = 0
         """The value of ``manager.steps_begun()`` when the last reduction finished."""
@@ -211,7 +216,7 @@ class DistributedDataParallel(nn.Module):
         self._check_ranks()
 
     def step_counted(self) -> None:
-        """Post-commit callback from ``Optimizer.step``. Applies the averaged batch norm statistics."""
+        """Called once a step is counted, that is, committed. Applies the averaged batch norm statistics."""
         if self.has_reduced():
             self._statistics.apply()
             if self._order is not None:
@@ -331,7 +336,6 @@ class DistributedDataParallel(nn.Module):
             _owners[parameter] = weakref.ref(self)
 
     def _track_unfrozen_parameters(self) -> None:
-        """Update ``_averaged`` after layers were frozen or unfrozen, preserving the model's order."""
         frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
         changed = [each for each in frozen if each.requires_grad is not (id(each) in self._bucket_slots)]
         changed = [each for each in changed if wrapper_of(each) in (None, self)]

@@ -239,7 +239,7 @@ class DiscoveredState:
             and "scaler 1" in self._pending_states
             and len(scalers := _enabled_scalers()) == 1
         ):
-            # Adopt a scaler only if it is the only one. Otherwise, wait for ``use_scaler``.
+            # If several ``GradScaler`` objects are enabled, ``use_scaler`` must identify the right one.
             self._add_scaler(scalers[0])
 
     def acts_on_optimizer(self, scheduler: Any) -> bool:
@@ -279,7 +279,6 @@ class DiscoveredState:
 
 
 def _referrers(optimizers: Sequence[Any]) -> list[Any]:
-    """Return the scheduler-like objects that refer to any of the optimizers."""
     found = gc.get_referrers(*optimizers)
     if attributes := [each for each in found if type(each) is dict and "optimizer" in each]:
         found += gc.get_referrers(*attributes)

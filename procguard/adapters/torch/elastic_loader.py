@@ -53,7 +53,7 @@ class ElasticLoader:
             global index.
         shuffle_buffer: for a stream (an ``IterableDataset``), the number of samples that are shuffled
             together. If nonzero, the order of the shards is shuffled too.
-        open_shards: for a stream, the number of shards that all replicas together read from in a step.
+        open_shards: for a stream, how many shards supply the samples of one step, across all replicas.
             Default: one shard per batch.
         skip_bad_batches: skip a batch that repeatedly makes the step fail, instead of raising ``UsageError``.
 
@@ -158,7 +158,6 @@ class ElasticLoader:
 
     @property
     def _nominal_replicas(self) -> int:
-        """The expected number of replicas, or ``global_batch_size`` divided by a replica's batch size."""
         fixed = self.sampler.global_batch
         return getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
 
@@ -194,8 +193,8 @@ class ElasticLoader:
     def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Like ``enumerate(loader)``, but all replicas get the same index, even after a restart.
 
-        The index is the number of samples consumed in this epoch, converted to batches as if all replicas
-        were present. An index can therefore repeat after a failed step or while a replica is down. For a
+        The index measures the job's progress through the epoch, in batches per rank at the expected number of
+        replicas. An index can repeat after a failed step, or while fewer replicas are training. For a
         streaming dataset, the index does not reset between epochs.
         """
         return self._batches(start)
@@ -234,8 +233,8 @@ class ElasticLoader:
                 if not (number or is_next_call):
                     self._source.begin_pass()
                 batch = self._deliver(position)
-                # Calling ``manager.current_step()`` sets ``script_tracks_progress``. Restore the flag here,
-                # because the caller was the loader and not the script.
+                # ``script_tracks_progress`` means that the user's script has read the step or epoch. The
+                # loader's own calls to ``manager.current_step()`` also set the flag, so undo that.
                 if is_next_call and not number:
                     self._loop.script_tracks_progress = has_asked
                 yield batch if start is None else (start + self._index(position), batch)

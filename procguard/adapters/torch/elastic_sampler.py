@@ -65,7 +65,8 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
         Args:
             seed: the shuffling seed for a new job. A job that is past step 0 keeps its existing seed.
-            draw: a function that takes the job's seed and draws a random permutation for each epoch.
+            draw: a function that takes the job's seed and returns an object that provides each epoch's
+                permutation of the dataset.
         """
         manager: Any = self.manager
         self._make_permutations = draw

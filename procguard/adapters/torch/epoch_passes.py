@@ -22,7 +22,7 @@ from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.errors import UsageError
 
 NOTICE_WAIT_S = 1.0
-"""How long to wait, after a failed step, for a notification that a peer has finished training."""
+"""A peer that finishes training can cause a step to fail. Wait this long for the peer's exit notification."""
 
 _log = logging.getLogger(__name__)
 
@@ -141,18 +141,15 @@ class EpochPasses:
         return not self._manager.peer_has_finished(NOTICE_WAIT_S)
 
     def _reconcile_epoch(self, current: _Pass) -> bool:
-        """Handle any epoch change caused by healing.
-
-        Return True to yield the batch, False to end the pass.
-        """
+        """Handle any epoch change caused by healing. Return False if the pass must end."""
         manager, epoch = self._manager, self._schedule.epoch
         current.commits_at_last_batch, current.is_in_later_epoch = self._loop.commits, epoch != current.epoch
         if not self._has_training_manager:
             current.epoch, current.is_in_later_epoch = epoch, False
         elif manager.is_rehearsing():
-            # While a joining replica runs its warm-up step, its peers may reach a later epoch. The replica's
-            # script would still be in the old epoch, and could compute gradients with that epoch's settings.
-            # To keep such gradients out of the average, the replica starts by withholding its gradients.
+            # A joining replica first runs a warm-up step, during which its peers may reach a later epoch. Its
+            # script would then compute gradients with the settings of the old epoch. To keep such gradients
+            # out of the average, the replica withholds its gradients until it has finished joining.
             manager.abstains = current.withholds_gradients = True
         elif current.is_in_later_epoch and manager.is_participating():
             manager.abstains = current.withholds_gradients = False
@@ -173,11 +170,13 @@ class EpochPasses:
         return True
 
     def _stop_withholding_after_commit(self, current: _Pass) -> None:
+        """If a joining replica has committed its first step, stop withholding its gradients."""
         if current.withholds_gradients and self._loop.commits > current.commits_at_last_batch:
             self._manager.abstains = current.withholds_gradients = False
             if current.is_in_later_epoch:
-                # This replica is about to run the script's end-of-epoch code, but its peers are not. That
-                # code may modify the training state, so heal again afterward.
+                # While joining, this replica healed into a later epoch. Its script is about to run the
+                # end-of-epoch code for the old epoch, but the peers are already past that point. That code
+                # may modify the training state, so force another heal at the start of the next step.
                 self._manager.distrust_state()
 
     def undo_peek(self, *, is_loop: bool) -> None:

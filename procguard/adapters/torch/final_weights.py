@@ -20,7 +20,7 @@ from procguard.client.checkpoint.shards import local
 SKETCH_BLOCK_NUMEL = 1 << 18
 SNAPSHOT_NUMEL = 8
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
-"""Parameters of the heuristic that detects a checkpoint load after training.
+"""Used to detect a replica that loads a checkpoint after training. Such a replica is not compared.
 
 The first ``CALIBRATION_STEPS`` steps measure how much the training loop changes the weights outside
 ``optimizer.step()``, for example by clamping. If the change after the last step exceeds that amount by a

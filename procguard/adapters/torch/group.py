@@ -43,10 +43,10 @@ from procguard.adapters.torch.store import await_ranks, describe_missing_ranks, 
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
-"""How long to delay raising a connection error, in case the lighthouse is about to report the peer as failed.
+"""How long to wait before raising a connection error.
 
-After such a report, the Manager retries the same step with a new quorum. The connection error would fail the
-step instead.
+Raising the error fails the step. If the lighthouse (the quorum server) reports a failed peer during the wait,
+the error is dropped, and the Manager continues the same step with a new quorum.
 """
 
 
@@ -193,7 +193,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         return self._ring.allreduce([], step=step)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
-        """Convert a ``concurrent.futures`` future to a torch future."""
+        """Convert ``future`` to this backend's own (foreign) future type, ``torch.futures.Future``."""
         return torch_future(future, value)
 
     # --- internals ----------------------------------------------------------------------------------

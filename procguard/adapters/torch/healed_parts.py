@@ -26,12 +26,12 @@ def register_parts(
 ) -> tuple[Any, list[str]]:
     """Register the state dicts of the model and all optimizers.
 
-    In a checkpoint, an optimizer's state is normally indexed by parameter name. If an optimizer shares
-    parameters with an earlier one, it is saved as a plain state dict and omitted from the result.
+    A checkpoint indexes optimizer state by parameter name, which allows only one optimizer per parameter. If
+    an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
 
     Returns:
-        The optimizer (an ``OptimizerList`` if there are several), and the keys under which the model and the
-        optimizers were registered.
+        The optimizers whose state is indexed by name (a single optimizer or an ``OptimizerList``), and the
+        keys under which the model and those optimizers were registered.
     """
     manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()

@@ -38,7 +38,7 @@ class IndexedSource:
         self._iterator_key: tuple[int, int | None] = 0, None
         """The (epoch, shuffling seed) of the ``DataLoader`` iterator, which is recreated when either changes.
 
-        The epoch is fixed at 0 unless the workers must restart in each epoch.
+        If the workers do not need to restart in each epoch, the first element of this key is always 0.
         """
         self._seeds_batches = seed_batches
         self._ahead = ReadAhead(self._request, self.sampler.after)

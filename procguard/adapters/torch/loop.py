@@ -1,8 +1,8 @@
 """Training loop state that a Manager's data loader, DDP wrappers and optimizers share.
 
 This module also decides which call starts a step: fetching a batch, ``zero_grad``, or ``backward``. A step
-begins by requesting a quorum, and ends when it commits (the update is applied) or is discarded. To *heal* is
-to load a peer's state, typically after a restart.
+begins by requesting a quorum, and ends when it commits (the update is applied) or is discarded. Only a
+committed step is *counted* as progress. To *heal* is to load a peer's state, typically after a restart.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class WrappedModel(Protocol):
     """The methods that ``Loop`` calls on ProcGuard's ``DistributedDataParallel`` wrapper.
 
     - ``trained`` returns which parameters are being trained, as one ``requires_grad`` flag per byte.
-    - ``train_those`` makes the flagged parameters trainable and freezes the others.
-    - ``step_counted`` is a callback that runs after each committed step.
+    - ``train_those`` sets ``requires_grad`` on each parameter from such flags.
+    - ``step_counted`` notifies the wrapper that the current step was counted, that is, committed.
     """
 
     def trained(self) -> bytes: ...
@@ -122,7 +122,7 @@ class Loop:
     commits: int = 0
     """The number of steps committed since this process started. Only ``TrainingManager`` updates it."""
     script_tracks_progress: bool = False
-    """Whether the script has accessed the job's step or epoch. If so, assume its loop resumes there."""
+    """Whether the script has read the job's step or epoch, presumably to resume its loop from that value."""
     is_in_iteration: bool = False
     """Whether the body of ``for step in manager.steps(...)`` is running. That iterator starts each step."""
     uses_managed_counter: bool = False
@@ -148,7 +148,6 @@ class Loop:
         self.models[id(model)] = model
 
     def step_counted(self) -> None:
-        """Notify all DDP wrappers that the step has committed."""
         for model in self.models.values():
             model.step_counted()
 
@@ -210,7 +209,11 @@ def backward_must_start_step(manager: Any) -> bool:
 
 
 def begin_step_after_backward(manager: Any) -> None:
-    """Start a step after the backward pass. Fail the step if healing has made the gradients stale."""
+    """Start a step after the backward pass.
+
+    Starting the step may heal this replica, which replaces the weights that produced the gradients. If those
+    stale gradients would enter the average, the step fails.
+    """
     manager.start_quorum()
     if manager.has_healed() and manager.is_participating():
         manager.report_error(ProcGuardError("this replica computed its gradients before it healed"))

@@ -43,7 +43,7 @@ class MicroBatches:
 
     @property
     def weight(self) -> float:
-        """This replica's weight in the gradient average. It is 0 if the replica only runs a dummy batch."""
+        """This replica's weight in the gradient average, or 0 if its gradients are ignored in this step."""
         return contribution_of(self._manager).weight if self._schedule.contributes else 0.0
 
     def peek(self) -> list[Any]:

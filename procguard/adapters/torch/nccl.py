@@ -44,7 +44,8 @@ LAUNCH_GRACE_S = 2.0
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    # Without a watchdog, the flight recorder keeps pointers to CUDA events, so they must never be freed.
+    # PyTorch's flight recorder holds pointers to CUDA events until the watchdog clears them. With no
+    # watchdog, the pointers remain, so enable the event cache, which never frees an event.
     "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
 }
 """Environment variables that select blocking-wait mode, in which PyTorch starts no NCCL watchdog.
@@ -91,7 +92,8 @@ class NcclBackend:
         with torch.cuda.device(device), _temporary_environment(WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
             self._completion_stream = torch.cuda.Stream(device)
-            # A high priority keeps this stream out of the stream pool that NCCL draws from.
+            # This stream must differ from NCCL's, where work would queue behind collectives. PyTorch reuses
+            # streams from one pool per priority, and NCCL uses the default priority, so request a high one.
             self._result_stream = torch.cuda.Stream(device, priority=-1)
         self._closed: Future[Any] = Future()
         self._communicator_lock = threading.Lock()
@@ -213,7 +215,7 @@ class NcclBackend:
         return None
 
     def _deliver(self, on_complete: OnComplete, problem: Exception | None) -> None:
-        """Run ``on_complete`` on a side stream, as a later collective may block the training stream."""
+        """Run ``on_complete`` on a side stream, because a later collective may block the training stream."""
         with torch.cuda.stream(self._result_stream):
             on_complete(problem)
 

@@ -28,7 +28,10 @@ class ShardSpec(NamedTuple):
 
     key: str
     lowest_rank: int
-    """The lowest rank that has any shard of the tensor. Tells apart different tensors with the same key."""
+    """The lowest rank that has any shard of the tensor.
+
+    It distinguishes per-rank tensors, such as RNG states, that have the same key on every rank.
+    """
     dtype: torch.dtype
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]

@@ -172,10 +172,10 @@ class ManagerState:
 
 
 def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:
-    """Convert a sample count to a count of per-replica batches.
+    """Convert a sample count to a count of per-replica batches, normally rounding down.
 
-    The result is normally rounded down. If ``samples`` is at or just past the end of an epoch, rounding down
-    could move the position back into that finished epoch. In that case, the result is rounded up.
+    An epoch can end in the middle of a batch, so rounding down could move the data position back into an
+    epoch that is already complete. In that case, round up.
     """
     shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
     return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

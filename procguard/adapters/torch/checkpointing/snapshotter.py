@@ -161,9 +161,9 @@ class Snapshotter:
         self._session = sessions[0]
         self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
         self._link = link if all(nodes) else None
-        # Under ``procguard-run``, every node keeps its own copy of each replicated tensor, so that the node
-        # can resume from local memory. Without ``procguard-run``, snapshots are lost on restart, and one copy
-        # is enough for the whole replica. To get a single copy, treat all ranks as being on the same node.
+        # A snapshot stores each replicated tensor once per node, so that under ``procguard-run`` every node
+        # can resume from its own memory. Without ``procguard-run``, snapshots do not survive a restart, so
+        # per-node copies are useless. In that case, treat all ranks as one node to store just one copy.
         self._nodes = nodes if self._link else ("",) * ranks.size
         self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
         if self._link is None:
@@ -393,9 +393,9 @@ class Snapshotter:
                 later.append((view, data))
             else:
                 now.append((view, data))
-        # A tensor cannot be copied in the background if the forward pass modifies it. Such tensors are not
-        # known until after the first snapshot. A new buffer may be receiving that first snapshot, so fill the
-        # buffer synchronously.
+        # The background copy overlaps with the next forward pass, so it is unsafe for tensors that the
+        # forward pass modifies. At the first snapshot, those tensors have not been identified yet. To be
+        # safe, copy all tensors synchronously whenever a buffer is used for the first time.
         if blocking or is_new:
             now, later = now + later, []
         Copy(now).run()
@@ -519,7 +519,8 @@ class Snapshotter:
         if has_failed:
             step = None
         elif wait_for_ranks and self._votes is not None:
-            self._votes()  # wait until the other ranks have completed the previous snapshot
+            # Ranks vote only after completing their previous snapshot, so this waits for those snapshots.
+            self._votes()
         max_wait_s = FINAL_STALL_S if wait_for_ranks and step is not None else 0.0
         if (
             step is not None
