@@ -4,7 +4,7 @@ Reports go to the lighthouse (the quorum server), by way of a Manager, and to th
 supervisor is ``procguard-run`` (the *agent*, a torchrun replacement) or a *guard* (a general-purpose process
 supervisor). Each supervisor has a hang timeout that stays inactive until a call arms it:
 
-- ``report_step`` arms only the agent's timeout. The guard's timeout may be shorter than a training step.
+- ``report_step`` arms only the agent's timeout, because a training step may outlast the guard's timeout.
 - ``beat`` arms only the guard's timeout.
 - ``report_progress`` arms the agent's timeout under ``procguard-run``, and otherwise the guard's.
 
@@ -247,8 +247,8 @@ class ManagerProgress:
     def enter(self, phase: Phase) -> None:
         """Record the Manager's new phase.
 
-        The end of a wait for peers is reported immediately. Otherwise, a hang that holds the GIL would block
-        the polling thread, and the trainer would appear to be waiting forever.
+        When a wait for peers ends, the new state is sent immediately. The background thread that sends other
+        updates needs the GIL, so a hang could block that thread and leave the old state in effect.
         """
         self.phase, self._reporter.has_progressed = phase, True
         if phase is Phase.PAUSED or self._reporter.last_sent_state is not Signal.RESUME:

@@ -220,7 +220,7 @@ def replica_id_of(worker: WorkerConfig) -> str:
 
 
 class Broken(NamedTuple):
-    """A conflict between settings that are individually valid."""
+    """A broken validation rule: a conflict between settings that are individually valid."""
 
     path: KeyPath
     """The key that the user should most likely change."""

@@ -89,7 +89,8 @@ class Requests:
     """One trainer's requests. At most one is pending at a time.
 
     Args:
-        hello: the trainer's registration message. Leave its ``claim`` and ``topic`` fields unset.
+        hello: the trainer's registration message. Omit its ``claim`` (the incarnation to resume) and its
+            ``topic`` (see ``join``), which this class fills in.
     """
 
     def __init__(self, hello: Hello) -> None:
@@ -110,9 +111,10 @@ class Requests:
         self.group_address = ""
         """The address of this replica group's rank 0. Set by ``lookup``."""
         self.peer_step: int | None = None
-        """This replica can recover its state from a peer if its own step is below this value.
+        """The highest step among healthy peers, plus 1 if that peer is waiting for a quorum.
 
-        Set by ``lookup``. None if unknown.
+        If this replica's step is lower, it can recover its state from a peer. Set by ``lookup``; None if
+        unknown.
         """
         self.group_loss_cause: Cause | None = None
         """Set if a rank has exited or left, in which case the replica group cannot rejoin."""
@@ -169,8 +171,8 @@ class Requests:
 
         Args:
             topic: the listener's pub/sub topic. The lighthouse watches this subscription to detect the exit
-                of this process, and does not reply until the subscription exists. Only the first attempt
-                includes the topic, so that a listener on the wrong port cannot block the join forever.
+                of this process, and delays its reply until the subscription exists. Retries omit the topic,
+                so that the join succeeds even if the subscription never reaches the lighthouse.
         """
         self.pending = RequestKind.JOIN
         self._topic = topic

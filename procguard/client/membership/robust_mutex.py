@@ -82,9 +82,9 @@ class RobustMutex:
     def wait_for_owner_exit(self) -> None:
         """Block, without the GIL, until the thread that holds the mutex exits. Call once per thread.
 
-        On return, the calling thread owns the mutex and must exit soon without unlocking it. Its exit wakes
-        the next waiter, and so on. Unlocking would break this chain: glibc would wake one more waiter and
-        leave the rest blocked.
+        The kernel wakes one waiter each time an owner exits. On return, the calling thread is the new owner,
+        so it must exit soon to wake the next waiter. It must not unlock the mutex: the next waiter would then
+        get an error instead of ownership, and nothing would wake the remaining waiters.
 
         Raises ``OSError`` if the mutex was not held.
         """

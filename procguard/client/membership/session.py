@@ -187,7 +187,7 @@ class HeartbeatSender:
                 yield ToLighthouse(vitals)
 
     def align_with_beacon(self, now: float) -> None:
-        """Move the next heartbeat up to now, because a beacon has just arrived.
+        """Make the next heartbeat due immediately. Called when a beacon arrives.
 
         All listeners receive a beacon at the same time, so their heartbeats arrive in one burst and wake the
         lighthouse only once.
@@ -371,8 +371,8 @@ class Session:
         if not isinstance(message, Beacon | NoticeBatch):
             return
         if message.epoch < notices.epoch:
-            # The lighthouse has restarted with an outdated epoch. Send a ``Hello``, which makes the
-            # lighthouse advance past this listener's epoch.
+            # The epoch can go backward if the lighthouse loses its saved epoch and its clock is set back.
+            # Send a ``Hello``, which makes the lighthouse raise its epoch above this listener's.
             if self.state is SessionState.ACTIVE:
                 yield self._register(now)
             return
@@ -484,7 +484,8 @@ class Session:
     def _end_incarnation(self, cause: Cause) -> Effects:
         """Stop sending heartbeats, and notify the trainer that its incarnation has ended.
 
-        The notification is skipped if the trainer left voluntarily and is the only rank of its replica.
+        A single-rank trainer that left voluntarily already knows this, so it is not notified. In a multi-rank
+        replica, another rank may have left, so the trainer is always notified.
         """
         if self.state in (SessionState.INACTIVE, SessionState.REPORTING_EXIT):
             return

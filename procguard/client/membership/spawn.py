@@ -146,8 +146,8 @@ def _child_fd_numbers(fds: Sequence[int]) -> dict[int, int]:
 def finish_setup() -> None:
     """Create a session, change to ``/`` and close unwanted descriptors. Runs first in the new process.
 
-    ``posix_spawn`` cannot do the last two, and lacks ``setsid`` in Python builds for an old glibc, such as
-    conda's.
+    ``posix_spawn`` has no options to change the directory or to close all other descriptors. Its ``setsid``
+    option is missing from some Python builds, such as conda's.
     """
     os.setsid()
     os.chdir("/")

@@ -40,8 +40,8 @@ def connect(
 ) -> LighthouseRendezvous:
     """Register this node with a run, and return its rendezvous handle.
 
-    Call this on the main thread. Fast crash detection relies on a mutex that the calling thread holds, so it
-    works only while that thread is alive.
+    Call this on the main thread. To detect a crash quickly, a monitor process watches for the exit of the
+    calling thread, so that thread should live as long as the process.
 
     Args:
         lighthouse: the lighthouse's address.

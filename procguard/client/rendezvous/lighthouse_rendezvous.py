@@ -232,9 +232,8 @@ class LighthouseRendezvous:
         session = self._session
         with self._exchange_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # The value is sent as a store request. Earlier releases of the lighthouse cancel the round if
-            # they receive a store request after restarting. So if the lighthouse has restarted, send the
-            # value only if ``exchange_values`` is known to be supported.
+            # An old lighthouse that has restarted would cancel the round on receiving the value. So after a
+            # restart, send the value only if an earlier exchange showed that the lighthouse is not old.
             if (
                 self._has_left
                 or self._supports_exchange is False

@@ -60,7 +60,7 @@ class FencedAbort:
         self._aborted_id = -1
         """The ID of the last aborted quorum, as ``QuorumId.packed``."""
         self._was_left_out = False
-        """Whether this replica was evicted, or missed a quorum, since it last joined one."""
+        """Set when this replica is evicted or misses a quorum, and cleared when it joins a quorum."""
         self._lock = threading.Lock()
         self._fence = Fence()
         self._callbacks: list[Callable[[Notice], None]] = []
@@ -183,8 +183,8 @@ class FencedAbort:
     def _try_replace_quorum(self, quorum_id: QuorumId) -> bool:
         """Try to switch the current step to a new quorum, and return whether a request was sent.
 
-        An aborted quorum is never replaced: if this replica was evicted for hanging, a new request would
-        block its peers again.
+        An aborted quorum is never replaced. The abort may mean that this replica was evicted for hanging, and
+        a new request would let the hung replica rejoin and block its peers.
         """
         return not self.was_aborted(quorum_id.packed) and self._request_replacement()
 

@@ -1,9 +1,10 @@
 """Encodes the metadata that a replica shares with the other members of its quorum, in ``Participant.data``.
 
-The lighthouse server forwards it as opaque bytes: ``Description.lines``, then the optional fields.
+The lighthouse server forwards the metadata as opaque bytes: ``Description.lines``, then the optional fields.
 
-Older releases (commit 25e89d7) compare the metadata line by line, but skip empty lines and extra trailing
-lines. For compatibility, append any new field at the end, after padding with empty lines.
+Older releases compare two replicas' metadata line by line, and skip any line that is empty or missing on
+either side. To hide a new field from that comparison, append it after 32 newlines. This padding moves the
+field past the end of the peer's ``lines``, even if the peer has more lines than this replica.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Description(NamedTuple):
     nonce: str = ""
     """A random input to ``quorum_secret``. Empty unless the lighthouse connection is encrypted."""
     abstains: bool = False
-    """Whether this replica asks to contribute no gradients, because its batch may be from a past epoch."""
+    """Whether this replica asks to leave its gradients out of this step's average."""
 
     def encode(self) -> bytes:
         nonce = _NONCE + self.nonce.encode() if self.nonce else b""

@@ -61,7 +61,8 @@ STOP_POLL_S = 0.25
 VOTE_TIMEOUT_FACTOR = 2
 """The timeout of the commit vote among a replica's ranks, as a multiple of the collective timeout.
 
-It must exceed 1, because a rank may enter a collective late and then wait for the full collective timeout.
+One rank may enter a collective late and then block for the full collective timeout. The other ranks wait in
+the vote all that time, so the factor must exceed 1.
 """
 
 
@@ -149,9 +150,10 @@ class StepDriver:
 
         Call this method once, on all ranks. ``prepare`` calls it automatically.
 
-        The other replicas pause only for the state transfer. If they can train without this replica, its
-        first step is a rehearsal: a local warm-up step that does not commit. Any changes to the model or
-        other registered state before the first real step are discarded.
+        The peers pause only for the state transfer. They then keep training while this replica runs a
+        *rehearsal*: a local step that absorbs startup costs such as compilation, and does not commit. If the
+        peers are too few to train on their own, this replica skips the rehearsal. Any changes to the loaded
+        state before the first real step are discarded.
         """
         self._check_owner()
         machine, member = self._machine, self._membership
@@ -181,9 +183,10 @@ class StepDriver:
         """Start a step, reusing the previous quorum if it is still valid.
 
         With ``use_async_quorum``, this method returns immediately, and the first collective waits for the
-        quorum. Otherwise it blocks until the quorum has formed and this replica has healed. It also blocks on
-        each new quorum if the training loop is known to assign to the registered state mid-step, because
-        healing later would overwrite the assigned values.
+        quorum. Without that option, it blocks until the quorum has formed and this replica has healed.
+
+        Healing in the middle of a step would overwrite any value that the training loop has just assigned to
+        its state. Once the Manager has detected such an assignment, this method blocks for every new quorum.
 
         A previous step that never reached ``should_commit`` is discarded.
 
@@ -360,10 +363,10 @@ class StepDriver:
         return commits
 
     def current_step(self) -> int:
-        """Return the number of committed steps.
+        """Return the number of committed steps. Never blocks.
 
-        A healing replica returns its up-to-date peers' step count instead, but only after it has waited for
-        the step's quorum, for example in ``wait_quorum``.
+        On a replica that is behind, the result jumps to the peers' step count once ``wait_quorum`` or a
+        collective has obtained the step's quorum.
         """
         current = self._round
         if current is not None and current.behind and current.has_awaited_quorum and not current.concluded:
@@ -373,9 +376,9 @@ class StepDriver:
     def report_error(self, error: Exception) -> None:
         """Prevent this step from committing, and abort its collectives. Thread-safe.
 
-        A replica that keeps reporting errors while its peers report none is quarantined. A
-        ``CollectiveError`` does not count toward quarantine, and a stale one from an earlier quorum is
-        ignored.
+        If ``error`` is a ``CollectiveError`` from an earlier quorum, this method does nothing.
+
+        If only this replica keeps reporting errors, it is quarantined. A ``CollectiveError`` does not count.
         """
         current = self._round
         if current is None:
@@ -434,10 +437,6 @@ class StepDriver:
         return current.plan
 
     def _expects_healing(self, current: Round) -> bool:
-        """Return whether a replica is likely to heal in this step, so that a state snapshot is worth taking.
-
-        Without a snapshot, healing is deferred to the next step.
-        """
         return current.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
 
     def _request(self, current: Round) -> Future[None]:
@@ -458,8 +457,8 @@ class StepDriver:
             return
         _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
         if current.quorum is not None and not isinstance(error, CollectiveAborted):
-            # Keep the state transfers running after a collective error. Otherwise a transfer that takes
-            # longer than the collective timeout could never finish.
+            # A collective can time out while a peer is still downloading this replica's state. Keep the
+            # transfer running in that case, or a slow transfer could never finish.
             serves = (
                 isinstance(error, CollectiveError)
                 and current.has_awaited_quorum
@@ -582,7 +581,8 @@ class StepDriver:
 
     def _request_stop(self, scope: StopScope, reason: str) -> None:
         stop = self._machine.stop
-        # Go through the quorum thread, because call_later takes a lock, which a signal handler must not do.
+        # This method may run in a signal handler, which must not take locks. ``_call_later`` takes a lock, so
+        # the quorum thread makes that call.
         if not stop.requested[0]:
             self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
         stop.request(scope, reason)

@@ -11,8 +11,8 @@ or leaves. A *standing quorum* is reused across steps until it loses a member or
 with a ``Regroup`` message.
 
 The *epoch* increases each time the lighthouse restarts. A restarted lighthouse has forgotten earlier failures
-and may readmit an ended incarnation. A notification therefore never applies to a quorum from a later epoch.
-Otherwise, this replica would keep rejecting quorums that its peers accept.
+and may put an ended incarnation into a new quorum. Peers that missed the old notification would accept that
+quorum, so this replica must accept it too. A notification therefore never applies to a later epoch.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class Fence:
     def receive(self, notice: Notice, epoch: int, own_step: int) -> Outcome:
         """Record a notification that the lighthouse sent during ``epoch``, and return its effect.
 
-        ``own_step`` is the number of steps that this replica has committed. A peer that left gracefully at a
-        later step has already done its part of the current step, so its departure aborts nothing.
+        ``own_step`` is the number of steps that this replica has committed. A peer may commit the current
+        step first and then leave gracefully. That peer has done its part of the step, so nothing is aborted.
         """
         news = (notice.replica_id, notice.incarnation) not in self._seen_notices
         _lru_put(self._seen_notices, (notice.replica_id, notice.incarnation), None)

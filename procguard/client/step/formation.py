@@ -108,16 +108,13 @@ class Formation:
         self._rank = membership.group_rank
         self.supports_observers = hasattr(transport, "await_transfers")
         self._is_in_transfer = False
-        # Abort a transfer to an observer if any peer fails, because ``FencedAbort`` does not track the
-        # members of a transfer quorum.
+        # A state transfer to an observer must not hang on a failed peer. ``FencedAbort`` covers only regular
+        # quorums, so this callback aborts such a transfer whenever a peer fails.
         if self.supports_observers:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
-        """Encode a summary of this replica's model, data and settings, which peers compare with their own.
-
-        ``abstains`` tells the peers that this replica contributes no gradients to this step.
-        """
+        """Encode a summary of this replica's model, data and settings as a ``Description`` for its peers."""
         return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
 
     def run(self, current: Round) -> None:
@@ -171,7 +168,7 @@ class Formation:
             self._transfer(current, current.quorum)
 
     def _request_for_step(self, current: Round) -> Quorum:
-        """Request a quorum for this step, first serving any transfer quorums that the lighthouse returns."""
+        """Request this step's quorum. After each transfer quorum, run its transfer and repeat the request."""
         while observers_of(quorum := self._request(current)):
             current.can_reuse = False
             self._transfer(current, quorum)
@@ -245,9 +242,8 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # If the state checksums show that a heal went wrong, the replica needs a new quorum to heal again.
-        # Earlier releases of the lighthouse ignore the checksums and would let the old quorum be reused. So
-        # do not request a standing quorum while a heal is being verified.
+        # Do not request a standing quorum while state checksums are verifying a heal. A mismatch requires
+        # another heal, which needs a new quorum. Older lighthouse releases do not enforce this rule.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
@@ -329,7 +325,7 @@ class Formation:
                 self._transport.send_checkpoint(list(plan.destinations), plan.step, state, stall)
         except UnsupportedState:
             raise
-        except CheckpointError as error:  # the quorum was aborted, or the training loop locked the state
+        except CheckpointError as error:
             _log.warning("No state was served: %s", error)
 
     def _heal(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:

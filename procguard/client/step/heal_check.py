@@ -20,7 +20,7 @@ STEPS_TO_CHECK = 2
 
 
 class Comparison(NamedTuple):
-    """The options that a replica sends to its peers along with its state checksum."""
+    """One scheduled comparison of state checksums. Both fields are sent along with the checksum."""
 
     heal_on_mismatch: bool
     """Whether this replica should heal if its checksum differs from the majority's."""

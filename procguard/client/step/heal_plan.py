@@ -11,9 +11,9 @@ also heals if its state checksum differs from the majority's.
 Healing replicas are spread evenly over the sources. A replica moves to the next source after each failed
 step, in case the network path to the previous one is broken.
 
-Healing is throttled for multi-rank replicas. Such a replica heals only if the transfers of all its ranks
-succeed, so an overloaded source might heal none of them. Single-rank replicas need no throttling: some
-transfers succeed, and those replicas become sources in the next step.
+Healing is throttled for multi-rank replicas. One failed transfer to any rank fails that replica's heal, so an
+overloaded source might complete no heal at all. Single-rank replicas need no throttling: some transfers
+succeed, and those replicas become sources in the next step.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ begins. A rank that did not expect any healing has no snapshot.
 
 
 class RecoveryPlan(NamedTuple):
-    """One replica's role in healing. Here, a rank is a replica's index in the quorum's participant list."""
+    """One replica's role in healing. Replicas are identified by their index in ``Quorum.participants``."""
 
     replica_rank: int
     replica_world_size: int
@@ -46,13 +46,13 @@ class RecoveryPlan(NamedTuple):
     """The step that all replicas are at after healing."""
     up_to_date: tuple[int, ...]
     source: int | None
-    """The rank to heal from. None if this replica is up to date or must wait for a later step."""
+    """The replica to heal from. None if this replica is up to date or must wait for a later step."""
     destinations: tuple[int, ...]
-    """The ranks that heal from this replica."""
+    """The replicas that heal from this replica."""
     waiting: tuple[int, ...]
-    """The ranks that are behind and heal in a later step."""
+    """The replicas that are behind and will heal in a later step."""
     contributors: tuple[int, ...]
-    """The ranks whose gradients count: all of ``up_to_date``, or just the first if ``is_initial_sync``."""
+    """The replicas whose gradients count: all of ``up_to_date``, or just the first if ``is_initial_sync``."""
     is_initial_sync: bool
     """Whether no step has been committed yet, and all replicas must first load one replica's state."""
     divergence: Divergence | None = None

@@ -10,8 +10,9 @@ the training thread, except in the sections marked for the background quorum and
 - A *round* is one attempt at a training step.
 - A *standing quorum* is a quorum that is reused across steps.
 - A replica that is *behind* must *heal*, that is, load the training state from an up-to-date peer.
-- A *trial* is a step that a replica runs alone and does not commit. A joining replica runs one to warm up (a
-  *rehearsal*). A replica in *quarantine*, which is suspected of being faulty, runs only trials.
+- A *trial* is a step that a replica runs alone and does not commit.
+- A *rehearsal* is the trial that a joining replica runs to warm up.
+- A replica in *quarantine* is suspected of being faulty, and runs only trials.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class StepOptions(NamedTuple):
     quorum_retries: int = 0
     max_retries: int | None = None
     learns_progress: bool = False
-    """Whether the Manager was given ``progress_timeout="auto"``, which adapts to the step time."""
+    """Whether the progress timeout is learned from the step times (``progress_timeout="auto"``)."""
     may_differ: tuple[str, ...] = ()
     """The state keys that are specific to each replica, and are neither compared nor healed."""
     authenticates: bool = False
@@ -79,7 +80,7 @@ class QuorumTerms(NamedTuple):
     settings: tuple[Any, ...] = ()
     """Values that must be identical on all replicas."""
     abstains: bool = False
-    """Whether this replica withholds its gradients. Ignored if too few contributors would remain."""
+    """Whether this replica withholds its possibly stale gradients, provided that enough others contribute."""
 
 
 @dataclass(slots=True)
@@ -100,7 +101,6 @@ class Round:
     may_read_state: bool = True
     """Whether the quorum thread can read the training state without racing with the training loop."""
     expects_healing: bool = False
-    """Whether some replica is likely to heal in this round."""
     began_at: float = 0.0
     is_rehearsal: bool = False
     is_prestarted: bool = False
@@ -147,7 +147,7 @@ class Round:
 
     @property
     def defers_healing(self) -> bool:
-        """Whether healing must wait for the next step, because this rank cannot safely read its state now."""
+        """Whether this rank must postpone both sending and loading the training state to the next step."""
         return self.terms.allow_heal and self.snapshot is None and not self.may_read_state
 
     @property
@@ -202,7 +202,10 @@ class StepMachine:
         self._mismatches = self._failed_loads = 0
         self._requires_blocking_heal = self._has_new_state = False
         self._was_deferred = False
-        """Whether a heal was postponed since the last commit. This grants one extra retry."""
+        """Whether a heal was postponed since the last commit.
+
+        If so, allow one retry beyond ``max_retries``.
+        """
         self._step_times_s = (0.0, 0.0)
         """The durations of the last two committed steps."""
         self._last_adopted: tuple[Quorum, RecoveryPlan] | None = None
@@ -309,7 +312,6 @@ class StepMachine:
         return plan
 
     def adopt(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
-        """Run the round in this quorum."""
         self._last_adopted = quorum, plan
         current.plan, current.behind = plan, plan.is_behind
         # Ordering matters: this thread writes ``quorum`` and then reads ``error``, while other threads write
@@ -324,8 +326,10 @@ class StepMachine:
         The round gets a placeholder quorum, whose first member saves the final checkpoint. By default, this
         replica is the only member, because a duplicate checkpoint is better than none.
 
-        If no peer is still training, all survivors of the last step have the same state, and one checkpoint
-        is enough. The placeholder then includes those survivors, except when the whole job is stopping.
+        If no peer is still training, the survivors of the last step all have the same state, and just one of
+        them needs to save. Each stopping replica then lists all survivors in its placeholder, so that all
+        placeholders have the same first member. A request to stop the whole job keeps the default, because
+        the first survivor may not know about the request.
 
         Args:
             own_entry: this replica's entry in the placeholder quorum.
@@ -346,9 +350,8 @@ class StepMachine:
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
         """Run the round as a trial, because this replica is in quarantine.
 
-        A quarantined replica has outdated state, which must not become the final checkpoint. A replica that
-        is behind never saves a checkpoint. So if this replica is stopping, it is made to appear behind: its
-        former peers are added to the trial quorum, with a higher step number.
+        A quarantined replica has outdated state and must not save the final checkpoint. A replica that is
+        behind never saves, so on a stop, the trial quorum lists the former peers as one step ahead.
         """
         (ours,) = members = trial.participants
         if ours.stops and self._last_adopted is not None:
@@ -407,12 +410,12 @@ class StepMachine:
         """Conclude the round and return whether it can commit on this rank."""
         error, plan = current.conclude(), current.plan
         assert plan is not None
-        # Only one replica contributes in the initial state sync, so ``min_replica_size`` counts all members.
+        # ``min_replica_size`` normally counts the replicas that contribute gradients. A first step that
+        # copies one replica's state to the others has just one contributor, so that step counts all members.
         present = plan.replica_world_size if plan.is_initial_sync else len(self.contributors(current))
         return error is None and not current.behind and present >= self.options.min_replica_size
 
     def finish(self, current: Round, commits: bool, now: float) -> None:
-        """Record whether the step was committed."""
         if commits:
             self._step_times_s = self._step_times_s[1], now - current.began_at
         current.has_committed = commits
@@ -445,7 +448,7 @@ class StepMachine:
         """Whether to fail a round whose collectives have delayed a requested stop for ``waited_s`` seconds.
 
         A collective can block for a long time on a peer that is saving, evaluating or hung. Failing the round
-        moves this replica on to its next quorum request, which a stop request can cancel.
+        unblocks this replica, which can then stop while it waits for the next quorum.
         """
         awaits_peer = not any(work.done() for work in tuple(current.pending))
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)

@@ -80,8 +80,8 @@ class ProcessGroup(ABC):
     def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> Work:
         """Reduce ``buffers`` elementwise across replicas. ``op`` is "sum", "avg", "max" or "min".
 
-        The result overwrites the buffers, and a failure leaves them unchanged. With ``in_place`` the backend
-        may skip its copy and keep writing to the buffers after a failure, so the caller must discard them.
+        By default, the buffers are overwritten only on success. With ``in_place``, the backend may use them
+        as working memory and keep writing to them after a failure, so the caller must then discard them.
         """
 
     @abstractmethod
@@ -102,7 +102,7 @@ class ProcessGroup(ABC):
     def confirm(self, step: int) -> Work | None:
         """Start a barrier that must succeed before ``step`` commits, or return None to skip it.
 
-        The Manager calls this only if ``confirms_steps`` is True and every replica has ``checks_steps`` set.
+        Called only if ``confirms_steps`` is True and the backends of all replicas can compare step numbers.
         """
         return None
 

@@ -49,16 +49,17 @@ class Replica(StepDriver):
         """Reduce arrays, tensors or DTensors in place across replicas. Thread-safe.
 
         Spare (standby) replicas and healing replicas contribute zeros. The returned work never raises: after
-        a failure or timeout the buffers are unchanged and ``should_commit`` returns False.
+        a failure or timeout, ``should_commit`` returns False. By default, the collective works on a temporary
+        copy, so a failure leaves the buffers unchanged.
 
         Args:
             buffers: one array or tensor, or a sequence of them. Each rank reduces its shard of a DTensor.
             op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by the number of
                 participants, not counting those that ``on_nonfinite`` excludes.
-            on_lost: a callback that replaces buffers lost to a failure. By default, the collective works on a
-                copy. With ``on_lost``, it works directly on the buffers and may keep writing to them after a
-                failure, so they must not be reused. The callback runs on the thread that waits for the work
-                or calls ``should_commit``.
+            on_lost: pass this callback to avoid the temporary copy. A failed collective may then keep writing
+                to ``buffers``, so the caller must never use them again. ``on_lost`` is called after such a
+                failure, so that the caller can allocate new buffers. It runs on the thread that waits for the
+                work or calls ``should_commit``.
 
         Raises:
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
@@ -225,8 +226,9 @@ class Replica(StepDriver):
     def report_samples(self, indices: Sequence[int]) -> None:
         """Record the dataset indices of this step's batch.
 
-        The script must choose its batches with ``batch_number()``. If the step fails with ``report_error``,
-        another replica retries the batch to find out whether the data is at fault (see ``bad_batches``).
+        If the step fails with ``report_error``, another replica retries the batch to find out whether the
+        data is at fault (see ``bad_batches``). The retry works by reassigning batch numbers, so the script
+        must choose its batches with ``batch_number()``.
         """
         self._recorder.add_samples(indices)
 
@@ -383,7 +385,7 @@ class Replica(StepDriver):
         return self._abort.failures()
 
     def hears_of_peers(self) -> bool:
-        """Return whether this replica would hear from the lighthouse if a peer failed.
+        """Return whether this replica currently receives notifications of peer failures.
 
         This requires ``proactive_recovery`` and a reachable lighthouse.
         """
@@ -460,7 +462,7 @@ class Replica(StepDriver):
         self._state.cache_peer_state(None)
         self._state_replaced()
         if self._catch_up_quorum is not None and peers_of(self._catch_up_quorum):
-            # Peers are already training, so run one local warm-up step and then load their state.
+            # The peers are already training. Warm up locally, so as not to stall them, and then heal.
             self._rehearsal_quorum = self._catch_up_quorum
 
     def require_alike(self, description: str) -> Callable[[], None]:
@@ -488,7 +490,7 @@ class Replica(StepDriver):
 
     @property
     def confirms_steps(self) -> bool:
-        """Whether a step commits only after every replica has confirmed it by calling ``should_commit``."""
+        """Whether ``should_commit`` waits at a barrier for all replicas, instead of deciding on its own."""
         return self._pg.confirms_steps and self._formation.checks_steps
 
     def _contributors(self) -> tuple[int, ...]:

@@ -48,18 +48,15 @@ class StopAgreement:
 
     @property
     def requested(self) -> tuple[StopScope, str]:
-        """The scope and reason of the request to send to the lighthouse.
-
-        Once the stop is confirmed, the scope is ``NONE``, even if the script ignores the stop and continues.
-        """
+        """The ``(scope, reason)`` to send to the lighthouse, or ``_NO_REQUEST`` once a stop is confirmed."""
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
     def on_step_end(self, quorum: Quorum, can_stop_alone: bool) -> bool:
-        """Call after every step, committed or not. Returns True once, when a stop is confirmed.
+        """Call after every step, committed or not. Returns True only for the step that confirms a stop.
 
         Args:
-            can_stop_alone: a request to stop this group needs no confirmation, because the group has only one
-                rank and the lighthouse is unreachable.
+            can_stop_alone: whether this replica may stop without the lighthouse's confirmation. Pass True if
+                the replica has a single rank and the lighthouse is unreachable.
         """
         if quorum is not self._quorum:
             self._quorum, self._quorum_request = quorum, self._find_request(quorum)

@@ -4,8 +4,8 @@ The state consists of *parts*: named pairs of ``state_dict`` and ``load_state_di
 is behind *heals* by loading all parts from a peer.
 
 ``state_dict`` functions may modify the model (FSDP reshards it), so they must not run during a forward or
-backward pass. The training loop therefore either blocks while a background thread reads the state for a peer,
-or takes a snapshot before the step.
+backward pass. The training loop can block while a background thread reads the state for a peer.
+Alternatively, the loop can take a snapshot before the step.
 """
 
 from __future__ import annotations
@@ -94,10 +94,11 @@ class TrainState:
     def export_progress(self) -> dict[str, int]:
         """Return the counters with a fixed set of keys, as ``torch.distributed.checkpoint`` requires.
 
-        The shuffle seed is optional, so it cannot have its own key. If there is a seed, its bitwise
-        complement replaces the quorum ID under ``committed_in``. The complement is negative, which
-        distinguishes it from a quorum ID. Without the quorum ID, a restored replica cannot verify that it has
-        the same state as its peers, so it heals even if they are at the same step.
+        The shuffle seed is optional, so it cannot have its own key. It shares the key ``committed_in``:
+
+        - Without a seed, the value is the ID of the quorum that committed the last step.
+        - With a seed, the value is ``~seed``, which is negative. The quorum ID is lost, so a restored replica
+          cannot verify that its state matches its peers'. It heals even if the peers are at the same step.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved

@@ -52,8 +52,8 @@ class CompletedWork:
 class AwaitedFuture(Future[Any], ABC):
     """A future that never raises and never blocks indefinitely.
 
-    It serves as both the work handle and its future. Two objects would form a reference cycle, which would
-    keep large buffers alive until the next garbage collection.
+    One object serves as both the work handle and its future. A separate handle and future would refer to each
+    other, and that cycle would keep large buffers alive until the next garbage collection.
 
     Args:
         timeout: the default for ``wait``.
@@ -176,10 +176,7 @@ class ManagedWork(AwaitedFuture):
         work.get_future().add_done_callback(self._completed)
 
     def get_future(self) -> Any:
-        """Return a future that resolves to the buffers, even after a failure.
-
-        A failure leaves their contents unchanged, unless ``on_lost`` was given.
-        """
+        """Return a future that resolves to the buffers, even after a failure."""
         return self._convert(self, self._value)
 
     def synchronize(self) -> None:

@@ -213,7 +213,8 @@ class Heart:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
             if isinstance(reply, HelloWanted) and not self._guard_has_replied:
-                # The guard answered the probe but ignored every ``Hello``, so its protocol version differs.
+                # If the guard ignores several ``Hello`` messages, the worker sends a version-independent
+                # probe. This guard answered only the probe, so it uses another protocol version.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
             if isinstance(reply, Command):
