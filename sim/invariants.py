@@ -655,7 +655,7 @@ class Answered:
     def _should_form(self, core: WatchedCore, job: Job, live: list[Member], asking: int) -> bool:
         if asking < max(job.min_replicas, 1) or any(m.state is not MemberState.ALIVE for m in live):
             return False
-        was_in = set(job.previous.members) if job.previous else set()
+        was_in = set(job.last_quorum.members) if job.last_quorum else set()
         incumbents = [m for m in live if (m.replica_id, m.incarnation) in was_in]
         if not incumbents and (job.is_quorum_restored or core.timers.is_running(Timer.SETTLE)):
             return False

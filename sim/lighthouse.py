@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from procguard.lighthouse.core import Core
 from procguard.lighthouse.epoch_file import first_epoch
 from procguard.lighthouse.events import Effect, Event, LighthouseOptions, MessageReceived
-from procguard.lighthouse.service import INTERVALS_PER_WAIT_MAX, Service
+from procguard.lighthouse.service import MAX_WAIT_INTERVAL_FRACTION, Service
 from procguard.wire.messages import Drain, Settings, StopScope
 from sim.clock import Alarm, VirtualClock
 from sim.network import LighthouseEnd, Network
@@ -195,7 +195,7 @@ class Lighthouse:
             self.kill()
             return
         self._seen(core)
-        wait_s = INTERVALS_PER_WAIT_MAX * self.settings.heartbeat_interval_s
+        wait_s = MAX_WAIT_INTERVAL_FRACTION * self.settings.heartbeat_interval_s
         if self.end is not None and self.end.has_input:
             wait_s = 0.0
         self._clock.cancel(self._alarm)

@@ -1,4 +1,4 @@
-"""A trainer's listeners in virtual time: links, thread and process sessions, and the failure thread.
+"""A trainer's listeners in virtual time: links, thread and process sessions, and the failure-handling thread.
 
 The loop, the session and the keeper are real. The kernel is simulated: which descriptors are readable, which
 processes run, and when an exit becomes visible.
@@ -307,7 +307,7 @@ class InlineExecutor:
 
 
 class SimListenerSupervisor(ListenerSupervisor):
-    """The real keeper, whose failure thread is run by the clock."""
+    """The real keeper, whose failure-handling thread is run by the clock."""
 
     def __init__(
         self,

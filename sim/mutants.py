@@ -397,7 +397,7 @@ MUTANTS = (
     ),
     Mutant(
         "a repeated Hello gets a fresh incarnation",
-        "lighthouse.admission:_admit_without_claim",
+        "lighthouse.admission:_admit_without_incarnation",
         "return Admission.RESUME",
         "return Admission.SUPERSEDE_AND_JOIN",
     ),

@@ -37,7 +37,7 @@ from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 T = TypeVar("T")
 VARIABLE = "PROCGUARD_LIGHTHOUSE"
-PATIENCE_S = 1.0
+RECONNECT_AFTER_S = 1.0
 """How long to wait for a response before reconnecting."""
 FRAMES_MAX = 1_000
 
@@ -144,7 +144,7 @@ def exchange(target: Target, question: Message, read: Callable[[bytes], T | None
     """Run ``Observer.request`` on a new connection. Raises ``LighthouseUnreachable`` on timeout."""
     address = target.address
     transport = ZmqMemberTransport(address.host, address.port, target.keys)
-    with closing(Observer(transport, PATIENCE_S)) as observer:
+    with closing(Observer(transport, RECONNECT_AFTER_S)) as observer:
         if (answer := observer.request(question, read, timeout_s)) is not None:
             return answer
     problem = transport.explain()

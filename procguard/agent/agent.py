@@ -382,7 +382,7 @@ class LocalElasticAgent:
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
             case core.ReportFailure():
-                self._calls.count_failure(effect.text)
+                self._calls.report_failure(effect.text)
             case core.Leave():
                 self._calls.leave()
             case core.AwaitOthers():

@@ -59,7 +59,7 @@ class RoundCalls:
         """Join the next round once this node passes its readiness checks."""
         self._thread.call(self._join)
 
-    def count_failure(self, text: str) -> None:
+    def report_failure(self, text: str) -> None:
         self._thread.call(lambda: self._post(core.FailureReported(self._rendezvous.workers_failed(text))))
 
     def await_others(self, timeout_s: float) -> None:

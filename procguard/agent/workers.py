@@ -18,7 +18,7 @@ from procguard.errors import NodeUnfit, UsageError
 from procguard.process.events import WorkerEvent
 from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
-from procguard.process.spawn import NO_ROOM, Forker
+from procguard.process.spawn import OUT_OF_RESOURCES, Forker
 from procguard.system.signals import signal_name
 
 _WORKER_ID_PREFIX = "local-rank-"
@@ -76,7 +76,7 @@ class Workers:
         try:
             have_started = all(future.result() for future in futures)
         except UsageError as error:
-            if NO_ROOM in str(error):  # ProcessManager has no exception type for resource exhaustion
+            if OUT_OF_RESOURCES in str(error):  # ProcessManager has no exception type for resource exhaustion
                 raise NodeUnfit(str(error)) from None
             raise
         if not have_started:

@@ -67,8 +67,8 @@ class ExitReporter:
     def report_exit(self, exit_: Exit) -> None:
         process, self._process = self._process, None
         if process is not None and self._lighthouse is not None:
-            obituary = Obituary(self._job_id, b"", process, cause_of(exit_))
-            self._jobs.call(partial(_report, self._lighthouse, self._keys, obituary))
+            exit_report = Obituary(self._job_id, b"", process, cause_of(exit_))
+            self._jobs.call(partial(_report, self._lighthouse, self._keys, exit_report))
 
     def close(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for the last report to be sent."""
@@ -83,12 +83,12 @@ def cause_of(exit_: Exit) -> Cause:
     return Cause(CauseKind.PROCESS_EXIT, exit_.code, number, exit_.core_dumped)
 
 
-def _report(address: Address, keys: MemberKeys | None, obituary: Obituary) -> None:
+def _report(address: Address, keys: MemberKeys | None, exit_report: Obituary) -> None:
     until = time.monotonic() + REPORT_TIMEOUT_S
     try:
         with closing(ZmqMemberTransport(address.host, address.port, keys)) as transport:
             while time.monotonic() < until:
-                transport.send(encode(obituary))
+                transport.send(encode(exit_report))
                 transport.wait(RETRY_INTERVAL_S)
                 if any(_is_ack(frame) for frame in transport.receive(count_max=100)):
                     return

@@ -64,7 +64,7 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     """
     live = holder if holder is not None and holder.live else None
     if hello.claim is None:
-        return _admit_without_claim(hello, live)
+        return _admit_without_incarnation(hello, live)
     claimed = hello.claim.incarnation
     if live is not None and _is_same_process(hello, live) and claimed <= live.incarnation:
         return Admission.RESUME if claimed == live.incarnation else Admission.REJOIN
@@ -82,7 +82,7 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     return Admission.JOIN_GROUP if live.slots else Admission.ADOPT
 
 
-def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
+def _admit_without_incarnation(hello: Hello, live: Member | None) -> Admission:
     if live is None:
         return Admission.JOIN
     if _is_same_process(hello, live):

@@ -278,7 +278,7 @@ class Core:
             batch = job.notices.flush(self._ids.epoch, now)
             if batch:
                 self._outbox.effects.append(Publish(job_id, batch))
-                self._outbox.defer(self.members.record_incidents, job, batch, job.previous, now)
+                self._outbox.defer(self.members.record_incidents, job, batch, job.last_quorum, now)
             self._quorums.decide(job, now)
             if self.rendezvous.runs:
                 self.rendezvous.decide(job, now)

@@ -125,7 +125,7 @@ class JoinRequests:
                 job.standing.on_member_rejoin(earlier.member.replica_id, earlier.member.incarnation)
             member = self._new_member(hello, now)
             if earlier is not None:
-                member.health.first_steps_s = earlier.member.health.first_steps_s
+                member.health.warmup_timeout_s = earlier.member.health.warmup_timeout_s
             if not job.job_id.startswith(JOB_PREFIX):
                 self._members.launches.joined(job, member, hello, earlier.member if earlier else None)
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
@@ -250,7 +250,7 @@ class JoinRequests:
         if not reporter.has_requested and reporter.launch is not None and not reporter.launch.has_trained:
             reporter.launch.holders[reporter.replica_id] = reporter
         reporter.has_requested = True
-        known = job.previous or QuorumClaim(QuorumId(0, 0), ())
+        known = job.last_quorum or QuorumClaim(QuorumId(0, 0), ())
         if quorum.quorum_id.epoch >= self._ids.epoch:
             return
         if quorum.quorum_id < known.quorum_id:
@@ -272,7 +272,7 @@ class JoinRequests:
                 self._restore_member(job, replica_id, incarnation, reporter, now)
 
     def _set_last_quorum(self, job: Job, quorum: QuorumClaim, now: float) -> None:
-        job.previous, job.standing = quorum, None
+        job.last_quorum, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
             job.standing.is_departure_published = any(job.has_ended(*member) for member in quorum.members)

@@ -61,7 +61,7 @@ class Leases:
             self._members.send_rejoin(peer, slot, heartbeat.incarnation)
             return
         if now - slot.heartbeat_at > self._settings.heartbeat_timeout_s:
-            slot.returned_at = now
+            slot.responsive_since = now
         slot.heartbeat_at = now
         slot.step = heartbeat.step
         if slot.group_rank == 0 and heartbeat.step != member.step:
@@ -79,7 +79,7 @@ class Leases:
             slot.threaded = heartbeat.threaded
             self._start_lease(slot, now)
         if heartbeat.stopped is not slot.stopped:
-            slot.stopped, slot.returned_at = heartbeat.stopped, now
+            slot.stopped, slot.responsive_since = heartbeat.stopped, now
             length_s = self._stopped_timeout_s(slot)
             self._timers.run_while(heartbeat.stopped, Timer.STOPPED, slot, now, length_s)
         if heartbeat.stops > member.stop_scope:

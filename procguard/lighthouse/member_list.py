@@ -137,7 +137,7 @@ class MemberList:
         if cause.kind is CauseKind.OPERATOR:
             self._outbox.counters["obituaries in an operator's name"] += 1
             return
-        trigger = Trigger.LEAVE if cause.kind is CauseKind.LEFT else Trigger.OBITUARY
+        trigger = Trigger.LEAVE if cause.kind is CauseKind.LEFT else Trigger.EXIT_REPORTED
         for slot in self._matching_ranks(exit_report):
             member = slot.member
             if not member.has_exited:

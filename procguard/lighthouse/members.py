@@ -63,7 +63,7 @@ class Trigger(Enum):
     """A disconnected or unresponsive rank did not reconnect within its grace period."""
     LEASE_EXPIRED = auto()
     """A rank sent no heartbeat within its heartbeat timeout."""
-    OBITUARY = auto()
+    EXIT_REPORTED = auto()
     """A rank's process was reported to have exited without leaving gracefully."""
     STOPPED = auto()
     """A rank's process stayed suspended (SIGSTOP) for too long."""
@@ -95,8 +95,8 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
     (_SUSPECT, Trigger.GRACE_EXPIRED): _FAILED,
     (_ALIVE, Trigger.LEASE_EXPIRED): _FAILED,
     (_SUSPECT, Trigger.LEASE_EXPIRED): _FAILED,
-    (_ALIVE, Trigger.OBITUARY): _FAILED,
-    (_SUSPECT, Trigger.OBITUARY): _FAILED,
+    (_ALIVE, Trigger.EXIT_REPORTED): _FAILED,
+    (_SUSPECT, Trigger.EXIT_REPORTED): _FAILED,
     (_ALIVE, Trigger.STOPPED): _FAILED,
     (_SUSPECT, Trigger.STOPPED): _FAILED,
     (_ALIVE, Trigger.STALLED): _FAILED,
@@ -136,7 +136,7 @@ class Slot:
         "process",
         "progress",
         "progress_timeout_s",
-        "returned_at",
+        "responsive_since",
         "saved",
         "step",
         "stopped",
@@ -167,7 +167,7 @@ class Slot:
         self.progress = 0
         self.step = 0
         self.heartbeat_at = now
-        self.returned_at = -inf
+        self.responsive_since = -inf
         """When the rank last recovered from a heartbeat outage or suspension. Invalid while ``stopped``."""
         self.compute_us = self.nonfinite_steps = 0
         self.saved: tuple[SavedState, float] | None = None
@@ -372,7 +372,7 @@ class Job:
         self.health = JobHealth(Progress(stall_timeout_s))
         self.launch: Launch | None = None
         """The latest launch. A launch is one run of the job, including all replica restarts."""
-        self.previous: QuorumClaim | None = None
+        self.last_quorum: QuorumClaim | None = None
         self.is_quorum_restored = False
         """Whether ``last_quorum`` predates a lighthouse restart and was restored from a member's report."""
         self.is_restored_quorum_invalid = False
@@ -411,11 +411,14 @@ class Job:
             return
         if member.answer is not None:
             progress.record_step(step, now)
-        elif self.previous is not None and (member.replica_id, member.incarnation) in self.previous.members:
+        elif (
+            self.last_quorum is not None
+            and (member.replica_id, member.incarnation) in self.last_quorum.members
+        ):
             if progress.has_started:
                 progress.record_step(step, now)
             else:
-                progress.resume(step, len(self.previous.members), now)
+                progress.resume(step, len(self.last_quorum.members), now)
 
     def record_end(self, member: Member, notice: Notice, now: float) -> None:
         """Update the job's health statistics after a member has failed or left."""

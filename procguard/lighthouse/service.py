@@ -70,8 +70,8 @@ BATCH_COUNT_MAX = 250
 """The maximum number of frames to handle before notifications are published (about 1 ms of work)."""
 NOISY_BATCH_COUNT_MAX = 50
 """Replaces ``BATCH_COUNT_MAX`` after an invalid frame, because invalid frames are slow to handle."""
-INTERVALS_PER_WAIT_MAX = 0.5
-INTERVALS_PER_READ_MAX = 0.5
+MAX_WAIT_INTERVAL_FRACTION = 0.5
+MAX_READ_INTERVAL_FRACTION = 0.5
 BURST_HEARTBEATS_PER_S = 2_000
 BURST_POLL_INTERVAL_S = 0.001
 LOG_INTERVAL_S = 1.0
@@ -147,7 +147,7 @@ class Service:
     def run_once(self) -> None:
         """Run one turn. Waits for a message or a timer for at most half a heartbeat interval."""
         deadline = self._core.next_deadline()
-        wait_s = min(max(deadline - self._clock(), 0.0), INTERVALS_PER_WAIT_MAX * self._interval_s)
+        wait_s = min(max(deadline - self._clock(), 0.0), MAX_WAIT_INTERVAL_FRACTION * self._interval_s)
         if self._burst.is_active:
             wait_s = min(wait_s, BURST_POLL_INTERVAL_S)
             self._pause(wait_s)
@@ -194,7 +194,7 @@ class Service:
 
     def _read_inbox(self, now: float) -> float:
         """Drain the inbox for at most half a heartbeat interval, and return the time of the last read."""
-        read_until = now + INTERVALS_PER_READ_MAX * self._interval_s
+        read_until = now + MAX_READ_INTERVAL_FRACTION * self._interval_s
         while True:
             count_max = NOISY_BATCH_COUNT_MAX if self._saw_invalid else BATCH_COUNT_MAX
             self._saw_invalid = False

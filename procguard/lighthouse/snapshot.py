@@ -56,9 +56,9 @@ def _job_view(job: Job, run: RunView | None, now: float) -> JobView:
     waiting = job.waiting.message() if job.waiting else None
     if job.has_standing_quorum and waiting and waiting.reason is Reason.NOBODY_ASKED:
         waiting = None
-    if job.previous:
-        names = tuple([replica_id for replica_id, _ in job.previous.members])
-        quorum = QuorumView(job.previous.quorum_id, now - job.formed_at, names, job.has_standing_quorum)
+    if job.last_quorum:
+        names = tuple([replica_id for replica_id, _ in job.last_quorum.members])
+        quorum = QuorumView(job.last_quorum.quorum_id, now - job.formed_at, names, job.has_standing_quorum)
     return JobView(
         job.job_id,
         job.min_replicas,

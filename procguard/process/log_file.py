@@ -130,7 +130,7 @@ class LogFile:
             if self._refresh_position().start + size_of(self.path) < offset:
                 self._save_position(Position(offset, offset))
 
-    def settle(self) -> None:
+    def reconcile(self) -> None:
         """Finish an interrupted rotation, and detect changes that other programs made to the file."""
         with self._lock:
             self._refresh_position()

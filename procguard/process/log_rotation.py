@@ -151,7 +151,7 @@ class LogFiles:
         for file in files:
             if file.bytes_max is None:
                 continue
-            file.settle()
+            file.reconcile()
             size = size_of(file.path)
             grown = size - file.size_seen
             if size > file.bytes_max:

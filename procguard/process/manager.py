@@ -452,7 +452,7 @@ class ProcessManager:
         def ask(worker: Worker, stop: Stop) -> Callable[[Future[bool]], None]:
             def stop_one(future: Future[bool]) -> None:
                 runs = worker.lifecycle.state in (*_RUNNING, WorkerState.WAITING)
-                worker.stopped_with_all = with_all and (runs or worker.stopped_with_all)
+                worker.stopped_by_stop_all = with_all and (runs or worker.stopped_by_stop_all)
                 worker.stop(future, stop, force=force)
 
             return stop_one
@@ -481,7 +481,7 @@ _RUNNING = (WorkerState.RUNNING, WorkerState.STARTING)
 
 
 def _was_stopped_with_all(worker: Worker) -> bool:
-    return worker.stopped_with_all and worker.lifecycle.stage is Stage.IDLE
+    return worker.stopped_by_stop_all and worker.lifecycle.stage is Stage.IDLE
 
 
 class OrphanSweeper:

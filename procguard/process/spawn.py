@@ -38,7 +38,7 @@ GUARDS_OWN_VARIABLES = (
 
 With them, a worker could send systemd notifications in the guard's name, or leak the guard's API token.
 """
-NO_ROOM = "cannot create another process"
+OUT_OF_RESOURCES = "cannot create another process"
 """The error message prefix for a spawn that failed for lack of memory, PIDs or file descriptors."""
 
 
@@ -98,7 +98,7 @@ class MainProcess:
     def signal(self, number: int) -> None:
         proc.send_signal(self.pidfd, number)
 
-    def signal_wrapped(self, number: int) -> bool:
+    def signal_group_unless_python(self, number: int) -> bool:
         """Signal the process group if the main process is not Python, and return whether a signal was sent.
 
         A wrapper such as a shell may not forward signals to its children. If the main process is Python,
@@ -248,11 +248,11 @@ def _spawn_error_message(
     if number == errno.ENOEXEC:
         return f"{text}: invalid executable format; a script must start with a line such as #!/bin/sh"
     if number in (errno.EAGAIN, errno.ENOMEM):
-        return f"{NO_ROOM} ({error}); check ulimit -u and available memory"
+        return f"{OUT_OF_RESOURCES} ({error}); check ulimit -u and available memory"
     if number == errno.E2BIG:
         return "command and env together are too long for this system; pass a file instead"
     if number in (errno.EMFILE, errno.ENFILE):
-        return f"{NO_ROOM} ({error}); raise ulimit -n"
+        return f"{OUT_OF_RESOURCES} ({error}); raise ulimit -n"
     return f"{text}: cannot be started: {error}"
 
 

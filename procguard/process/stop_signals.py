@@ -20,7 +20,7 @@ def stop_signals(
     callback: Callable[[int], None],
     numbers: Collection[int] = _DEFAULT_SIGNALS,
     *,
-    although_ignored: Collection[int] = (),
+    handle_if_ignored: Collection[int] = (),
 ) -> Iterator[None]:
     """Within this context, pass each received signal to ``callback`` on a helper thread.
 
@@ -45,7 +45,7 @@ def stop_signals(
     before = {}
     for number in signal.valid_signals():
         is_ignored = signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_PYTHON
-        if is_ignored and number not in although_ignored:
+        if is_ignored and number not in handle_if_ignored:
             # Replace SIG_IGN with a no-op handler. SIG_IGN survives exec, so workers would inherit it and
             # miss their stop signal, whereas exec resets a handler to the default.
             before[number] = signal.signal(number, lambda number, frame: None)

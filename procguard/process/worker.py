@@ -130,7 +130,7 @@ class Worker:
         self._group_signaled = False
         self._orphan_search_scheduled = False
         self._pid_file: PidFile | None = None
-        self.stopped_with_all = False
+        self.stopped_by_stop_all = False
         """Whether the worker was stopped by ``ProcessManager.stop_all_workers``.
 
         ``restart_healthy_workers`` restarts such workers, but not those that were stopped individually.
@@ -200,7 +200,7 @@ class Worker:
         """The prefix that all of this worker's tokens share."""
         return self._context.book.key_of(self.config.worker_id)
 
-    def adopt(self, record: Record | None, carriers: list[tuple[str, ProcessId]]) -> bool:
+    def adopt(self, record: Record | None, live_processes: list[tuple[str, ProcessId]]) -> bool:
         """Adopt the worker from a previous guard, and return whether its main process is still running.
 
         If the main process has exited, publish an exit with unknown status and kill the orphans.
@@ -208,11 +208,11 @@ class Worker:
         Args:
             live_processes: A ``(token, process)`` pair for each process of this worker, oldest first.
         """
-        if self.lifecycle.stage is not Stage.IDLE or (record is None and not carriers):
+        if self.lifecycle.stage is not Stage.IDLE or (record is None and not live_processes):
             return False
-        process = self._find_main_process(record, carriers)
-        token = next((token for token, found in carriers if process and found.pid == process.pid), "")
-        token = token or (record.token if record else carriers[0][0])
+        process = self._find_main_process(record, live_processes)
+        token = next((token for token, found in live_processes if process and found.pid == process.pid), "")
+        token = token or (record.token if record else live_processes[0][0])
         self._process, self._token = process, token
         self.orphan_search = _orphan_search(self.key, process, adopted=True)
         self._started_at = record.started_at if record else None
@@ -311,7 +311,7 @@ class Worker:
         elif isinstance(effect, lifecycle.SendStopSignal):
             assert self._process is not None
             if self.output and self.output.foreground:
-                self._group_signaled = self._process.signal_wrapped(self.stop_signal)
+                self._group_signaled = self._process.signal_group_unless_python(self.stop_signal)
             if not self._group_signaled:
                 self._process.signal(self.stop_signal)
             self._process.signal(signals.SIGCONT)  # a suspended process cannot handle the signal
@@ -408,7 +408,7 @@ class Worker:
         return process, record
 
     def _watch(self, process: MainProcess, record: Record | None) -> None:
-        self._process, self._orphan_count, self.stopped_with_all = process, 0, False
+        self._process, self._orphan_count, self.stopped_by_stop_all = process, 0, False
         self._config_hash_at_start = record.config_hash if record else self._config_hash
         self._context.loop.add_reader(process.pidfd, self._main_process_exited)
         if process.is_adopted:
@@ -462,7 +462,7 @@ class Worker:
         self._update_status()
 
     def _find_main_process(
-        self, record: Record | None, carriers: list[tuple[str, ProcessId]]
+        self, record: Record | None, live_processes: list[tuple[str, ProcessId]]
     ) -> MainProcess | None:
         """Find the worker's running main process, normally by the PID in its record.
 
@@ -474,8 +474,8 @@ class Worker:
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):
                 return process
-            carriers = [(token, found) for token, found in carriers if token != record.token]
-        for _, found in carriers[:1]:
+            live_processes = [(token, found) for token, found in live_processes if token != record.token]
+        for _, found in live_processes[:1]:
             stat = proc.find_stat(found.pid)
             if stat and stat.session == found.pid:
                 return MainProcess.adopted(found.pid, found.start_ticks)

@@ -99,7 +99,7 @@ class NewQuorumRequired(NamedTuple):
     regroup: Regroup
 
 
-class LighthouseContact(NamedTuple):
+class NotificationsUpToDate(NamedTuple):
     """From the listener: all notifications published before ``at`` have been forwarded."""
 
     at: Seconds
@@ -126,7 +126,7 @@ FromListener = (
     | IncarnationEnded
     | ExcludedFromQuorum
     | NewQuorumRequired
-    | LighthouseContact
+    | NotificationsUpToDate
     | LighthouseUnavailable
     | LogLine
     | Diagnose
@@ -149,7 +149,7 @@ LINK: Codec[LinkMessage] = Codec(
         35: ExcludedFromQuorum,
         36: LogLine,
         37: NewQuorumRequired,
-        38: LighthouseContact,
+        38: NotificationsUpToDate,
         39: LighthouseUnavailable,
         40: Diagnose,
         41: Abort,

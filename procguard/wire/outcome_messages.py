@@ -82,7 +82,7 @@ class LaunchReport(NamedTuple):
     replicas: UInt63
     """The configured number of replicas, across all nodes."""
     node_rank: UInt63
-    may_be_late: bool
+    has_per_node_launch_id: bool
     """Whether each node generated its own ``launch_id``, because the nodes were not given a common one.
 
     If so, an unknown ID may belong to a slow node of a finished launch, rather than to a new launch.
@@ -90,7 +90,7 @@ class LaunchReport(NamedTuple):
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0
     """The lighthouse's epoch when the launcher last received an ``OutcomeView``, or 0 if it has none."""
-    known: OutcomeView | None = None
+    last_outcome_view: OutcomeView | None = None
     """The last ``OutcomeView`` that the launcher received. A restarted lighthouse recovers from this copy."""
 
 

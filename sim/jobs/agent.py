@@ -253,7 +253,7 @@ class Agent:
                 case core.StopWorkers():
                     self._stop(effect)
                 case core.ReportFailure():
-                    self._calls.count_failure(effect.text)
+                    self._calls.report_failure(effect.text)
                 case core.Leave():
                     self._calls.leave()
                 case core.AwaitOthers():

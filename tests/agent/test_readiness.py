@@ -87,7 +87,7 @@ def test_waiting_for_gpu_memory_that_is_never_freed_times_out_once_and_is_not_re
 def test_nvidia_smi_is_run_only_if_it_is_on_the_path(environment: dict[str, str]) -> None:
     memory = GpuMemory(environment, CommandRunner())
     memory.await_free()
-    assert memory._before == {"0": 10}
+    assert memory._baseline_mib == {"0": 10}
     without = FakeGpus("0, 10")
     GpuMemory({"PATH": ""}, without).await_free()
     assert without.last_command == [""]

@@ -123,4 +123,4 @@ class TrainLoader:
         gets the remaining batches of that step, so that the script reaches ``optimizer.step()``.
         """
         sampler = self.elastic.sampler
-        return self._uses_epochs_iterator and sampler.has_fetched_in_step() and not sampler.has_all_batches
+        return self._uses_epochs_iterator and sampler.is_serving_step() and not sampler.has_all_batches

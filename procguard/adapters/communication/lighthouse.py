@@ -58,7 +58,7 @@ DEFAULT_JOB = "default"
 POLL_INTERVAL_S = 1.0
 WAIT_READY_POLL_INTERVAL_S = 0.05
 CLOSE_TIMEOUT_S = 5.0
-RECONNECT_TIMEOUTS = 2.0
+RECONNECT_GRACE_FACTOR = 2.0
 """How long members have to reconnect after a lighthouse restart, as a multiple of the heartbeat timeout."""
 
 UNKNOWN_PROCESS = Process("", "", 0, 0)
@@ -100,7 +100,7 @@ class LighthouseAdapter(CommunicationAdapter):
         self._host, self._port, self._job_id, self._keys = host, port_base, job_id, keys
         self._timeout_s = timeout / 1000
         self._replica_ids = dict(replica_ids or {})
-        self._is_living = is_living or is_process_alive
+        self._is_process_alive = is_living or is_process_alive
         self._connect = connect or self._open_transport
         self._changed = threading.Condition()
         self._registered: dict[str, set[str]] = {}
@@ -238,7 +238,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 return False
             if self._joined_quorum.get(replica_id) != (member.incarnation, job.quorum.quorum_id):
                 return False
-            if not all(self._is_living(rank.process) for rank in member.ranks):
+            if not all(self._is_process_alive(rank.process) for rank in member.ranks):
                 return False
         return True
 
@@ -335,7 +335,7 @@ class LighthouseAdapter(CommunicationAdapter):
 
     def _update_last_alive(self, snapshot: Snapshot) -> None:
         members = self._members()
-        may_reconnect = snapshot.uptime_s < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+        may_reconnect = snapshot.uptime_s < RECONNECT_GRACE_FACTOR * snapshot.settings.heartbeat_timeout_s
         self._last_alive = {
             name: at for name, at in self._last_alive.items() if may_reconnect and name not in members
         }
@@ -349,7 +349,7 @@ class LighthouseAdapter(CommunicationAdapter):
             return [
                 worker_id
                 for name, processes in self._last_alive.items()
-                if name not in listed and all(self._is_living(process) for process in processes)
+                if name not in listed and all(self._is_process_alive(process) for process in processes)
                 for worker_id in self._workers_of(name)
             ]
 

@@ -142,7 +142,7 @@ class BatchSchedule:
         early, in which case the next iterator yields the rest of that epoch.
         """
         epoch = self.epoch
-        while self.has_fetched_in_step() or self.epoch == epoch:
+        while self.is_serving_step() or self.epoch == epoch:
             place = self.take()
             epoch = self.epoch  # healing may have changed the epoch
             yield place
@@ -151,7 +151,7 @@ class BatchSchedule:
         """Record the epoch, for loops written for ``DistributedSampler``. It does not affect the order."""
         self.requested_epoch = epoch
 
-    def commit_pending_updates(self) -> None:
+    def end_updates(self) -> None:
         """Commit a step that is still open after its last batch.
 
         With several optimizers, a step normally commits once all of them have stepped. If the training loop
@@ -160,7 +160,7 @@ class BatchSchedule:
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 
-    def rewind_step(self) -> None:
+    def give_back(self) -> None:
         self._num_fetched = 0
 
     def begin(self) -> None:
@@ -172,7 +172,7 @@ class BatchSchedule:
             QuorumTimeout: no quorum formed in time.
         """
         manager = self.manager
-        self.commit_pending_updates()
+        self.end_updates()
         if not manager.is_in_step():
             self._check_last_step()
             begin_step_for_batch(manager)
@@ -206,7 +206,7 @@ class BatchSchedule:
     def _option_for_errors(self) -> str:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
-    def has_fetched_in_step(self) -> bool:
+    def is_serving_step(self) -> bool:
         return (
             self._num_fetched > 0
             and self.manager.is_in_step()

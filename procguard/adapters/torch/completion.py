@@ -62,7 +62,7 @@ class Operation(NamedTuple):
     """
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
-    has_started_on_device: Callable[[], bool] = lambda: False
+    are_inputs_ready: Callable[[], bool] = lambda: False
     """Whether the GPU has finished all the work that was queued before the operation.
 
     From then on, synchronizing with that GPU may block until the peers join the operation.
@@ -127,7 +127,7 @@ class CompletionWatcher:
 
     def _await(self, operation: Operation) -> bool:
         """Wait for an operation and report its result. Return False if the backend was closed first."""
-        has_ended = self._wait_until(operation, operation.has_started_on_device)
+        has_ended = self._wait_until(operation, operation.are_inputs_ready)
         stalls_at = time.monotonic() + STALL_S
         has_ended = has_ended or self._wait_until(operation, lambda: time.monotonic() > stalls_at)
         if not has_ended and not self._is_closed:

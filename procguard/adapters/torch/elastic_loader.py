@@ -228,7 +228,7 @@ class ElasticLoader:
             yield from self.original if start is None else enumerate(self.original, start)
             return
         has_asked = self._loop.script_tracks_progress
-        with closing(passes.places(is_next_call=is_next_call)) as places:
+        with closing(passes.run_pass(is_next_call=is_next_call)) as places:
             for number, position in enumerate(places):
                 if not (number or is_next_call):
                     self._source.begin_pass()

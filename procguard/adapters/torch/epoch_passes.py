@@ -21,7 +21,7 @@ from procguard.adapters.torch.resumed_state import ResumedState
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.errors import UsageError
 
-NOTICE_WAIT_S = 1.0
+PEER_EXIT_WAIT_S = 1.0
 """A peer that finishes training can cause a step to fail. Wait this long for the peer's exit notification."""
 
 _log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class EpochPasses:
                 yield epoch
             finally:
                 self._loop.num_active_loops -= 1
-            schedule.commit_pending_updates()
+            schedule.end_updates()
             if begun == (manager.steps_begun(), schedule.batches_left) and not self._has_stopped():
                 raise UsageError(
                     f"epoch {epoch} took no batch from the loader, so loader.epochs() would repeat it "
@@ -88,11 +88,11 @@ class EpochPasses:
             manager.exit_if_stopped()
             manager.verify_final_weights()
 
-    def places(self, *, is_next_call: bool) -> Generator[BatchPosition, None, None]:
+    def run_pass(self, *, is_next_call: bool) -> Generator[BatchPosition, None, None]:
         """Run one pass, and yield the position of each batch in the dataset."""
         schedule, manager, token = self._schedule, self._manager, object()
-        schedule.commit_pending_updates()
-        if is_next_call and schedule.has_fetched_in_step() and schedule.has_all_batches:
+        schedule.end_updates()
+        if is_next_call and schedule.is_serving_step() and schedule.has_all_batches:
             yield schedule.step_places[0]
         else:
             self.undo_peek(is_loop=not is_next_call)
@@ -102,23 +102,23 @@ class EpochPasses:
         current = _Pass(schedule.epoch, self._loop.commits)
         self._loop.num_active_loops += 1
         try:
-            while schedule.has_fetched_in_step() or self._should_continue(current):
+            while schedule.is_serving_step() or self._should_continue(current):
                 place = schedule.take()
                 if not self._reconcile_epoch(current):
                     break
                 self._possible_peek = (manager.steps_begun(), token, True) if is_next_call else None
                 yield place
-                schedule.commit_pending_updates()
-                self._stop_withholding_after_commit(current)
+                schedule.end_updates()
+                self._finish_joining(current)
                 if self._possible_peek is not None and self._possible_peek[1] is not token:
                     self.undo_peek(is_loop=True)
         except GeneratorExit:
-            if schedule.has_fetched_in_step() and not is_next_call:
+            if schedule.is_serving_step() and not is_next_call:
                 self._possible_peek = manager.steps_begun(), token, False
             raise
         finally:
             self._loop.num_active_loops -= 1
-            self._stop_withholding_after_commit(current)
+            self._finish_joining(current)
             if current.withholds_gradients:
                 manager.abstains = False
         if self._has_training_manager and (
@@ -138,7 +138,7 @@ class EpochPasses:
             return not self._has_stopped()
         if not self._peers_may_have_finished(current) or self._manager.errored() is None:
             return True
-        return not self._manager.peer_has_finished(NOTICE_WAIT_S)
+        return not self._manager.peer_has_finished(PEER_EXIT_WAIT_S)
 
     def _reconcile_epoch(self, current: _Pass) -> bool:
         """Handle any epoch change caused by healing. Return False if the pass must end."""
@@ -169,7 +169,7 @@ class EpochPasses:
             return False
         return True
 
-    def _stop_withholding_after_commit(self, current: _Pass) -> None:
+    def _finish_joining(self, current: _Pass) -> None:
         """If a joining replica has committed its first step, stop withholding its gradients."""
         if current.withholds_gradients and self._loop.commits > current.commits_at_last_batch:
             self._manager.abstains = current.withholds_gradients = False
@@ -187,17 +187,17 @@ class EpochPasses:
         """
         schedule, manager = self._schedule, self._manager
         peek, self._possible_peek = self._possible_peek, None
-        if peek is None or peek[0] != manager.steps_begun() or not schedule.has_fetched_in_step():
+        if peek is None or peek[0] != manager.steps_begun() or not schedule.is_serving_step():
             return
         if self._loop.has_updates() or not (schedule.has_all_batches or (is_loop and peek[2])):
             return
-        schedule.rewind_step()
+        schedule.give_back()
         if not manager.has_voted():
             self._abandon()  # the script may have changed the training state since it inspected the batch
 
     def _abandon(self) -> None:
         self._manager.abandon_step()
-        self._schedule.rewind_step()
+        self._schedule.give_back()
         self._schedule.is_abandoned = True
 
     def _has_stopped(self) -> bool:
@@ -217,9 +217,7 @@ class EpochPasses:
         if self._counts_from_zero is None:
             has_asked = self._loop.script_tracks_progress
             self._missed_epochs = schedule.epoch
-            self._counts_from_zero = not (
-                has_asked or self._manager.may_have_epoch_counter(self._missed_epochs)
-            )
+            self._counts_from_zero = not (has_asked or self._manager.may_have_counter(self._missed_epochs))
             if self._counts_from_zero and self._resumed is not None:
                 self._resumed.on_loop_restarted()
             if self._counts_from_zero and self._missed_epochs:

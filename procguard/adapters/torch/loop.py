@@ -147,7 +147,7 @@ class Loop:
                 manager.check_before_commit(self._check_models)
         self.models[id(model)] = model
 
-    def step_counted(self) -> None:
+    def notify_models_of_commit(self) -> None:
         for model in self.models.values():
             model.step_counted()
 

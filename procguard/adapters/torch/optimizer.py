@@ -126,7 +126,7 @@ class Optimizer(torch.optim.Optimizer):
         loop.turns.check(self.manager, self, loop.device)
         commits = self.manager.should_commit()
         if commits:
-            loop.step_counted()
+            loop.notify_models_of_commit()
             self._apply()
             if self.scheduler is not None:
                 self.scheduler.step()

@@ -194,9 +194,9 @@ def prepare(
         committing, discovered = _wrap_optimizers(
             manager, [*wrapped.values()], optimizers, schedulers, sampler, duplicates
         )
-        manager.builtin_state_keys = set(manager.registered_keys()) - {DEFAULT_PART}
+        manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
-        manager.verify_heals(whole, optimizers, sorted(manager.builtin_state_keys), epoch)
+        manager.verify_heals(whole, optimizers, sorted(manager.own_parts), epoch)
         if manager.has_checkpoints:
             state = ModelState(whole, saved_optimizer, tuple(range(ranks)))
             manager.start_checkpoints(saved := ManagerState(state, sampler, dict.fromkeys(covered)))

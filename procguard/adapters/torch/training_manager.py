@@ -51,7 +51,7 @@ MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100
 """The default ``max_retries`` without a lighthouse. Keeps a failing step from being retried forever."""
 MAX_STEP_REPEATS = 1000
 """``steps()`` raises ``UsageError`` after this many consecutive iterations without ``optimizer.step()``."""
-BREAK_HINT = "To stop early, decide by a value that all replicas share, such as manager.average(loss)"
+BREAK_HINT = "To stop early, test a value that all replicas share, such as manager.average(loss)"
 FINAL_WEIGHTS_CHECK_TIMEOUT = timedelta(seconds=30)
 
 _log = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ class TrainingManager(VerifyingManager):
     """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it.
 
     Attributes:
-        builtin_state_keys: the state keys that ProcGuard registered, as opposed to the user's script.
+        own_parts: the state keys that ProcGuard registered, as opposed to the user's script.
     """
 
     def __init__(self, **arguments: Any) -> None:
@@ -90,7 +90,7 @@ class TrainingManager(VerifyingManager):
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
         self.resumed: ResumedState | None = None
-        self.builtin_state_keys: set[str] = set()
+        self.own_parts: set[str] = set()
         self._was_main = self._has_reported_end = False
         self._last_committed: Round | None = None
         self._peer_finished_at: int | None = None
@@ -161,21 +161,21 @@ class TrainingManager(VerifyingManager):
         return self.current_step() >= step or self.loop_must_end()
 
     @property
-    def must_end_with_peer(self) -> bool:
+    def ends_with_peer(self) -> bool:
         """Whether a peer has finished training, so that ``loader.epochs()`` or ``steps()`` must end too."""
         return self._loop.uses_managed_counter and self._peer_finished_at == self._committed_step()
 
     def loop_must_end(self) -> bool:
         """Return whether to end the training loop early. May exit the process (see ``exit_if_stopped``)."""
         self.exit_if_stopped()
-        if self.must_end_with_peer and not self._has_reported_end:
+        if self.ends_with_peer and not self._has_reported_end:
             self._has_reported_end = True
             _log.warning(
                 "Another replica has finished at step %d, so this one ends too. %s",
                 self._committed_step(),
                 BREAK_HINT,
             )
-        return self.must_end_with_peer or self.should_stop()
+        return self.ends_with_peer or self.should_stop()
 
     def average(self, value: float) -> float:
         """Return the mean of a metric over all ranks of all replicas, for decisions such as early stopping.
@@ -204,7 +204,7 @@ class TrainingManager(VerifyingManager):
         }
         # All replicas must agree on the main process. A peer that has finished training never sees a newer
         # quorum, so if there is such a peer, use the quorum of the last committed step.
-        last = self._last_committed if self.must_end_with_peer else None
+        last = self._last_committed if self.ends_with_peer else None
         members = self.members() if last is None else self._members_of(last)
         ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)
         return not self._round.is_trial and all(
@@ -225,11 +225,9 @@ class TrainingManager(VerifyingManager):
 
     def script_parts(self) -> dict[str, StateFns]:
         """Return the save and load functions that the user's script has registered, by key."""
-        return {
-            key: each for key, each in self._state.registered.items() if key not in self.builtin_state_keys
-        }
+        return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
 
-    def may_have_epoch_counter(self, epoch: int) -> bool:
+    def may_have_counter(self, epoch: int) -> bool:
         """Guess whether the script saves its own epoch counter, by looking for an int near ``epoch``."""
         values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
@@ -248,7 +246,7 @@ class TrainingManager(VerifyingManager):
             with self._peer_finished:
                 self._peer_finished_at = notice.step
                 self._peer_finished.notify_all()
-            if self.must_end_with_peer:  # stop waiting for a quorum that can no longer form
+            if self.ends_with_peer:  # stop waiting for a quorum that can no longer form
                 self.request_stop(reason="another replica has finished")
 
     # --- checkpoints and steps ----------------------------------------------------------------------
@@ -304,7 +302,7 @@ class TrainingManager(VerifyingManager):
 
     def exit_if_stopped(self) -> None:
         """With ``checkpoint_dir``, write a checkpoint and exit with code 143 if a stop was requested."""
-        if self._snapshots is not None and self.should_stop() and not self.must_end_with_peer:
+        if self._snapshots is not None and self.should_stop() and not self.ends_with_peer:
             self.shutdown(finished=False)
 
     def register_state_dict_fn(
@@ -361,7 +359,7 @@ class TrainingManager(VerifyingManager):
         if not self.has_voted() and self._snapshots is not None and self._checkpoint_state is not None:
             self._checkpoint_state.first_step_ended()
             self._snapshots.files.close()
-        if self.must_end_with_peer:
+        if self.ends_with_peer:
             self.abandon_step()
         commits = super().should_commit(timeout)
         if commits:
@@ -404,7 +402,7 @@ class TrainingManager(VerifyingManager):
         if self._closed or self._in_forked_child():
             super().shutdown(wait, finished=finished)
             return
-        if self.must_end_with_peer and leave_reason(finished, StopScope.NONE) is LeaveReason.FINISHED:
+        if self.ends_with_peer and leave_reason(finished, StopScope.NONE) is LeaveReason.FINISHED:
             finished = True
         reason = leave_reason(finished, self._machine.stop.scope)
         try:

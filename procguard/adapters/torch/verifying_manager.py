@@ -40,7 +40,7 @@ class VerifyingManager(Manager):
         self,
         model: nn.Module,
         optimizers: Sequence[Any],
-        must_match: Sequence[str],
+        essential: Sequence[str],
         epoch: Callable[[], int] | None,
     ) -> None:
         """Enable the divergence checks after each heal or resume, and at the end of training.
@@ -49,13 +49,13 @@ class VerifyingManager(Manager):
         ``ReplicasDiverged``.
 
         Args:
-            must_match: dotted paths of the state that must not differ. Other differences only log a warning.
+            essential: dotted paths of the state that must not differ. Other differences only log a warning.
             epoch: returns the number of completed epochs.
         """
         if not self.has_peers:
             return
         self._stop_verifying()
-        self._final_weights, self._must_match = FinalWeights(model, optimizers), must_match
+        self._final_weights, self._must_match = FinalWeights(model, optimizers), essential
         self._heal_check = HealCheck(epoch)
         if self._committed_step():
             self._heal_check.state_loaded()
@@ -137,7 +137,7 @@ class VerifyingManager(Manager):
     def _compare_with_peer(self, current: Round, healed_at: int) -> None:
         """Log how the local state differs from a peer's state, and decide whether to load the peer's state.
 
-        The peer's state is loaded if the entries named in ``must_match`` differ by more than rounding errors.
+        The peer's state is loaded if the entries named in ``essential`` differ by more than rounding errors.
         It is never loaded if the peer has NaN or infinite values in these entries.
         """
         check, step = self._heal_check, self._committed_step()

@@ -60,8 +60,8 @@ class RoundStore(Store):
             self._role = json.loads(contents[0])
         try:
             self._request(StoreOperation.SET, keys, contents)
-        except RoundCanceledError as over:
-            _log.info("Skipped writing %s: %s", keys[0], over)
+        except RoundCanceledError as error:
+            _log.info("Skipped writing %s: %s", keys[0], error)
 
     def get(self, key: str) -> bytes:
         return self.multi_get([key])[0]
@@ -69,9 +69,9 @@ class RoundStore(Store):
     def multi_get(self, keys: list[str]) -> list[bytes]:
         try:
             return list(self._request(StoreOperation.GET, keys)[0])
-        except RoundCanceledError as over:
-            _log.info("The round was canceled before its workers started: %s", over)
-            return [self._placeholder(key, over) for key in keys]
+        except RoundCanceledError as error:
+            _log.info("The round was canceled before its workers started: %s", error)
+            return [self._placeholder(key, error) for key in keys]
 
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
@@ -81,8 +81,8 @@ class RoundStore(Store):
             return 0
         try:
             return self._request(StoreOperation.ADD, [key], amount=amount)[1]
-        except RoundCanceledError as over:
-            raise DistStoreError(str(over)) from None
+        except RoundCanceledError as error:
+            raise DistStoreError(str(error)) from None
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         timeout_s = (timeout or self._timeout).total_seconds()
@@ -91,8 +91,8 @@ class RoundStore(Store):
             return
         try:
             self._request(StoreOperation.GET, keys, timeout_s=timeout_s)
-        except RoundCanceledError as over:
-            raise DistStoreError(str(over)) from None
+        except RoundCanceledError as error:
+            raise DistStoreError(str(error)) from None
 
     def _await_success(self) -> None:
         """Wait for all nodes to finish, and raise ``SystemExit`` unless the job succeeded.
@@ -122,7 +122,7 @@ class RoundStore(Store):
         except TimeoutError as error:
             raise DistStoreError(str(error)) from None
 
-    def _placeholder(self, key: str, over: RoundCanceledError) -> bytes:
+    def _placeholder(self, key: str, error: RoundCanceledError) -> bytes:
         """Return a placeholder value that keeps torch's agent running after the round was canceled.
 
         The value assumes that all nodes have this node's role and worker count.
@@ -133,4 +133,4 @@ class RoundStore(Store):
             return json.dumps({**self._role, "rank": int(rank)}).encode()
         if key.startswith(ASSIGNED_RANKS_PREFIX):
             return json.dumps([int(rank) * workers, self._nodes * workers] * 2).encode()
-        raise DistStoreError(str(over))
+        raise DistStoreError(str(error))

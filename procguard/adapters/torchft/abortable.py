@@ -75,7 +75,7 @@ class AbortableGroup:
         self._last_aborted_quorum_id = -1
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
-        self.begun = 0
+        self.allreduce_count = 0
         pg.reconfigure = partial(self._reconfigure, pg.reconfigure)
         if isinstance(self._innermost, gloo_class):
             self._innermost._create_pg = partial(self.run_abortably, self._innermost._create_pg)
@@ -130,7 +130,7 @@ class AbortableGroup:
             raise without_traceback(self._quorum.error)
 
     def _allreduce(self, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
-        self.begun += 1
+        self.allreduce_count += 1
         return original(*arguments, **kwargs)
 
     def _errored(self, original: Callable[[], Any]) -> Any:
@@ -185,7 +185,7 @@ class NativeGroup:
     training. This class cannot observe all-reduces, so every step requests a new quorum.
     """
 
-    begun = 0
+    allreduce_count = 0
 
     def __init__(self, pg: Any) -> None:
         self._pg = pg

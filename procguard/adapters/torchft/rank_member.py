@@ -53,7 +53,7 @@ own timeout.
 class Abortable(Protocol):
     """A process group wrapper whose collectives can be aborted by quorum ID."""
 
-    begun: int
+    allreduce_count: int
     """The number of all-reduces started so far."""
 
     def abort(self, quorum_id: int) -> None:
@@ -130,7 +130,7 @@ class RankMember:
         with self._lock:
             membership, machine, last = self._member(), self._machine, self._entered
             membership.check_group()
-            allreduce_count = self._collectives.begun if self._collectives is not None else 0
+            allreduce_count = self._collectives.allreduce_count if self._collectives is not None else 0
             if machine.round is not None and last is not None:
                 machine.round.has_reduced = allreduce_count > last.allreduce_count
             if request.commit_failures or request.step != self._origin.step:

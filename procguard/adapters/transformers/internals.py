@@ -68,7 +68,7 @@ class BaseTrainer(Trainer):
         else:
             self._totals.operations += operations
 
-    def local_loss_totals(self) -> tuple[float, int]:
+    def own_losses(self) -> tuple[float, int]:
         """Return the total training loss and the step count for the steps that this process ran."""
         if not self._epochs.has_begun:
             return 0.0, 0
@@ -157,7 +157,7 @@ class BaseTrainer(Trainer):
         if self._manager is not None:
             # Finish pending checkpoints before Trainer loads the best model's weights.
             self._manager.finish_checkpoints()
-        loss, steps = self.local_loss_totals()
+        loss, steps = self.own_losses()
         # Trainer reports its total loss divided by the number of steps that this process ran. Adjust the
         # total so that this division yields the mean loss of the whole job, including the missed steps.
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss

@@ -23,14 +23,14 @@ class JobTotals:
 
     def state_dict(self) -> dict[str, Any]:
         (loss, steps), (missed_loss, missed_steps) = (
-            self._trainer.local_loss_totals(),
+            self._trainer.own_losses(),
             self._missed_loss_totals,
         )
         return {"operations": self.operations, "loss": loss + missed_loss, "steps": steps + missed_steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the totals. Load the ``TrainerState`` first."""
-        loss, steps = self._trainer.local_loss_totals()
+        loss, steps = self._trainer.own_losses()
         self.operations, self._missed_loss_totals = (
             state["operations"],
             (state["loss"] - loss, state["steps"] - steps),

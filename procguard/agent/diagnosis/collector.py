@@ -65,13 +65,13 @@ class Collector:
     def publish_states(self) -> None:
         self._exchange()
 
-    def capture(self, pids: Mapping[int, int], *, signal_busy: bool) -> dict[int, RankState]:
+    def capture(self, pids: Mapping[int, int], *, may_signal_running: bool) -> dict[int, RankState]:
         """Query the running workers during a stall, and return all states by local rank.
 
-        Blocked processes may be signaled to dump their stacks. Pass ``signal_busy=True`` to signal busy
+        Blocked processes may be signaled to dump their stacks. Pass ``may_signal_running`` to signal busy
         processes too, at the risk of crashing them.
         """
-        states = self._query(pids, signal_busy)
+        states = self._query(pids, may_signal_running)
         for local_rank in self._empty_states.keys() - pids.keys():
             state = probe.final_state(self._hook, local_rank, self._empty_states[local_rank])
             states[local_rank] = msgspec.structs.replace(state, has_succeeded=True)
@@ -161,13 +161,17 @@ class Collector:
             and state.is_waiting
         )
 
-    def _query(self, pids: Mapping[int, int], signal_busy: bool) -> dict[int, RankState]:
+    def _query(self, pids: Mapping[int, int], may_signal_running: bool) -> dict[int, RankState]:
         if not (pids and self._hook.diagnosis_enabled):
             return {rank: self._empty_states[rank] for rank in pids}
         with ThreadPoolExecutor(PROBES_MAX, "procguard-probe") as pool:
             states = pool.map(
                 lambda rank: probe.live_state(
-                    self._hook, rank, pids[rank], self._empty_states[rank], signal_busy=signal_busy
+                    self._hook,
+                    rank,
+                    pids[rank],
+                    self._empty_states[rank],
+                    may_signal_running=may_signal_running,
                 ),
                 pids,
             )

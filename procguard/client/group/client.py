@@ -94,7 +94,7 @@ class Member(Protocol):
 
     def begin_round(self, number: int) -> None: ...
 
-    def report_blocked(self, incarnation: Incarnation, text: str) -> None: ...
+    def request_eviction(self, incarnation: Incarnation, text: str) -> None: ...
 
 
 class _Eviction(NamedTuple):
@@ -257,7 +257,7 @@ class GroupClient:
                         "Rank %d %s; they may be waiting for it in a collective", self._group_rank, blocked
                     )
                 is_blocked = True
-                self._member.report_blocked(incarnation, blocked)
+                self._member.request_eviction(incarnation, blocked)
             return Vote(
                 self._group_rank, self._member.incarnation if self._member else incarnation, round, commits
             )

@@ -126,7 +126,7 @@ class LighthouseClient:
         if self._requests.hello.rounds < REPORTED_REQUEST_COUNT_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)
 
-    def report_blocked(self, incarnation: Incarnation, text: str) -> None:
+    def request_eviction(self, incarnation: Incarnation, text: str) -> None:
         """Ask the lighthouse to evict this replica, giving ``text`` as the reason. There is no reply."""
         with self._lock:
             if not self._leaving:

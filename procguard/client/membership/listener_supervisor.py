@@ -35,11 +35,11 @@ from procguard.wire.listener_messages import (
     InQuorum,
     Joined,
     Joining,
-    LighthouseContact,
     LighthouseUnavailable,
     LinkMessage,
     LogLine,
     NewQuorumRequired,
+    NotificationsUpToDate,
     PeerNotices,
     Ready,
 )
@@ -370,7 +370,7 @@ class ListenerSupervisor:
             self.diagnose(message)
         elif isinstance(message, LighthouseUnavailable):
             self.is_lighthouse_unreachable = message.is_away
-        elif isinstance(message, LighthouseContact):
+        elif isinstance(message, NotificationsUpToDate):
             self._synced_at = max(self._synced_at, message.at)
         elif isinstance(message, LogLine):
             _log.log(message.level, "%s", message.text)

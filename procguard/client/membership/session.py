@@ -32,11 +32,11 @@ from procguard.wire.listener_messages import (
     InQuorum,
     Joined,
     Joining,
-    LighthouseContact,
     LighthouseUnavailable,
     LinkMessage,
     LogLine,
     NewQuorumRequired,
+    NotificationsUpToDate,
     PeerNotices,
     Ready,
     StopListener,
@@ -334,7 +334,7 @@ class Session:
                 notices.seq = max(notices.seq, message.seq)
                 yield from self._forward_notices(message)
                 if message.asked_at:
-                    yield ToTrainer(LighthouseContact(message.asked_at))
+                    yield ToTrainer(NotificationsUpToDate(message.asked_at))
             case Welcome() if message.incarnation == self._claim.incarnation:
                 if self.state is SessionState.REGISTERING and message.epoch >= notices.epoch:
                     self.state, self._retry.due_at = SessionState.ACTIVE, inf

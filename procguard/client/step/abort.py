@@ -4,7 +4,7 @@
 - A *standing quorum* is a cached quorum that is reused across steps.
 - An *epoch* is the generation number of the lighthouse server, not a training epoch.
 - An *incarnation* is the ID that a replica gets each time it joins.
-- The *failure thread* is the background thread that delivers failure notifications (``Notice``).
+- The *failure-handling thread* is the background thread that delivers failure notifications (``Notice``).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class FencedAbort:
     Thread-safe. Each abort targets a quorum ID, so a late abort cannot affect a newer quorum.
 
     Args:
-        call_later: schedules a call on the failure thread after a delay in seconds.
+        call_later: schedules a call on the failure-handling thread after a delay in seconds.
         request_replacement: tries to switch the current step from its standing quorum to a new quorum.
             Returns False if that is impossible, for example because the step has already run a collective.
     """
@@ -67,7 +67,7 @@ class FencedAbort:
         self._failures: deque[Notice] = deque(maxlen=FAILURES_KEPT_MAX)
 
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
-        """Register a callback for each peer that fails or leaves. It runs on the failure thread."""
+        """Register a callback for each peer that fails or leaves. It runs on the failure-handling thread."""
         self._callbacks.append(callback)
 
     def failures(self) -> list[Notice]:
@@ -111,11 +111,11 @@ class FencedAbort:
         # Call ``pg.abort`` outside the lock, because it runs callbacks that reenter this object.
         try:
             self._pg.abort(quorum_id.packed)
-        except Exception:  # noqa: BLE001 - the failure thread must survive a backend error
+        except Exception:  # noqa: BLE001 - the failure-handling thread must survive a backend error
             _log.exception("The process group could not abort quorum %s", quorum_id)
         _log.info("Quorum %s aborted: %s", quorum_id, reason)
 
-    # --- FailureObserver, on the failure thread -----------------------------------------------------
+    # --- FailureObserver, on the failure-handling thread --------------------------------------------
 
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         """Notify the callbacks that peers have failed or left, and abort the affected quorum.

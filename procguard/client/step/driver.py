@@ -5,9 +5,9 @@
 - A replica that is behind *heals* by loading the training state of a peer.
 - A *quarantined* replica is suspected of being faulty, and is kept out of its peers' quorums.
 
-Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure thread*. The
-failure thread and the process group's threads are limited to two actions. They can mark the current round as
-failed, and they can request a new quorum if the round has not yet used its standing quorum.
+Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure-handling thread*.
+The failure-handling thread and the process group's threads are limited to two actions. They can mark the
+current round as failed, and they can request a new quorum if the round has not yet used its standing quorum.
 """
 
 from __future__ import annotations
@@ -591,8 +591,8 @@ class StepDriver:
     def _watch_stop(self, blocked_round: Round | None, waited_s: float) -> None:
         """Fail the current step if a blocked collective delays a requested stop for too long.
 
-        Reschedules itself on the failure thread until the stop takes effect. ``waited_s`` is how long
-        ``blocked_round`` had been blocked at the previous poll.
+        Reschedules itself on the failure-handling thread until the stop takes effect. ``waited_s`` is how
+        long ``blocked_round`` had been blocked at the previous poll.
         """
         current = self._round if self._round is not None and self._round.pending else None
         waited_s = waited_s + STOP_POLL_S if current is blocked_round else 0.0

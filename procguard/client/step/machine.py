@@ -5,7 +5,7 @@ It does no I/O and reads no clock. Its caller reports events and carries out the
     next_round -> begin -> plan -> adopt -> record_load -> vote -> finish
 
 ``plan`` and ``adopt`` run only after a quorum request, and ``record_load`` only after a heal. Methods run on
-the training thread, except in the sections marked for the background quorum and failure threads.
+the training thread, except in the sections marked for the background quorum and failure-handling threads.
 
 - A *round* is one attempt at a training step.
 - A *standing quorum* is a quorum that is reused across steps.
@@ -442,7 +442,7 @@ class StepMachine:
                 f"error was: {current.error}"
             )
 
-    # --- stop, on the failure thread ----------------------------------------------------------------
+    # --- stop, on the failure-handling thread -------------------------------------------------------
 
     def should_abandon(self, current: Round, waited_s: float) -> bool:
         """Whether to fail a round whose collectives have delayed a requested stop for ``waited_s`` seconds.

@@ -228,12 +228,12 @@ class DesiredState:
         next guard then starts these workers normally, instead of treating their exits as crashes.
         """
         now = self._clock.now()
-        stops = any(view.is_alive for view in self._workers.views().values())
+        has_live_workers = any(view.is_alive for view in self._workers.views().values())
 
         def change(record: WorkerRecord) -> WorkerRecord:
             if record.left_out not in ("", LEFT_OUT_FINISHED):
                 return record
-            due = record.start_due or now if stops and record.wanted else record.start_due
+            due = record.start_due or now if has_live_workers and record.wanted else record.start_due
             return replace(record, left_out="", start_due=due)
 
         self._update_records(self._state.document.workers.keys(), change)

@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
 """Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
-NESTING = 16
+NESTING_HEADROOM = 16
 """Custom values must stay this far below the JSON parser's depth limit, because the state file nests them."""
 
 
@@ -423,7 +423,7 @@ def _state_of(document: Document, worker_id: str) -> dict[str, Any]:
 def _validated_json_copy(value: Any, what: str) -> Any:
     try:
         text = json.dumps(value, allow_nan=False)
-        from_json("[" * NESTING + text + "]" * NESTING)
+        from_json("[" * NESTING_HEADROOM + text + "]" * NESTING_HEADROOM)
     except (TypeError, ValueError, RecursionError) as error:
         raise UsageError(f"{what}: {_short_repr(value)} is not JSON-serializable ({error})") from None
     return from_json(text)

@@ -35,8 +35,8 @@ class Assessment(NamedTuple):
 def quorum_members(job: Job) -> list[Member]:
     """Return the live members of the job's last quorum."""
     found = (
-        [(job.members.get(name), incarnation) for name, incarnation in job.previous.members]
-        if job.previous
+        [(job.members.get(name), incarnation) for name, incarnation in job.last_quorum.members]
+        if job.last_quorum
         else []
     )
     return [
@@ -176,7 +176,7 @@ def stall_cost_s(job: Job, cost: CostView) -> float:
     stall = job.health.stall
     if stall is None:
         return 0.0
-    return max(0.0, (cost.observed_s - stall.observed_s) - (cost.seconds_lost - stall.seconds_lost))
+    return max(0.0, (cost.observed_s - stall.observed_s) - (cost.seconds_lost - stall.prior_loss_s))
 
 
 def cost_view(job: Job, now: float) -> CostView:

@@ -43,7 +43,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         waited_s = min(waited_s, member.watchdog.idle_s(now))
         limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.shared_idle_s)
         if is_starting := progress.commits < member.health.commits_at_join + WARMUP_STEPS:
-            limit_s = max(limit_s, member.health.first_steps_s)
+            limit_s = max(limit_s, member.health.warmup_timeout_s)
         # If fewer than ``min_replicas`` would remain, an eviction cannot unblock the peers. In that case,
         # give the member more time to recover, but not so much that its peers time out.
         if len(live) - 1 < job.min_replicas:
@@ -56,7 +56,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         if member.has_auto_timeout and waited_s >= limit_s:
             # If the member is evicted during its first steps, double its timeout for those steps. With a
             # fixed timeout, a member that warms up slowly would be evicted every time it rejoins.
-            member.health.first_steps_s *= 2 if is_starting else 1
+            member.health.warmup_timeout_s *= 2 if is_starting else 1
             text = f"left behind after its peers had waited for {format_duration(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
             if len(busy := busy_ranks(member)) == 1:

@@ -56,7 +56,7 @@ from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 
 BLOCKED_S = 0.4
 """The data path is probed once all members have been blocked for this long."""
-OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
+OVERDUE_S, OVERDUE_MULTIPLIER = 2.0, 3.0
 """A step is overdue after ``max(OVERDUE_S, OVERDUE_MULTIPLIER * usual step time)`` seconds.
 
 An overdue step triggers a probe even if some ranks appear busy, because a rank that is blocked on its GPU
@@ -200,7 +200,7 @@ class HealthMonitor:
             for each in quorum.participants
         )
         health.progress.on_quorum_formed(step, len(quorum.participants), now, after_failure=has_failed)
-        incumbents = set(job.previous.members if job.previous else ())
+        incumbents = set(job.last_quorum.members if job.last_quorum else ())
         for member in [job.members[each.replica_id] for each in quorum.participants]:
             if (member.replica_id, member.incarnation) not in incumbents:
                 member.health.commits_at_join = health.progress.commits_at_last_join = health.progress.commits
@@ -308,7 +308,7 @@ class HealthMonitor:
         if len(waiting) == len(members):
             return quiet_s >= BLOCKED_S
         return progress.has_committed and quiet_s >= max(
-            OVERDUE_S, OVERDUE_STEP_TIMES * (progress.step_s or 0)
+            OVERDUE_S, OVERDUE_MULTIPLIER * (progress.step_s or 0)
         )
 
     def _on_probe_result(

@@ -47,7 +47,7 @@ def mark_current(job: Job, members: Sequence[Member]) -> None:
     breaks mid-collective and only some members commit. The job can then continue from either state.
     """
     newest = max([_state_version(member) for member in members])
-    claimed = dict(job.previous.members) if job.is_quorum_restored and job.previous else {}
+    claimed = dict(job.last_quorum.members) if job.is_quorum_restored and job.last_quorum else {}
     for member in members:
         state = _state_version(member)
         was_current = member.health.is_current or claimed.get(member.replica_id) == member.incarnation
@@ -162,7 +162,7 @@ class Quarantines:
         assert quarantine is not None
         record.strikes += 1
         quarantine.strikes += 1
-        is_first_period = quarantine.blame.fault is Fault.ERROR and not record.has_healed_for_errors
+        is_first_period = quarantine.blame.fault is Fault.ERROR and not record.has_tried_healing
         strikes = quarantine.strikes if is_first_period else record.strikes
         doublings = min(record.strikes, self._options.quarantine_probes) - 1
         quarantine.probe_at = now + min(quarantine.backoff_s * 2**doublings, BACKOFF_S_MAX)
@@ -226,7 +226,7 @@ class Quarantines:
                 continue
             can_compute = quarantine.blame.fault is Fault.ERROR and quarantine.has_passed_trial
             if quarantine.trial_failed and not can_compute and self._should_try_healing(job, member):
-                member.health.has_healed_for_errors |= quarantine.blame.fault is Fault.ERROR
+                member.health.has_tried_healing |= quarantine.blame.fault is Fault.ERROR
                 self.release(job, member, "it loads a peer's state, in case its own is corrupt", now)
             elif quarantine.trial_failed and not can_compute:
                 self._strike(job, member, now)
@@ -253,7 +253,7 @@ class Quarantines:
         if quarantine.blame.fault is Fault.ERROR:
             is_nonfinite = member.health.report is not None and member.health.report.nonfinite_steps > 0
             is_due = is_nonfinite or quarantine.strikes >= self._options.quarantine_probes
-            return is_due and not member.health.has_healed_for_errors and _has_peer_ahead(job, member)
+            return is_due and not member.health.has_tried_healing and _has_peer_ahead(job, member)
         is_due = member.health.strikes <= self._options.quarantine_probes
         return quarantine.blame.fault is Fault.NONFINITE and is_due and _has_peer_ahead(job, member)
 

@@ -24,7 +24,7 @@ from procguard.wire.snapshot_messages import (
 
 INCIDENTS_MAX = 50
 REASON_MAX = 500
-FIRST_STEPS_S = 60.0
+WARMUP_TIMEOUT_S = 60.0
 
 
 class HealthOptions(NamedTuple):
@@ -114,7 +114,7 @@ class MemberHealth:
     strikes: int = 0
     has_error_strikes: bool = False
     """Whether the last quarantine was due to ``errors``. If so, the next commit resets ``strikes``."""
-    has_healed_for_errors: bool = False
+    has_tried_healing: bool = False
     """Whether a heal was already tried to fix the member's errors. Reset when the member commits a step."""
     must_heal: bool = False
     """Whether the member must heal in the next quorum.
@@ -131,7 +131,7 @@ class MemberHealth:
     """If set, the member will be quarantined for this reason when the next quorum forms."""
     commits_at_join: float = -inf
     """The job's commit count when the member joined its first quorum, or ``-inf`` if unknown."""
-    first_steps_s: float = FIRST_STEPS_S
+    warmup_timeout_s: float = WARMUP_TIMEOUT_S
     """How long the member may keep its peers waiting during its first steps without being treated as hung.
 
     The value doubles on each eviction during those steps. It is kept if the member rejoins without a restart.
@@ -143,7 +143,7 @@ class Stall:
     incident: HealthIncident
     observed_s: float
     """The job's total running time when the stall began."""
-    seconds_lost: float
+    prior_loss_s: float
     """The time that the job had already lost to earlier failures when this stall was detected."""
     stack: str = ""
     stack_replica_id: str = ""

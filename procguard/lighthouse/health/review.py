@@ -88,12 +88,12 @@ class Review:
             return
         at_fault = health.batches.on_commit()
         assert health.quorum is not None
-        first_step = max([participant.step for participant in health.quorum.participants])
+        quorum_start_step = max([participant.step for participant in health.quorum.participants])
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
             # A member can reach ``quorum_start_step`` without committing, by loading a peer's state.
-            has_committed = record.request is not None and record.request.step > first_step
+            has_committed = record.request is not None and record.request.step > quorum_start_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
@@ -108,7 +108,7 @@ class Review:
             record.errors += self._limit + record.extra_errors
             record.strikes, record.has_error_strikes = 0, False
         record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
-        record.errors, record.has_healed_for_errors = 0, False
+        record.errors, record.has_tried_healing = 0, False
 
     def _score_late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
         """Blame members that were too slow to join a quorum. Return those that should be quarantined."""

@@ -62,7 +62,7 @@ class Launch:
         self.waiting_since = self.ended_at = inf
         if previous is not None:
             last = previous.current_record()
-            self.record.lost_steps, self.record.last_loss = last.lost_steps, last.last_loss
+            self.record.lost_steps, self.record.last_rollback = last.lost_steps, last.last_rollback
             if last.finishers:
                 self.previous_step = last.step
             else:

@@ -36,8 +36,8 @@ class Launchers:
             return
         record = launch.current_record()
         record.replicas = report.replicas
-        if report.known is not None and report.epoch < self._ids.epoch:
-            record.restore(report.known, has_trained=launch.has_trained)
+        if report.last_outcome_view is not None and report.epoch < self._ids.epoch:
+            record.restore(report.last_outcome_view, has_trained=launch.has_trained)
         for group in report.groups:
             # A script with several training phases leaves the job after each phase, so a reported departure
             # may date from an earlier phase. Ignore the departure until the group's process has exited.
@@ -76,18 +76,23 @@ class Launchers:
         """
         launches, latest = self._launches, self._launches.latest.get(report.job_id)
         named = launches.find(report.job_id, report.launch_id)
-        if named is not None and report.known is None and _is_requeued(named, now):
+        if named is not None and report.last_outcome_view is None and _is_requeued(named, now):
             launches.forget(report.job_id, report.launch_id)
         is_unknown = named is None
-        is_new = is_unknown and report.known is None
-        if is_new and report.may_be_late and latest is not None and _node_missed_job_end(latest, report):
+        is_new = is_unknown and report.last_outcome_view is None
+        if (
+            is_new
+            and report.has_per_node_launch_id
+            and latest is not None
+            and _node_missed_job_end(latest, report)
+        ):
             latest.waiting_since = min(latest.waiting_since, now)
             if not latest.is_running(now) and now - latest.waiting_since < self._join_timeout_s:
                 return None
             latest.waiting_since = inf
             launches.register_id(report.job_id, report.launch_id, latest)
         # A restarted lighthouse has forgotten the launch IDs.
-        elif report.known is not None and is_unknown and latest is not None:
+        elif report.last_outcome_view is not None and is_unknown and latest is not None:
             launches.register_id(report.job_id, report.launch_id, latest)
         return launches.get_or_create(report.job_id, report.launch_id)
 

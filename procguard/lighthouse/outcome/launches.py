@@ -244,7 +244,9 @@ class Launches:
         record, start = launch.record, QuorumStart()
         record.resumed(step, lost, _why_lost(launch, members, step) if lost else "")
         if lost:
-            start = QuorumStart(step + lost, description=clipped(f"lost {lost} steps: it {record.last_loss}"))
+            start = QuorumStart(
+                step + lost, description=clipped(f"lost {lost} steps: it {record.last_rollback}")
+            )
             self._outbox.alert("steps_lost", f"Job {job.job_id} {start.description}", job.job_id, "", step)
         elif launch.previous_step and not step:
             text = f"finished at step {launch.previous_step} before, and now starts a new run from step 0"

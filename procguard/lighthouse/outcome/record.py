@@ -36,7 +36,7 @@ class JobRecord:
         self.replicas = 0
         self.has_members = False
         self.lost_steps = 0
-        self.last_loss = ""
+        self.last_rollback = ""
         self.departures: dict[str, Departure] = {}
         self._stopped_at = -1
         """The step at which the whole job was stopped, or -1."""
@@ -116,7 +116,7 @@ class JobRecord:
         self.step = step
         if lost:
             self.lost_steps += lost
-            self.last_loss = clipped(f"went back from step {step + lost} to step {step}: {why}")
+            self.last_rollback = clipped(f"went back from step {step + lost} to step {step}: {why}")
 
     def restore(self, known: OutcomeView, *, has_trained: bool = False) -> None:
         """Merge a launcher's copy of the record, such as after a lighthouse restart.
@@ -128,7 +128,7 @@ class JobRecord:
         if not has_trained:
             self.step = max(self.step, known.step)
         if known.lost_steps > self.lost_steps:
-            self.lost_steps, self.last_loss = known.lost_steps, known.last_loss
+            self.lost_steps, self.last_rollback = known.lost_steps, known.last_loss
         if known.outcome is JobOutcome.STOPPED and known.is_final:
             self._stopped_at = max(self._stopped_at, known.step)
         for departure in known.departures:
@@ -181,7 +181,7 @@ class JobRecord:
             self.step,
             self.is_final,
             self.lost_steps,
-            self.last_loss,
+            self.last_rollback,
             tuple(decisive[:DEPARTURES_SHOWN_MAX]),
         )
 

@@ -161,7 +161,7 @@ class Observers:
 
 
 def _sources_for(job: Job, observer: Member, request: _Request) -> list[Member]:
-    if job.previous is None:
+    if job.last_quorum is None:
         return []
     return [
         member

@@ -219,7 +219,7 @@ class QuorumRequests:
         live = [member for member in self._health.eligible(job, now) if not member.is_rejoining]
         outcome = decide_fast_path(
             [m.request if m.state is MemberState.ALIVE else None for m in live], conditions
-        ) or decide(self._statuses(job, live, now), job.previous, conditions)
+        ) or decide(self._statuses(job, live, now), job.last_quorum, conditions)
         job.join_timeout_expired = False
         if sources := self._observers.start_transfers(job, now, can_form_quorum=isinstance(outcome, Formed)):
             for member in sources:
@@ -288,8 +288,8 @@ class QuorumRequests:
         quorum are then blocked in a collective, while the others are still waiting for the quorum. After the
         invalidation, all members request a new quorum, which is harmless even if none was blocked.
         """
-        assert job.previous is not None
-        members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
+        assert job.last_quorum is not None
+        members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.last_quorum.members]
         if not job.is_quorum_restored or not any(m.request for m in members):
             return
         job.is_restored_quorum_invalid = True
@@ -298,14 +298,14 @@ class QuorumRequests:
             self._exclude(member, QuorumId(self._ids.epoch, 0))
         names = join_names([m.replica_id for m in absent])
         text = (
-            f"Quorum {job.previous.quorum_id} from before the restart was invalidated: no quorum request "
+            f"Quorum {job.last_quorum.quorum_id} from before the restart was invalidated: no quorum request "
             f"from {names}"
         )
         self._outbox.log(text, job.job_id)
 
     def _statuses(self, job: Job, live: Sequence[Member], now: float) -> list[MemberStatus]:
         join_timeout_s = self._settings.join_timeout_s
-        was_in = frozenset(job.previous.members) if job.previous else frozenset()
+        was_in = frozenset(job.last_quorum.members) if job.last_quorum else frozenset()
         if any(m.request and (m.replica_id, m.incarnation) in was_in for m in live):
             # A member of the previous quorum has requested a new one, so the previous step has ended. Members
             # that were told to stop after that step will send no more requests, so do not wait for them.
@@ -329,7 +329,7 @@ class QuorumRequests:
         """Create the quorum and send it. Bookkeeping is deferred so that it does not delay the answer."""
         participants = _with_stop_requests(job, formed.participants)
         members = tuple([(p.replica_id, p.incarnation) for p in participants])
-        last = job.previous
+        last = job.last_quorum
         is_new = last is None or last.quorum_id.epoch != self._ids.epoch or last.members != members
         if last is None or is_new or max([p.commit_failures for p in participants]):
             quorum_id = QuorumId(*self._ids.next())
@@ -347,10 +347,10 @@ class QuorumRequests:
         self._health.on_quorum_formed(job, quorum, now)
         self._answer(job, quorum, now)
 
-        job.previous = QuorumClaim(quorum_id, members, formation, lease_s)
+        job.last_quorum = QuorumClaim(quorum_id, members, formation, lease_s)
         job.standing = None
         if lease_s > 0:
-            job.standing = StandingQuorum(job.previous, self._settings, now)
+            job.standing = StandingQuorum(job.last_quorum, self._settings, now)
             # Record the quorum's first step now, because heartbeats may still report an earlier step.
             job.standing.observe_step(participants[0].step, now)
         for replica_id in formed.excluded:
@@ -412,7 +412,7 @@ def _is_reusable(participants: Sequence[Participant]) -> bool:
 
 
 def _previous_quorum_is_gone(job: Job) -> bool:
-    members = job.previous.members if job.previous else ()
+    members = job.last_quorum.members if job.last_quorum else ()
     live = {member.replica_id for member in job.live()}
     return all(
         job.has_ended(name, incarnation)

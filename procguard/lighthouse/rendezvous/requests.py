@@ -181,7 +181,7 @@ class RendezvousRequests:
         return (
             has_heartbeat
             and not (slot.suspect or slot.stopped)
-            and now - slot.returned_at >= run.keep_alive_s
+            and now - slot.responsive_since >= run.keep_alive_s
         )
 
     def decide(self, job: Job, now: float) -> None:

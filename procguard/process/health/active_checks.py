@@ -108,21 +108,23 @@ class UrlCheck:
         if number == self.number and self._request_in_flight:
             self._deadline = now + self.rule.timeout_s
 
-    def done(self, event: UrlCheckDone, *, counts: bool) -> bool | None:
+    def done(self, event: UrlCheckDone, *, count_failure: bool) -> bool | None:
         """Record a result and return whether it succeeded, or None if the result is stale."""
         if event.number != self.number or not self._request_in_flight:
             return None
         counted = self._deadline is not None
         self._request_in_flight, self.stuck, self._deadline = False, False, None
-        return self._record_result(event.ok, event.text, counts=counts) if counted else None
+        return self._record_result(event.ok, event.text, count_failure=count_failure) if counted else None
 
-    def time_out(self, *, counts: bool) -> bool:
+    def time_out(self, *, count_failure: bool) -> bool:
         """Record a timeout as a failed check, and return False.
 
         No new request is sent until the thread that runs the timed-out request returns.
         """
         self._deadline, self.stuck = None, True
-        return self._record_result(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)
+        return self._record_result(
+            False, f"no response within {self.rule.timeout_s:g} s", count_failure=count_failure
+        )
 
     def restart(self, now: float) -> None:
         """Reset the request timeout, so that a stalled health monitor does not cause a false failure."""
@@ -130,10 +132,10 @@ class UrlCheck:
             self._deadline = now + self.rule.timeout_s
         self._next_at = max(self._next_at, now)
 
-    def _record_result(self, ok: bool, text: str, *, counts: bool) -> bool:
+    def _record_result(self, ok: bool, text: str, *, count_failure: bool) -> bool:
         self.text = text
         if ok:
             self.failures, self.ever_succeeded = 0, True
-        elif counts:
+        elif count_failure:
             self.failures += 1
         return ok

@@ -87,8 +87,8 @@ def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
     for relative in ancestors(pid):
         if relative in workers:
             return workers[relative]
-    tokens = _tokens(pid)
-    return next((name for root, name in workers.items() if tokens and _tokens(root) == tokens), None)
+    tokens = _inherited_ids(pid)
+    return next((name for root, name in workers.items() if tokens and _inherited_ids(root) == tokens), None)
 
 
 def ancestors(pid: int) -> tuple[int, ...]:
@@ -129,7 +129,7 @@ def _output_files(pid: int) -> list[tuple[int, int, int]]:
     return files
 
 
-def _tokens(pid: int) -> tuple[str, ...]:
+def _inherited_ids(pid: int) -> tuple[str, ...]:
     with contextlib.suppress(OSError):  # out of file descriptors, so the owner is unknown
         return tokens_of(pid) or ()
     return ()

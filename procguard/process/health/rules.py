@@ -324,17 +324,19 @@ class WorkerHealth:
         if isinstance(event, UrlCheckStarted):
             self._url.started(event.number, now)
             return ()
-        return self._url_checked(self._url.done(event, counts=self._should_count_url_failures(now)))
+        return self._url_checked(self._url.done(event, count_failure=self._should_count_url_failures(now)))
 
     def _url_tick(self, url: UrlCheck, now: float) -> tuple[Effect, ...]:
         if url.overdue(now):
             url.skip(now)
-            return self._url_checked(url.time_out(counts=self._should_count_url_failures(now)))
+            return self._url_checked(url.time_out(count_failure=self._should_count_url_failures(now)))
         number = url.next(now)
         if number is not None:
             return (CheckUrl(number),)
         return (
-            self._url_checked(url.time_out(counts=self._should_count_url_failures(now))) if url.stuck else ()
+            self._url_checked(url.time_out(count_failure=self._should_count_url_failures(now)))
+            if url.stuck
+            else ()
         )
 
     def _should_count_url_failures(self, now: float) -> bool:

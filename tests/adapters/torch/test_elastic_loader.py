@@ -98,7 +98,7 @@ def test_each_step_gets_the_right_batches_despite_replica_count_changes_and_disc
         batches = [loader.take().tolist() for _ in range(2)]
         assert batches == [[at % 1_000, (at + 1) % 1_000] for at in (first, first + 2)]
         manager.should_commit(random.random() < 0.8)
-    assert len(loader._source._kept) < 20
+    assert len(loader._source._prefetched) < 20
 
 
 class BadDisk:

@@ -262,7 +262,7 @@ class Member:
     def begin_round(self, number: int) -> None:
         pass
 
-    def report_blocked(self, incarnation: Any, text: str) -> None:
+    def request_eviction(self, incarnation: Any, text: str) -> None:
         self.blocked.append(text)
 
 

@@ -26,9 +26,9 @@ from procguard.wire.listener_messages import (
     IncarnationEnded,
     InQuorum,
     Joining,
-    LighthouseContact,
     LinkMessage,
     LogLine,
+    NotificationsUpToDate,
     PeerNotices,
     Ready,
     StopListener,
@@ -446,7 +446,7 @@ def test_the_quorum_lease_expires_a_fixed_time_after_the_last_answered_request_w
     harness.supervisor.in_quorum(stands, harness.clock.now - 2.0)
     harness.clock.advance(7.0)
     assert harness.supervisor.is_lease_valid()
-    harness.processes[0].session.send(LighthouseContact(harness.clock.now - 4.0))
+    harness.processes[0].session.send(NotificationsUpToDate(harness.clock.now - 4.0))
     harness.step()
     harness.clock.advance(5.0)
     assert harness.supervisor.is_lease_valid()

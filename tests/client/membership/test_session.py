@@ -38,10 +38,10 @@ from procguard.wire.listener_messages import (
     IncarnationEnded,
     InQuorum,
     Joining,
-    LighthouseContact,
     LighthouseUnavailable,
     LogLine,
     NewQuorumRequired,
+    NotificationsUpToDate,
     PeerNotices,
     Ready,
     StopListener,
@@ -712,7 +712,7 @@ def test_a_quorum_lease_is_renewed_by_a_resync_well_before_it_expires() -> None:
     assert began_at < resync.asked_at < began_at + LEASE_S / 4
     driver.now += 3.0
     answer = driver.receive(NoticeBatch(EPOCH, 0, (), None, resync.asked_at))
-    assert answer == [ToTrainer(LighthouseContact(resync.asked_at))], (
+    assert answer == [ToTrainer(NotificationsUpToDate(resync.asked_at))], (
         "the lease counts from the request, not the reply"
     )
 
@@ -732,7 +732,7 @@ def test_a_resync_reply_delivers_its_notifications_to_the_trainer_before_renewin
     assert [type(e.message) for e in effects if isinstance(e, ToTrainer)] == [
         PeerNotices,
         NewQuorumRequired,
-        LighthouseContact,
+        NotificationsUpToDate,
     ]
 
 

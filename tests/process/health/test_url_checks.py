@@ -227,7 +227,7 @@ def test_check_for_which_no_thread_can_be_started_is_not_counted_as_a_worker_fai
             patched.setattr("procguard.process.health.url_checks.threading.Thread", NoThread)
             checks.start("w", first, url, 30.0)
         assert events.answered["w"] == UrlCheckDone(first, False, "could not start a health check thread")
-        assert check.done(events.answered["w"], counts=True) is None
+        assert check.done(events.answered["w"], count_failure=True) is None
         assert check.failures == 0
         second = check.next(5.0)
         assert second is not None

@@ -39,7 +39,7 @@ def log_in_use(request, tmp_path, monkeypatch):
     log.bytes_max = LIMIT
     with log.path.open("ab", buffering=0) as output:
         log.begin_run(output.fileno())
-        log.settle()
+        log.reconcile()
         yield log, output
         log.end_run()
 
