@@ -119,7 +119,7 @@ def find_sources(flags: Mapping[str, Any]) -> Sources:
 
 def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> FailureSource:
     try:
-        return RunningGuard(find_guard(config, socket).socket, timeout_s)
+        return RunningGuard(find_guard(config, socket), timeout_s)
     except GuardUnreachable:
         if config is None:
             raise

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -33,15 +33,8 @@ GUARDS_SHOWN_MAX = 20
 START_HINT = "Start one with `procguard --config FILE`"
 
 
-class GuardLocation(NamedTuple):
-    """A guard's socket path, and the source of that path, such as ``--socket``. The guard may be down."""
-
-    socket: Path
-    origin: str
-
-
-def find_guard(config: str | None = None, socket: str | None = None) -> GuardLocation:
-    """Return the selected guard, or else the only running one.
+def find_guard(config: str | None = None, socket: str | None = None) -> Path:
+    """Return the socket path of the selected guard, which may be down, or else of the only running one.
 
     Raises:
         UsageError: The options conflict, or several guards are running and none is selected.
@@ -56,27 +49,27 @@ def find_guard(config: str | None = None, socket: str | None = None) -> GuardLoc
     )
 
 
-def specified_guard(config: str | None, socket: str | None) -> GuardLocation | None:
-    """Return the guard given by ``--config``, ``--socket`` or ``PROCGUARD_GUARD_SOCKET``, or None."""
+def specified_guard(config: str | None, socket: str | None) -> Path | None:
+    """Return the socket given by ``--config``, ``--socket`` or ``PROCGUARD_GUARD_SOCKET``, or None."""
     if config and socket:
         raise UsageError("--config and --socket are mutually exclusive; remove one")
     if socket:
-        return GuardLocation(parse_path(socket), "--socket")
+        return parse_path(socket)
     if config:
         return _find_by_config(parse_path(config))
     variable = GUARD_SOCKET.read(os.environ)
-    return GuardLocation(variable, GUARD_SOCKET.name) if isinstance(variable, Path) else None
+    return variable if isinstance(variable, Path) else None
 
 
-def sole_running_guard() -> GuardLocation | None:
-    """Return this user's only running guard, or None. Raises ``UsageError`` if there are several."""
+def sole_running_guard() -> Path | None:
+    """Return the socket of this user's only guard, or None. Raises ``UsageError`` if several are running."""
     guards = running_guards(guard_folders())
     if len(guards) > 1:
         raise UsageError(
             f"{len(guards)} guards are running for this user ({_current_user()}); select one:\n"
             f"{_format_guard_list(guards)}"
         )
-    return GuardLocation(Path(guards[0].socket), "the local guard") if guards else None
+    return Path(guards[0].socket) if guards else None
 
 
 def _format_guard_list(guards: Sequence[Entry], *, by_config: bool = True) -> str:
@@ -93,16 +86,15 @@ def _format_guard_list(guards: Sequence[Entry], *, by_config: bool = True) -> st
     return "\n".join(lines)
 
 
-def _find_by_config(config: Path) -> GuardLocation:
+def _find_by_config(config: Path) -> Path:
     real_path = os.path.realpath(config)
-    origin = f"--config {config}"
     guards = [guard for guard in running_guards(guard_folders()) if guard.config == real_path]
     if guards and (guard := _select_by_state_file(guards, config)):
-        return GuardLocation(Path(guard.socket), origin)
+        return Path(guard.socket)
     places = candidate_socket_paths(configured_state_file(config), guard_folders())
     for socket_path in places:
         if _is_listening(socket_path):
-            return GuardLocation(socket_path, origin)
+            return socket_path
     looked = f" (checked {places[0]})" if places else ""
     others = (
         f". Other guards that use this file:\n{_format_guard_list(guards, by_config=False)}" if guards else ""

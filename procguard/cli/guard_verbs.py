@@ -13,11 +13,12 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
-from procguard.cli.find_guard import GuardLocation, find_guard, guard_flags
+from procguard.cli.find_guard import find_guard, guard_flags
 from procguard.cli.guard_table import as_ansi, as_text, event_line, guard_lines, task_rows
 from procguard.env import parse_seconds
 from procguard.errors import GuardError, UsageError
@@ -49,12 +50,12 @@ _workers_argument = click.argument("names", metavar="WORKER...", nargs=-1)
 _all_flag = click.option("--all", "all_workers", is_flag=True, help="Apply to all workers.")
 
 
-def _client(location: GuardLocation, timeout: str) -> ControlClient:
+def _client(socket_path: Path, timeout: str) -> ControlClient:
     try:
         timeout_s = parse_seconds(timeout).total_seconds()
     except UsageError as error:
         raise UsageError(f"--timeout: {error}") from None
-    return ControlClient(location.socket, timeout_s)
+    return ControlClient(socket_path, timeout_s)
 
 
 def _print_json(value: object, one_line: bool = False) -> None:
@@ -208,12 +209,12 @@ def _print_reload(outcome: Mapping[str, Any]) -> None:
 
 
 def kill_workers(
-    location: GuardLocation, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool
+    socket_path: Path, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool
 ) -> None:
     """Run ``procguard kill`` against a guard."""
     number = signal_number(signal, "--signal")
     try:
-        with _client(location, timeout) as client:
+        with _client(socket_path, timeout) as client:
             outcome = client.ask("kill", ids=list(names), signal=str(number))
     except UsageError as error:
         if "no worker" not in str(error):
@@ -225,9 +226,9 @@ def kill_workers(
 # --- read-only commands
 
 
-def show_status(location: GuardLocation, timeout: str, *, watch: bool, json_wanted: bool) -> None:
+def show_status(socket_path: Path, timeout: str, *, watch: bool, json_wanted: bool) -> None:
     """Run ``procguard status`` against a guard."""
-    with _client(location, timeout) as client:
+    with _client(socket_path, timeout) as client:
         if watch:
             from procguard.cli.guard_watch import watch_guard
 

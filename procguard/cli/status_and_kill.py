@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from pathlib import Path
 
 import click
 
 from procguard.cli.find_guard import (
     START_HINT,
-    GuardLocation,
     find_guard,
     guard_flags,
     not_empty,
@@ -43,7 +43,7 @@ def choose_guard(
     lighthouse_only_options: Mapping[str, object],
     config: str | None,
     socket: str | None,
-) -> GuardLocation | None:
+) -> Path | None:
     """Return the guard to use, or None to use a lighthouse."""
     guard = [flag for flag, value in guard_only_options.items() if value]
     lighthouse = [flag for flag, value in lighthouse_only_options.items() if value]

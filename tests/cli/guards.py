@@ -156,7 +156,7 @@ class Guard:
     def ask(self, verb: str, **args: Any) -> Any:
         """Send a request over the control socket and return the response, or raise ``ProcGuardError``."""
         if self._client is None:
-            self._client = ControlClient(find_guard(str(self.config)).socket, DEADLINE_S)
+            self._client = ControlClient(find_guard(str(self.config)), DEADLINE_S)
         try:
             return self._client.ask(verb, **args)
         except ProcGuardError:

@@ -27,7 +27,7 @@ def config_directory(short_dir: Path, name: str) -> Path:
 def test_the_only_running_guard_is_found_without_flags(short_dir: Path) -> None:
     assert sole_running_guard() is None
     with fake_guard(short_dir, folders=guard_folders()) as (server, _):
-        assert find_guard().socket == server.path
+        assert find_guard() == server.path
     with pytest.raises(GuardUnreachable, match=r"no guard is running .*`procguard --config FILE`"):
         find_guard()
 
@@ -42,8 +42,8 @@ def test_a_flag_must_select_the_guard_if_several_are_running(short_dir: Path) ->
             find_guard()
         assert f"\n  --config {one / 'g.yaml'}   (pid {os.getpid()}, since 20" in str(error.value)
         assert f"\n  --socket {server_without_config.path}   (pid" in str(error.value)
-        assert find_guard(config=str(one / "g.yaml")).socket == server.path
-        assert find_guard(socket=str(server.path)).origin == "--socket"
+        assert find_guard(config=str(one / "g.yaml")) == server.path
+        assert find_guard(socket=str(server.path)) == server.path
 
 
 def test_the_socket_flag_overrides_the_environment_variable_and_conflicts_with_the_config_flag(
@@ -51,7 +51,7 @@ def test_the_socket_flag_overrides_the_environment_variable_and_conflicts_with_t
 ) -> None:
     monkeypatch.setenv("PROCGUARD_GUARD_SOCKET", "/from/variable")
     assert find_guard() == (Path("/from/variable"), "PROCGUARD_GUARD_SOCKET")
-    assert find_guard(socket="/from/flag").socket == Path("/from/flag")
+    assert find_guard(socket="/from/flag") == Path("/from/flag")
     with pytest.raises(UsageError, match="--config and --socket"):
         find_guard(config="g.yaml", socket="/from/flag")
 
@@ -61,8 +61,8 @@ def test_a_guard_is_found_after_its_config_file_has_become_invalid(short_dir: Pa
     with fake_guard(short_dir, config=config, folders=guard_folders()) as (server, _):
         config.write_text("workers: [")
         (short_dir / "link.yaml").symlink_to(config)
-        assert find_guard(config=str(config)).socket == server.path
-        assert find_guard(config=str(short_dir / "link.yaml")).socket == server.path
+        assert find_guard(config=str(config)) == server.path
+        assert find_guard(config=str(short_dir / "link.yaml")) == server.path
 
 
 def test_guards_that_share_a_config_are_distinguished_by_their_expanded_state_file_paths(
@@ -74,14 +74,14 @@ def test_guards_that_share_a_config_are_distinguished_by_their_expanded_state_fi
     (short_dir / "a").mkdir()
     (short_dir / "b").mkdir()
     with fake_guard(short_dir / "a", config=config, folders=guard_folders()) as (a, _):
-        assert find_guard(config=str(config)).socket == a.path, "without JOB, the only guard is selected"
+        assert find_guard(config=str(config)) == a.path, "without JOB, the only guard is selected"
         monkeypatch.setenv("JOB", "b")
         with pytest.raises(GuardUnreachable, match=rf"b/s.json.sock(?s:.*)\n  --socket {a.path}   \(pid"):
             find_guard(config=str(config))
         with fake_guard(short_dir / "b", config=config, folders=guard_folders()) as (b, _):
-            assert find_guard(config=str(config)).socket == b.path
+            assert find_guard(config=str(config)) == b.path
             monkeypatch.setenv("JOB", "a")
-            assert find_guard(config=str(config)).socket == a.path
+            assert find_guard(config=str(config)) == a.path
             monkeypatch.delenv("JOB")
             for named in (str(config), None):
                 with pytest.raises(UsageError) as error:
@@ -93,7 +93,7 @@ def test_guards_that_share_a_config_are_distinguished_by_their_expanded_state_fi
 def test_a_guard_is_found_even_if_its_config_now_names_another_state_file(short_dir: Path) -> None:
     config = config_directory(short_dir, "one") / "g.yaml"
     with fake_guard(short_dir, config=config, folders=guard_folders()) as (server, _):
-        assert find_guard(config=str(config)).socket == server.path
+        assert find_guard(config=str(config)) == server.path
 
 
 def test_a_guard_is_found_through_its_state_file_if_the_registry_does_not_list_its_config(
@@ -101,11 +101,11 @@ def test_a_guard_is_found_through_its_state_file_if_the_registry_does_not_list_i
 ) -> None:
     one = config_directory(short_dir, "one")
     with fake_guard(one) as (server, _):
-        assert find_guard(config=str(one / "g.yaml")).socket == server.path
+        assert find_guard(config=str(one / "g.yaml")) == server.path
     deep = config_directory(short_dir, "d" * PATH_BYTES_MAX)
     with fake_guard(deep, folders=guard_folders()) as (server, _):
         assert server.path.parent == short_dir / "run"
-        assert find_guard(config=str(deep / "g.yaml")).socket == server.path
+        assert find_guard(config=str(deep / "g.yaml")) == server.path
 
 
 def test_the_error_for_a_config_without_a_running_guard_shows_how_to_start_one(short_dir: Path) -> None:

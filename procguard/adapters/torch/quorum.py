@@ -62,11 +62,6 @@ class TorchQuorum(GroupQuorum):
         """Serializes backend calls. They can block, so ending the quorum must never take this lock."""
         self._backend: Backend | None = None
 
-    def attach_connected(self, backend: Backend) -> None:
-        """Attach an already connected backend, and mark the quorum as ready for collectives."""
-        self.attach(backend)
-        self.finish(self.connect_task)
-
     def attach(self, backend: Backend) -> None:
         """Use this backend from now on, or close it if the quorum has already ended."""
         with self._lock:

@@ -7,8 +7,9 @@ instead of committing it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol
 
 import torch
@@ -19,7 +20,6 @@ from procguard.adapters.torch.launch_order import LaunchOrder
 from procguard.adapters.torch.loop import contribution_of
 from procguard.adapters.torch.nonfinite import LAST_CHECK_FINITE, FiniteCheck
 from procguard.adapters.torch.rank_exchange import RankExchange
-from procguard.adapters.torch.readback import Readback
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.client.checkpoint.shards import local
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
@@ -56,6 +56,27 @@ class ReductionManager(Protocol):
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None: ...
+
+
+class _Readback:
+    """Copies small tensors to the host asynchronously. ``values`` waits for all with one synchronization."""
+
+    def __init__(self, tensors: Mapping[Hashable, torch.Tensor]) -> None:
+        self._sizes = {key: tensor.numel() for key, tensor in tensors.items()}
+        device = next(iter(tensors.values())).device
+        # The tensors may have a complex dtype
+        parts = [tensor.real.reshape(-1) for tensor in tensors.values()]
+        self._host = torch.cat([part.to(device, torch.float32) for part in parts])
+        self._copied = None
+        if device.type == "cuda":
+            self._host = self._host.to("cpu", non_blocking=True)  # into pinned memory
+            self._copied = torch.cuda.current_stream(device).record_event()
+
+    def values(self) -> dict[Hashable, list[float]]:
+        if self._copied is not None:
+            self._copied.synchronize()
+        elements = iter(self._host.tolist())
+        return {key: list(islice(elements, size)) for key, size in self._sizes.items()}
 
 
 class Reduction:
@@ -123,7 +144,7 @@ class Reduction:
         barrier precedes each commit, so that no peer can commit before the error is found.
         """
         self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
-        self._pending_readback: Readback | None = None
+        self._pending_readback: _Readback | None = None
         if not self._waits_for_backward:
             self._reduce_statistics()
 
@@ -302,9 +323,9 @@ class Reduction:
             else:
                 wanted["finite"] = are_finite
         if wanted and is_urgent:
-            self._apply_extras(Readback(wanted).values(), is_late=False)
+            self._apply_extras(_Readback(wanted).values(), is_late=False)
         elif wanted:
-            self._pending_readback = Readback(wanted)
+            self._pending_readback = _Readback(wanted)
 
     def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
         if self._check is not None and "finite" in extras:

@@ -141,7 +141,6 @@ class _Member:
 
     def __init__(self, endpoint: Endpoint, replica_id: str) -> None:
         self._lock = threading.Lock()
-        self._where = endpoint.display_address
         self._joined = False
         self._round = 0
         hello = Hello(

@@ -153,7 +153,7 @@ class RankMember:
                     quorum, self._group.replica_id, self._group_rank, request.init_sync
                 )
             self._entered = _EnteredQuorum(quorum, result, allreduce_count, self._clock())
-            self._origin.enter(quorum, request.step, result)
+            self._origin.enter(quorum, result)
             return result
 
     def _request_with_retry(self, current_round: Round, request: QuorumRequest) -> Quorum:
@@ -294,7 +294,7 @@ class StateOrigin:
             self.step, self._committed_in = step, 0
         return self._committed_in
 
-    def enter(self, quorum: Quorum, step: int, result: QuorumResult) -> None:
+    def enter(self, quorum: Quorum, result: QuorumResult) -> None:
         self._quorum_id = quorum.quorum_id.packed
         source = result.recover_src_replica_rank
         self._peer_version = None if source is None else weights_version(quorum.participants[source])

@@ -250,12 +250,6 @@ class LighthouseRendezvous:
             self._supports_exchange = bool(answer.amount)
             return answer.values if self._supports_exchange else None
 
-    def register_without_joining(self) -> None:
-        """Register with the run without joining a round, so that ``exchange_values`` can be used."""
-        with self._changed:
-            self._session.request_round(None, time.monotonic())
-            self._await_answer(self._options.connect_timeout_s)
-
     # --- shutdown
 
     @property

@@ -153,7 +153,7 @@ class SimulatedRank:
         claimed = self.progress.committed_in(step)
         members = (member("me", step),) + ((source,) if source else ())
         result = QuorumResult(recover_src_replica_rank=1 if source else None)
-        self.progress.enter(quorum(*members, number=number), step, result)
+        self.progress.enter(quorum(*members, number=number), result)
         self.progress.record_vote(source.step if source else step, ok, ok)
         return claimed
 
