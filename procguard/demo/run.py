@@ -114,7 +114,8 @@ class _Run:
 
     def wait(self, until: WaitUntil) -> None:
         """Poll the journals until the condition is met. Raises ``_Aborted`` on a crash or timeout."""
-        deadline = time.monotonic() + WAIT_TIMEOUT_S + self._outage_s
+        timeout_s = WAIT_TIMEOUT_S + self._outage_s
+        deadline = time.monotonic() + timeout_s
         while True:
             self._read_journals()
             self._view.show(self._history, until.description)
@@ -123,7 +124,7 @@ class _Run:
             if exit_report := self._processes.unexpected_exit():
                 raise _Aborted(exit_report)
             if time.monotonic() > deadline:
-                raise _Aborted(f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {until.description}")
+                raise _Aborted(f"timed out after {timeout_s:g} s waiting until {until.description}")
             time.sleep(TICK_S)
 
     def fetch_final_snapshot(self) -> FinalSnapshot:

@@ -221,6 +221,11 @@ class Supervisor:
         if self._core.has_started or self._is_stopping:
             return
         if now - self._began_at > JOIN_TIMEOUT_S:
+            if reporter.has_received_status:
+                raise LighthouseUnreachable(
+                    f"the job at {self._lighthouse} has already finished, and its other nodes did not start "
+                    f"within {JOIN_TIMEOUT_S:g} s; to run it again, start procguard-run on every node"
+                )
             raise LighthouseUnreachable(explain_unreachable(str(self._lighthouse), JOIN_TIMEOUT_S))
         if now - self._logged_at > WAITING_LOG_S:
             self._logged_at = now

@@ -26,8 +26,8 @@ SEQ_MAX = 1 << 62
 class GuardApi(Protocol):
     """The guard's commands. Methods are called concurrently from several threads.
 
-    Every method may raise ``UsageError`` for an invalid request, or another ``ProcGuardError``. Commands are
-    idempotent: starting a running worker succeeds, and so does stopping a stopped one.
+    Every method may raise ``UsageError`` for an invalid request, or another ``ProcGuardError``. Starting a
+    running worker succeeds, and so does stopping a stopped one.
     """
 
     def worker_ids(self) -> Sequence[str]:

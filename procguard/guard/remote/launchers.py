@@ -190,6 +190,9 @@ class Launchers:
             if not session.lost:
                 raise Conflict(f"{worker_id}: its launcher is still connected; stop the launcher first")
             del self._sessions[worker_id], self._configs[worker_id]
+            self._registered_at.pop(worker_id, None)
+            self._heard_at.pop(worker_id, None)
+            self._logs = {key: copy for key, copy in self._logs.items() if key[0] != worker_id}
             self._save()
             self._dispatch([Forgotten(worker_id)])
         _log.info("%s was removed by an operator", worker_id)

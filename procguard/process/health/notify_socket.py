@@ -136,6 +136,7 @@ class NotifySocket:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._is_repair_failing = False
         self._bind()
 
     def _bind(self) -> None:
@@ -164,9 +165,13 @@ class NotifySocket:
         old = self._socket
         try:
             self._bind()
-        except StateError:
+        except StateError as error:
             self._socket = old
+            if not self._is_repair_failing:
+                _log.error("Hang detection is suspended until the deleted socket is recreated: %s", error)
+            self._is_repair_failing = True
         else:
+            self._is_repair_failing = False
             loop.remove_reader(old.fileno())
             old.close()
             loop.add_reader(self.fileno(), on_readable)

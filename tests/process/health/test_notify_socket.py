@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 import socket
 import stat
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -190,6 +192,19 @@ def test_stale_socket_file_is_replaced(tmp_path: Path) -> None:
     ):
         sender.sendto(b"READY=1", str(notify.path))
         assert [(each.pid, each.events) for each in notify.receive()] == [(os.getpid(), (Ready(),))]
+
+
+def test_failure_to_recreate_a_deleted_socket_is_logged_once_and_retried(tmp_path: Path, caplog) -> None:
+    directory, loop = tmp_path / "state", Mock()
+    with closing(NotifySocket(directory / "notify.sock")) as notify:
+        shutil.rmtree(directory)
+        directory.touch()  # a file blocks the creation of the directory
+        assert notify.repair(loop, print) and notify.repair(loop, print)
+        assert [record.levelname for record in caplog.records] == ["ERROR"]
+        assert str(notify.path) in caplog.text
+        directory.unlink()
+        assert notify.repair(loop, print) and not notify.repair(loop, print)
+        assert notify.path.is_socket()
 
 
 def test_unusable_socket_path_is_named_in_the_error(tmp_path: Path) -> None:
