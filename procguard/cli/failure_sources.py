@@ -113,7 +113,7 @@ def find_sources(flags: Mapping[str, Any]) -> Sources:
             raise
         local_guard = None
     target = find(None) if is_named or local_guard is None else None
-    guard = RunningGuard(local_guard.socket, timeout_s) if local_guard else None
+    guard = RunningGuard(local_guard, timeout_s) if local_guard else None
     return Sources(guard, target, "", timeout_s, is_fallback=local_guard is None and not is_named)
 
 

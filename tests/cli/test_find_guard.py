@@ -50,7 +50,7 @@ def test_the_socket_flag_overrides_the_environment_variable_and_conflicts_with_t
     short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROCGUARD_GUARD_SOCKET", "/from/variable")
-    assert find_guard() == (Path("/from/variable"), "PROCGUARD_GUARD_SOCKET")
+    assert find_guard() == Path("/from/variable")
     assert find_guard(socket="/from/flag") == Path("/from/flag")
     with pytest.raises(UsageError, match="--config and --socket"):
         find_guard(config="g.yaml", socket="/from/flag")
