@@ -50,7 +50,6 @@ TEST_STRIDE = 5
 STOPPED_EARLY = SIGNAL_BASE + signal.SIGTERM
 """The exit code that makes a scheduler restart this replica."""
 SAY_EVERY_STEPS = 100
-"""How often to print the accuracy."""
 END_EVERY_STEPS = 50
 """After SIGUSR1, training continues until the step number is a multiple of this value.
 
@@ -67,7 +66,7 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
         manager.start_quorum()  # 1: request a quorum in the background
         gradients = model.gradients(*data.batch(manager.current_step(), rank_seed))
         time.sleep(step_time_s)
-        last = np.array([float(len(asked_to_end))])  # averaged like a gradient: all replicas see it
+        last = np.array([float(len(asked_to_end))])  # the allreduce shares this flag with all replicas
         manager.allreduce([*gradients.values(), last]).wait()  # 2: aborts if a peer fails
         committed = manager.should_commit()  # 3: check that the step succeeded
         if committed:

@@ -50,7 +50,7 @@ class QuorumTimeout(LighthouseError, TimeoutError):
 
 
 class QuorumForgone(LighthouseError):
-    """This replica chose to forgo (stop waiting for) a quorum, because it was asked to stop training.
+    """This replica stopped waiting for a quorum, because it was asked to stop training.
 
     Attributes:
         stops: What the request stops, as a ``StopScope`` value: this replica or the whole job.

@@ -66,9 +66,9 @@ def _check_timestamps(
 ) -> list[str]:
     """Check that the lighthouse's timestamps are consistent with the replicas' logs.
 
-    The timestamp of a failure notification must lie between the injection of the fault and the first receipt
-    that a survivor logged. The lighthouse also records when training resumed and when the failed replica
-    healed. Neither time may be earlier than the corresponding time in the replicas' logs.
+    A failure notification must be timestamped after the fault was injected, and before any survivor received
+    the notification. The lighthouse also records when training resumed and when the failed replica healed.
+    Neither time may be earlier than the corresponding time in the replicas' logs.
     """
     earliest, latest = (
         final_snapshot.requested_at - reported.age_s - TIMESTAMP_TOLERANCE_S,

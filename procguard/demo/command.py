@@ -27,8 +27,8 @@ DEFAULT_OUTAGE_S = 10.0
 OUTAGE_S_MAX = 35.0
 """The longest lighthouse (quorum server) outage that the demo accepts.
 
-Replicas can keep training without the lighthouse for 45 s after they last renewed their lease. This limit is
-lower because the last renewal may precede the outage by several seconds.
+Replicas can keep training for 45 s after their last contact with the lighthouse. The demo leaves a margin,
+because that contact may be several seconds before the outage begins.
 """
 REQUIRED_PACKAGES = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
 """Maps the import names of the ``procguard[demo]`` dependencies to their pip package names."""
@@ -89,8 +89,8 @@ def demo(
 
     Starts a lighthouse and several replicas of examples/train_digits.py on this machine. One replica is
     killed with SIGKILL, and its replacement heals from a peer. Another is suspended with SIGSTOP, evicted,
-    resumed, and healed. With --ranks 2, a nonzero rank and then a rank 0 are killed, and each time the
-    replica group restarts. With --lighthouse-outage, training also continues while the lighthouse is down.
+    resumed, and healed. With --ranks 2, a nonzero rank and then a rank 0 are killed. Each kill restarts the
+    affected replica group. With --lighthouse-outage, training also continues while the lighthouse is down.
 
     Exits with code 0 if all survivors were notified, none was restarted, and the final weights are identical.
     """

@@ -1,8 +1,8 @@
 """Manages the child processes of ``procguard demo``: a lighthouse (the quorum server) and the replicas.
 
-The children exit even if the demo is killed with SIGKILL. Each training process also spawns a monitor
-process, which outlives it by a few seconds. To avoid that wait, ``close`` finds all descendants by an
-inherited environment variable and kills them.
+The children exit even if the demo is killed with SIGKILL. Each training process spawns a monitor process,
+which normally outlives its parent by a few seconds. To clean up immediately, ``close`` kills all descendants.
+It finds them by an inherited environment variable.
 """
 
 from __future__ import annotations

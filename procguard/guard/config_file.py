@@ -39,7 +39,7 @@ def checked(
     """Load ``file``, and return the configuration and its validation errors, if any.
 
     Args:
-        elsewhere: The file will be used on another machine, so do not check that programs and paths exist.
+        for_other_machine: If True, do not check that programs and paths exist on this machine.
         replaces: The running configuration, if the file is being reloaded.
         warn: Called for each setting that is valid but probably unintended.
     """

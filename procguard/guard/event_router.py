@@ -117,7 +117,11 @@ class EventRouter:
         self._recover({failure.worker_id: failure.pid}, hung)
 
     def _stopped_for_restart(self, failure: FailureDetails) -> bool:
-        """Whether the worker was stopped for a restart that an earlier guard process did not finish."""
+        """Return whether the reported failure is really an intentional stop.
+
+        If the guard crashes between stopping a worker and restarting it, the next guard finds the worker dead
+        for an unknown reason. The saved state still has a pending start for such a worker.
+        """
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)
 
@@ -132,7 +136,7 @@ class EventRouter:
             self._event_log.add(
                 "told", f"failure reported by the adapter: {failure.reason}", failure.worker_id
             )
-            # Ignore a stale report if the worker has restarted since. A PID of 0 means unknown.
+            # Ignore the report if it refers to an earlier process of the worker. PID 0 means unknown.
             if failure.worker_id in now_pids and failure.pid in (0, now_pids[failure.worker_id]):
                 hung[failure.worker_id] = failure.reason
         if hung:

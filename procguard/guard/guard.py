@@ -397,8 +397,8 @@ class ProcGuard:
         config, launchers = self._get_config(), self.remote_workers.launchers
         directory, has_started = self.process_manager.state_dir, self._has_adopted.is_set
         self.web_server = guard_server(config, self._commands, launchers, directory, has_started)
-        # Start the heartbeat timeouts of remote hosts as late as possible: they cannot send heartbeats until
-        # the web server is up.
+        # Workers on other machines send their heartbeats to this web server. Start their heartbeat timers as
+        # late as possible, so that the guard's own startup does not count against the timeout.
         launchers.start()
         try:
             self.web_server.start()
@@ -422,8 +422,8 @@ class ProcGuard:
         # opening the communication adapter, which can block for as long as its server is unreachable.
         desired.finish_interrupted_shutdown()
         self._events.open_adapter(self._get_config().communication.adapter_type, self._worker_configs)
-        # Notify systemd now that the guard is ready. Starting the workers can involve a long recovery, which
-        # could exceed systemd's startup timeout.
+        # Report readiness to systemd before starting the workers. Starting them can involve a long recovery,
+        # which could exceed systemd's startup timeout.
         self._has_adopted.set()
         self._service.ready(f"guarding {len(self._worker_configs)} workers")
         self._reload.resume(desired)

@@ -73,7 +73,7 @@ class LauncherRecord(BaseModel):
     tasks: tuple[dict[str, object], ...] = ()
     """The worker's assigned tasks, from the guard's last start command."""
     restarts_due: tuple[float, ...] = ()
-    """The monotonic time for which each recent restart was scheduled. Cleared on reboot."""
+    """The scheduled start times of recent restarts, in monotonic seconds. Cleared on reboot."""
     failures_in_a_row: int = 0
     boot_id: str = ""
 
@@ -251,7 +251,8 @@ class LauncherCore:
                 self._on_command_done(event)
             case ShuttingDown():
                 self._shutting_down, self._failure = True, None
-                # After a clean shutdown, the next launcher reruns a finished worker
+                # ``finished`` keeps a completed worker from running again after a launcher crash. Clear the
+                # flag here, so that a deliberate restart of the launcher does rerun the worker.
                 self._update_record(finished=False)
         self._recover_if_needed(now)
         effects, self._effects = self._effects, []

@@ -218,7 +218,6 @@ class Launcher:
     # --- the worker
 
     def _step(self, event: core.Event) -> None:
-        """Feed ``event`` to the state machine and perform the resulting effects."""
         with self._lock:
             for effect in self._core.step(event, time.monotonic()):
                 self._perform(effect)
@@ -267,7 +266,6 @@ class Launcher:
             self._report_result_when_done(future, start.epoch, start.number)
 
     def _report_start_failure(self, future: Future[bool]) -> None:
-        """Notify the guard if an automatic start or restart of the worker has failed."""
         if (error := future.exception()) is not None:
             event = self._make_event(
                 EventKind.FAILED, text=f"could not be started: {error}"[:_TEXT_CHARS_MAX]
@@ -276,10 +274,10 @@ class Launcher:
             self._jobs.call(lambda: self._step(core.WorkerChanged(event)))
 
     def _report_result_when_done(self, future: Future[bool], epoch: int, number: int | None) -> None:
-        """Report the outcome of ``future`` to the guard as the result of a command.
+        """If the guard requested this start or stop, report the outcome when ``future`` completes.
 
-        ``number`` is the command's sequence number, or None if there was no command. ``epoch`` is the guard's
-        generation number, which changes when it restarts.
+        ``number`` is the sequence number of the guard's command, or None if the launcher acted on its own.
+        ``epoch`` is the guard's generation number, which changes each time the guard restarts.
         """
         if number is None:
             return
@@ -449,8 +447,8 @@ class Launcher:
     def _stop_if_replaced(self, error: Conflict) -> None:
         """Shut down if another launcher has taken this worker ID, so that the worker does not run twice.
 
-        A dead launcher also holds the ID until its heartbeat times out. To rule that out, the conflict must
-        last for two heartbeat timeouts.
+        The other launcher may already be dead, in which case the guard frees the ID after one heartbeat
+        timeout. This launcher therefore shuts down only after the conflict has lasted for two timeouts.
         """
         now = time.monotonic()
         self._conflict_since = min(self._conflict_since, now)

@@ -53,7 +53,8 @@ class LogSender:
         for stream, follower in self._followers.items():
             if not (content := follower.poll()):
                 continue
-            # Rewind the log offset, which may only advance once the guard acknowledges the chunk.
+            # ``poll`` has moved the read offset past this chunk. Move the offset back, so that the chunk is
+            # read again if the upload fails.
             offset = follower.offset = follower.offset - len(content)
             query = urlencode({"offset": offset, "launcher_id": launcher_id})
             path = f"/api/workers/{quote(self._worker_id)}/logs/{stream}?{query}"

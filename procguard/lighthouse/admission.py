@@ -40,8 +40,8 @@ class Admission(Enum):
     This happens in two cases:
 
     - The lighthouse has lost contact with the holder.
-    - The sender has just restarted, but the holder's ranks are rejoining in the middle of training. A
-      restarted rank cannot form a group with ranks that kept running.
+    - The sender is a restarted rank of a group whose other ranks kept running. Those ranks are in the middle
+      of training, so a new process cannot join them.
     """
     SUPERSEDE_AND_ADOPT = auto()
     """Mark the holder as failed, and accept the sender's newer incarnation as in ``ADOPT``.

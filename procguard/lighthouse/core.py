@@ -3,10 +3,10 @@
 It is deterministic and performs no I/O. An *effect* describes I/O for the caller to perform, such as sending
 a message.
 
-The event loop reads messages in batches. Handling a message only updates its sender's state. On
-``BatchEnded``, the core publishes each job's failures in a single notification and tries once to form a
-quorum. Once the loop has emptied its inbox, which may take several batches, it sends ``TurnEnded``. Timeouts
-are checked only then, so that a replica does not time out while its heartbeat is still queued.
+The event loop reads messages in batches. Handling a message only updates its sender's state. On the
+``BatchEnded`` event, the core publishes each job's failures in a single notification and tries once to form a
+quorum. In one *turn*, the loop reads batches until its inbox is empty. The core checks timeouts only on the
+``TurnEnded`` event, so that a replica does not time out while its heartbeat is still queued.
 """
 
 from __future__ import annotations
@@ -190,8 +190,9 @@ class Core:
             return
         member = slot.member
         job = self.members.jobs[member.job_id]
-        # Echoing the request's ``asked_at`` tells the replica that it has all failure notifications. Do not
-        # echo the value while a notification is waiting to be published.
+        # A replica sends ``Resync`` to fetch the failure notifications that it has missed. The replica
+        # considers itself up to date only if the reply echoes the request's timestamp, ``asked_at``. If a
+        # failure has not been published yet, the reply is incomplete, so send 0 in place of the timestamp.
         is_complete = job.job_id not in self.members.changed_jobs
         asked_at = resync.asked_at if is_complete else 0.0
         self._outbox.send(
@@ -269,7 +270,6 @@ class Core:
             self._leases.expire(timer, subject, now)
 
     def _end_batch(self, now: float) -> None:
-        """For each job whose state changed, publish failure notifications and try to form a quorum."""
         for job_id in tuple(self.members.changed_jobs):
             del self.members.changed_jobs[job_id]
             job = self.members.jobs[job_id]

@@ -6,9 +6,9 @@ file is lost. The epoch is written before any port is bound, and the directory i
 lighthouses.
 
 A restarted lighthouse must wait for the previous replicas to reconnect, or it could form a second quorum
-while they are still training. To be safe, it assumes a restart whenever an epoch file exists, even if the
-file is corrupt or cannot be updated. A corrupt file is renamed, never overwritten. A file from a newer
-ProcGuard version is an error.
+while they are still training. To be safe, the lighthouse treats any existing epoch file as evidence of an
+earlier run, even if the file is corrupt or cannot be updated. A corrupt file is renamed, never overwritten. A
+file from a newer ProcGuard version is an error.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from procguard.client.step.process_group import Work
 from procguard.errors import UsageError, without_frames
 
 ConvertFuture = Callable[[Future[Any], Any], Any]
-"""Takes a future and a sample of its result, and returns the process group's own type of future."""
+"""Converts a future to the backend's own type, given tensors on the same devices as its eventual result."""
 
 
 def no_conversion(future: Future[Any], value: Any) -> Any:
@@ -232,7 +232,6 @@ class ManagedWork(AwaitedFuture):
 
 
 def _result_and_error(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception | None]:
-    """Accepts a completed ``concurrent.futures`` or torch future."""
     try:
         if hasattr(settled, "value"):
             return settled.value(), None

@@ -213,8 +213,8 @@ class Heart:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
             if isinstance(reply, HelloWanted) and not self._guard_has_replied:
-                # If the guard ignores several ``Hello`` messages, the worker sends a version-independent
-                # probe. This guard answered only the probe, so it uses another protocol version.
+                # A guard with a different protocol version ignores ``Hello`` and answers only the version
+                # probe. If the guard's first reply is that answer (``HelloWanted``), the versions differ.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
             if isinstance(reply, Command):
@@ -235,7 +235,7 @@ class Heart:
             message = Heartbeat(self._hello.token, welcome.incarnation, *state) if welcome else self._hello
             transport.send(self._codec.encode(message))  # the Hello handshake also counts as a heartbeat
             if self._count == HELLOS_BEFORE_PROBE and not self._guard_has_replied:
-                transport.send(GUARD_PROBE)  # guards of all protocol versions answer this probe
+                transport.send(GUARD_PROBE)  # every guard answers this version probe
         return commands
 
     def _run_command(self, command: Command) -> Answer:

@@ -97,10 +97,11 @@ class GuardApi(Protocol):
         ...
 
     def reload(self) -> Mapping[str, Any]:
-        """Reload the configuration file, and return what changed.
+        """Reload the configuration file and apply it to the workers. The result has these keys:
 
-        In the result, ``workers`` maps worker IDs to the action taken, and ``troubles`` maps them to the
-        error if the update failed. ``needs_restart`` lists the changed settings that need a guard restart.
+        - ``workers``: the action taken for each worker, such as "restarted".
+        - ``troubles``: an error message for each worker whose action failed.
+        - ``needs_restart``: the changed settings that require a guard restart.
         """
         ...
 

@@ -6,9 +6,10 @@ call the ``after_restart`` hook. Its progress is saved in a *journal*, so that a
 Failed steps are retried, up to ``max_recovery_attempts`` attempts in total. If the last attempt fails, the
 affected worker stays stopped. With ``stop_all_on_failure``, the whole job stays stopped.
 
-A worker cannot restart until the workers in its ``depends_on`` are ready. If that wait would block another
-recovery or an operator command, the recovery *defers* the worker and finishes without it. A follow-up
-recovery later runs the worker's remaining steps. Workers are never deferred with ``stop_all_on_failure``.
+A worker cannot restart until the workers in its ``depends_on`` are ready. Recoveries and operator commands
+run one at a time, so a recovery that waits for a dependency can block the others. In that case, the recovery
+*defers* the worker and finishes without it. A follow-up recovery later runs the worker's remaining steps.
+Workers are never deferred with ``stop_all_on_failure``.
 
 A failed worker's *tasks* (units of work) can be reassigned, but only if the reassignment can be saved.
 Otherwise a guard crash could leave a task on two workers. The rest of a recovery works even on a full disk.
@@ -108,15 +109,15 @@ class Chain:
                 rules,
                 started_at=self._clock.unix_now(),
                 with_checkpoint=saves,
-                # When restarting after a clean exit, skip the readiness wait: it would delay real recoveries.
+                # After a clean exit, skip the readiness wait, which would delay recoveries from crashes.
                 wait_until_ready=self._hooks.reports_readiness and not finished,
                 context=context,
                 finished=finished,
             )
             return _with_new_journal(document, journal, views)
 
-        # If there is nothing to checkpoint or stop, postpone this disk write. Losing the journal is then
-        # harmless, because a restarted guard would detect the same failures.
+        # If there is nothing to checkpoint or stop, do not write the new journal to disk yet. If the guard
+        # crashes before the next write, the restarted guard simply detects the same failures again.
         concerned = states if rules.stop_all or rules.reassign else failed
         idle = not saves and not any(states[worker_id] in plan.ALIVE_STATES for worker_id in concerned)
         self._state.update_anyway(change, later=idle)
@@ -138,8 +139,8 @@ class Chain:
         self._deadline = self._start_time + self._settings.recovery_timeout
         journal = self._journal()
         if journal.step in (Step.READY, Step.RESUME):
-            # A previous guard was interrupted after the restart step. The restarted workers may have died
-            # together with that guard, so restart them again.
+            # A previous guard was interrupted after the restart step. The workers may have died together with
+            # that guard, so repeat the step.
             self._set_journal(replace(journal, at=journal.steps.index(Step.RESTART)))
         while True:
             journal = self._journal()
@@ -407,7 +408,6 @@ class Chain:
         return outcome
 
     def _remaining_delays(self, worker_ids: Collection[str]) -> dict[str, float]:
-        """Return the seconds until each delayed worker restarts."""
         records, now = self._state.document.workers, self._clock.now()
         due = {w: records[w].start_due or now for w in sorted(worker_ids) if w in records}
         return {worker_id: at - now for worker_id, at in due.items() if at > now}
@@ -441,7 +441,6 @@ class Chain:
 
 
 def _with_new_journal(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
-    """Return ``document`` with the new journal, and with the workers that should run marked as such."""
     changed = {}
     for worker_id, view in views.items():
         if view.should_run or (worker_id in journal.failed and view.wanted is None):

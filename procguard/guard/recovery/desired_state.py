@@ -6,9 +6,9 @@ The record is persistent, so it survives a restart of the *guard* (the process s
 A stop request does not have to wait for a running failure recovery, because every start first checks, under a
 lock, that the worker is still wanted.
 
-A *task* is a unit of work that belongs to one worker at a time, initially as configured. It is *orphaned* if
-its worker was removed from the configuration, or failed with no other worker to take over. Orphaned tasks go
-to the next worker that starts (see ``tasks.assign_orphans``).
+A *task* is a unit of work that belongs to one worker at a time, initially as configured. A task becomes
+*orphaned* if its worker is removed from the configuration, or if its worker fails and no other worker can
+take the task. Orphaned tasks go to the next worker that starts (see ``tasks.assign_orphans``).
 """
 
 from __future__ import annotations
@@ -224,8 +224,9 @@ class DesiredState:
     def close(self) -> None:
         """Prepare for a graceful shutdown, before the workers are stopped.
 
-        If any worker is running, record a pending start for every wanted worker, even a finished one. The
-        next guard then starts these workers normally, instead of treating their exits as crashes.
+        If any worker is running, record a pending start for every wanted worker, so that the next guard does
+        not mistake their exits for crashes. Also forget which workers have finished: after a graceful
+        shutdown, the next guard runs the whole job again.
         """
         now = self._clock.now()
         has_live_workers = any(view.is_alive for view in self._workers.views().values())

@@ -34,10 +34,10 @@ class OutcomeKind(str, Enum):
     """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """The failure has joined the queue, and its real outcome is not known yet.
+    """The failure was added to the queue, and the outcome of its recovery is not known yet.
 
-    Reporting a failure normally blocks until the recovery ends. That wait would deadlock a callback that runs
-    inside a recovery, so such a callback receives this result immediately.
+    Reporting a failure normally blocks until the recovery ends. A callback that runs inside a recovery would
+    deadlock if it waited, so it receives this result immediately.
     """
     INTERRUPTED = "interrupted"
     """The supervisor is shutting down. It finishes the recovery when it is restarted."""
@@ -76,7 +76,7 @@ class RecoveryOutcome(NamedTuple):
 
     @property
     def later(self) -> list[str]:
-        """One message per worker that has not restarted yet, such as "w0 restarts in 5.0 s"."""
+        """Messages about the restarts that will happen later, such as "w0 restarts in 5.0 s"."""
         delayed = [
             f"{worker_id} restarts in {format_duration(delay_s)}" for worker_id, delay_s in self.delays_s
         ]
@@ -91,7 +91,7 @@ class FailureReport:
     """A report that one or more workers have failed or exited."""
 
     pids: Mapping[str, int | None]
-    """Maps each worker's ID to the PID of its failed process, or to None if that has already exited."""
+    """Maps each worker's ID to the PID of its failed process, or to None if the process has exited."""
     hung: Mapping[str, str] = field(default_factory=dict)
     """For each hung worker, a description such as "no heartbeat for 10.0 s"."""
     finished: bool = False

@@ -3,14 +3,14 @@
 A *recovery* stops and restarts workers after a failure. Recoveries, starts and restarts are serialized by the
 *recovery lock*. A stop command takes effect immediately, even during a recovery.
 
-If another worker fails while a recovery is still stopping workers, the same recovery handles both failures.
-If the failure comes later, it normally waits for the next recovery. But if ``stop_all_on_failure`` is set,
-the current recovery starts over and stops all workers.
+While a recovery is still stopping workers, it also handles any new failures. Once it has begun to restart
+workers, a new failure is normally queued for the next recovery. But if ``stop_all_on_failure`` is set, the
+current recovery starts over and stops all workers.
 
 If a guard is killed, its workers can keep running. The next guard *adopts* them and calls ``resume``.
 
 Start all workers through this module, because it assigns their tasks (units of work). Do not call blocking
-methods from a ``ProcessManager`` callback. Adapters may report further failures from within a recovery.
+methods from a ``ProcessManager`` callback.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class FailureHandler:
         health: Returns a worker's health, for ``depends_on``. If None, every running worker is ready.
         clock: Returns monotonic time in seconds.
         wall_clock: Returns Unix time in seconds.
-        chance: Returns a random number in [0, 1), for backoff jitter.
+        chance: A replacement for ``random.random``, used for backoff jitter.
         pause: Sleeps for a number of seconds. The default is interrupted by :meth:`close`.
 
     Raises:
@@ -396,15 +396,14 @@ class FailureHandler:
     ) -> None:
         """Stop workers and then start their replacements, for a restart or a configuration reload.
 
-        The recovery lock is released while the workers exit, so a recovery may begin meanwhile. That recovery
-        may hold the lock until the replacements are running. To avoid a deadlock, the recovery thread may
-        call ``start`` itself.
+        This method releases the recovery lock while the old workers exit. Meanwhile, a recovery may take the
+        lock and wait for the replacements. If this method needed the lock to start them, the two would
+        deadlock. It therefore queues the ``start`` callback, which runs on whichever thread holds the lock.
 
         Args:
             prepare: Returns the workers to stop. Called with the recovery lock held.
             reason: The stop reason to record for each worker.
-            start: Starts the replacements. Receives the workers that could not be stopped. Called with the
-                recovery lock held.
+            start: A callback that starts the replacements. Receives the workers that could not be stopped.
 
         Raises:
             GuardError: The guard is shutting down.
@@ -441,8 +440,8 @@ class FailureHandler:
     # --- nonblocking handlers for process manager events
 
     def worker_started(self, worker_id: str) -> None:
-        # This method is also called for adopted workers. If the previous guard was killed during shutdown,
-        # the adopted workers are about to be stopped. Keep ``start_due``, which schedules their next start.
+        # If the previous guard was killed during shutdown, this event is for an adopted worker that is about
+        # to be stopped. That worker must start again later, so do not clear its pending start.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)
@@ -462,7 +461,7 @@ class FailureHandler:
             self._in_background(lambda: self._desired.record_finished([worker_id]))
 
     def worker_returned(self, worker_id: str) -> None:
-        """Record that a remote worker has reconnected, and run :meth:`bring_back` in the background."""
+        """Record that a remote worker has reconnected, and start or stop it in the background as needed."""
         with self._lock:
             is_first = not self._reconnected
             self._reconnected.add(worker_id)
@@ -470,7 +469,7 @@ class FailureHandler:
             self._in_background(self.bring_back)
 
     def bring_back(self, *worker_ids: str) -> None:
-        """Start or stop reconnected remote workers to match the desired state. Waits for any recovery."""
+        """Bring reconnected remote workers back to their desired state. Waits for any recovery to end."""
         with self._hold_recovery_lock():
             with self._lock:
                 back, self._reconnected = {*worker_ids, *self._reconnected}, set()
@@ -503,7 +502,7 @@ class FailureHandler:
             self._workers.stop_in_order(living | self._workers.scheduled_locally(), StopReason.SHUTDOWN)
 
     def closed(self) -> None:
-        """Record that the guard has closed down. Call this after :meth:`stop_local_workers`.
+        """Mark the shutdown as complete. Call this after :meth:`stop_local_workers`.
 
         If the guard exits without this call, the next guard stops any workers that are still running.
         """
@@ -514,9 +513,7 @@ class FailureHandler:
     def _recover(self, dead: Iterable[str] = ()) -> RecoveryOutcome:
         """Run recoveries until no failures remain, and return the last outcome.
 
-        Requires the recovery lock.
-
-        ``dead`` lists crashed workers that have not been reported yet.
+        Requires the recovery lock. ``dead`` lists crashed workers that have not been reported yet.
         """
         if pids := dict.fromkeys(dead):
             self._failures.put(FailureReport(pids))

@@ -132,10 +132,10 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """Whether this recovery restarts finished workers, as opposed to crashed ones.
+    """True if the workers in ``failed`` actually finished (exited cleanly) and did not crash.
 
-    A worker is *finished* if it exited cleanly, and is then restarted if it has ``restart: always``. Such a
-    recovery lists the finished workers in ``failed``. Any crash is left to the next recovery.
+    Workers with ``restart: always`` are restarted by a recovery even after a clean exit. Such a recovery does
+    not handle crashes, which are left to the next recovery.
     """
 
     @property

@@ -210,11 +210,10 @@ class Reload:
 def forget_removed_workers(
     state: StateManager, configured: Collection[str], state_dir: Path, new_owners: Mapping[str, str]
 ) -> list[str]:
-    """Delete the state of workers that were removed from the configuration and have exited.
+    """Delete the state of removed workers that have exited, and return their IDs.
 
-    Return their IDs.
-
-    Workers that were never started are kept, because they may be remote workers.
+    A worker counts as removed if this guard has started it before and it is missing from ``configured``. The
+    first condition protects remote workers, which start on their own and are not in the configuration file.
 
     Args:
         state_dir: the ``ProcessManager``'s state directory, used to find the workers' processes.

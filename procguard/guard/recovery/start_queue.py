@@ -164,8 +164,8 @@ class StartQueue:
 
     def _is_ready(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> bool:
         if views[worker_id].is_alive:
-            # Wait until the worker's old process has exited. Starting it now would block while holding the
-            # recovery lock.
+            # If the worker's old process is still stopping, keep the worker queued. Starting a new process
+            # would block until the old one exits, with the recovery lock held.
             return views[worker_id].state is not WorkerState.STOPPING
         pending, seen, now = self._pending[worker_id], self._awaited[worker_id], self._clock.now()
         if self._permanently_failed(seen.intersection(pending.dependencies), views):

@@ -7,8 +7,8 @@ By default, each update blocks until it is saved, and concurrent updates are bat
 normally do not wait for the disk.
 
 If writes start to fail, for example on a full disk, only the first failure raises ``StateError``. Updates are
-still applied in memory, and each one retries the write. The exception is ``update_if_kept``, which discards a
-change that cannot be saved.
+still applied in memory, and each one retries the write. To discard a change if it cannot be saved, use
+``update_if_kept``.
 """
 
 from __future__ import annotations

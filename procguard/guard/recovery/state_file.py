@@ -36,9 +36,9 @@ from procguard.system.files import Locked, lock_file, replace_file
 VERSION = 1
 FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
-"""Why a worker is left out of automatic restarts: a dependency failed. The dependency's ID is appended."""
+"""The ``left_out`` reason for a worker whose dependency failed. The dependency's ID is appended."""
 LEFT_OUT_FINISHED = "it has finished"
-"""Why a worker is left out of automatic restarts, even after a guard crash: it exited cleanly."""
+"""The ``left_out`` reason for a worker that exited cleanly. It prevents a rerun after a guard crash."""
 WRITE_HINT = "state_file must be a file in a writable directory with free space"
 
 
@@ -78,7 +78,7 @@ class Document:
     recovery: Journal | None = None
     gave_up: PermanentFailure | None = None
     chains_count: int = 0
-    """The number of recoveries that have begun. Each recovery is one *chain* of stop and restart steps."""
+    """The number of recoveries that have begun."""
     reloading: bool = False
     """A reload is in progress. After a crash, the next guard continues it."""
     ending: bool = False

@@ -271,7 +271,11 @@ class Launchers:
         )
 
     def _start_reconnect_timeouts(self) -> None:
-        """When a network outage ends, set a deadline by which each lost launcher must reconnect."""
+        """Give each lost launcher a deadline to reconnect. Called when any launcher connects.
+
+        While all workers are unreachable, the guard suspects its own network and reports no failures. A
+        connection from any launcher shows that the network works again.
+        """
         now = self._clock()
         for session in self._sessions.values():
             session.isolation_ended(now)
@@ -339,7 +343,6 @@ class Launchers:
             self._loop.call_at("silence", self._next_check_at, self._check_timeouts)
 
     def _reaches_any_worker(self, now: float) -> bool:
-        """Return whether any local worker is running or any launcher has sent a recent heartbeat."""
         recently = now - self._timeout_s / 2
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())
 

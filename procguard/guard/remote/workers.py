@@ -46,7 +46,7 @@ HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]
 class RemoteWorkers:
     """The process manager and health monitor for all remote workers. Thread-safe.
 
-    All callbacks run in order on the event loop thread of ``Launchers``.
+    All callbacks run in order on a single background thread.
 
     Args:
         directory: where to store the launchers' registrations and the copies of the workers' logs.
@@ -56,7 +56,7 @@ class RemoteWorkers:
         reports: stores the failure reports that launchers send.
 
     Attributes:
-        launchers: the ``RemoteApi`` that the HTTP server calls.
+        launchers: tracks the registered launchers. The HTTP server forwards their requests to this object.
     """
 
     def __init__(

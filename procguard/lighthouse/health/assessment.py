@@ -19,7 +19,7 @@ from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, 
 HEAL_ACTIVE_WINDOW_S = 10.0
 """A heal counts as in progress if it has transferred data within this many seconds."""
 HEAL_DEBOUNCE_S = 0.3
-"""Heal progress this soon after a quorum forms is ignored, because the heal may fail immediately."""
+"""Ignore a heal's progress for this long after a quorum forms, because a new heal may fail immediately."""
 FAILURES_TO_SHOW = 3
 _WAITING_PHASES = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
 

@@ -33,8 +33,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
     late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= HANG_TIMEOUT_S_MIN]
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
-        # Only up-to-date peers can trigger an eviction, because the job must continue from their state.
-        # Heartbeats lag, so a peer in the same quorum may appear to be one step behind.
+        # Normally, a member is evicted only if an up-to-date peer is waiting, because the job must continue
+        # from that peer's state. Heartbeats lag, so a peer in the same quorum may appear one step behind.
         lowest = max(member.step - 1, min(member.step, 1))
         peers = [
             peer for peer in live if peer.step >= (lowest if peer.answer is member.answer else member.step)
@@ -51,11 +51,12 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         first = member.slots[0]
         is_awaited = any(peer.watchdog.is_waiting for peer in live)
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
-            # A member that has a snapshot to restore from can be evicted even if no peer is up to date.
+            # This member saves in-memory snapshots or checkpoints, from which the job can restore its
+            # training state. As a special case, the waiting peer therefore need not be up to date.
             waited_s, limit_s = first.progress_timeout_s, 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
-            # If the member is evicted during its first steps, double its timeout for those steps. With a
-            # fixed timeout, a member that warms up slowly would be evicted every time it rejoins.
+            # A member that warms up slowly could be evicted every time it rejoins. After an eviction during
+            # warmup, double the timeout for the member's next warmup.
             member.health.warmup_timeout_s *= 2 if is_starting else 1
             text = f"left behind after its peers had waited for {format_duration(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
@@ -70,7 +71,7 @@ def _update_healing_watchdogs(job: Job, now: float) -> None:
 
     Senders and receivers both report ``Phase.HEAL``, so the lighthouse must guess the roles. It assumes that
     a replica in this phase is receiving if its step is behind or its heal has recently made progress. The
-    other replicas in this phase are assumed to be sending to it.
+    other replicas in this phase are assumed to be senders.
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

@@ -176,10 +176,13 @@ class HealthMonitor:
         ]
 
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
-        """Return the ``Directive`` that tells a quorum which batches are bad and how to reassign batches.
+        """Return the ``Directive`` (instructions for the members) to attach to a new quorum.
 
-        Older ProcGuard releases do not support directives. If no member supports them, return None. If only
-        some do, return an empty directive, which merely signals that the lighthouse accepts health metrics.
+        A directive has two purposes. It tells the members which data batches are bad and how to reassign
+        batches. Its presence also tells them that the lighthouse accepts health metrics.
+
+        Members on older ProcGuard releases do not support directives. If all members are old, return None. If
+        old and new members are mixed, return an empty directive, so that the new members still send metrics.
         """
         reports = [
             job.members[participant.replica_id].health.report is not None for participant in participants
@@ -190,7 +193,7 @@ class HealthMonitor:
         return Directive(batch_shift=batches.shift, bad_batches=tuple(batches.bad.values()))
 
     def on_quorum_formed(self, job: Job, quorum: Quorum, now: float) -> None:
-        """Record a new quorum. Call this while each ``Member.answer`` still holds the previous quorum."""
+        """Record a new quorum. Call this before the quorum is sent to its members."""
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
         if quorum.directive is not None and quorum.directive.is_late:
@@ -222,9 +225,9 @@ class HealthMonitor:
     def extends_join_timeout(self, job: Job, now: float) -> bool:
         """Handle an expired join timeout. Return True to keep waiting for the missing members.
 
-        The wait continues as long as a member is healing. If a member has reported that its step failed, the
-        missing members may still be blocked in that step. The step is then aborted, and they get one more
-        chance to join.
+        The wait continues as long as a member is healing. The wait is also extended once if a member has
+        reported an error in the current step. The missing members may still be blocked in that step's
+        collectives, so this method tells them to abort the step and gives them time to join.
         """
         members = quorum_members(job)
         if healing_replicas(job, members, now):
@@ -274,7 +277,6 @@ class HealthMonitor:
             member.health.eviction = blame if is_safe else None
 
     def _check_data_path(self, job: Job, members: Sequence[Member], now: float) -> None:
-        """Probe the data path if the job does not commit, and abort a step that is stuck on a broken link."""
         health, progress = job.health, job.health.progress
         if len(members) < 2 or health.quorum is None:
             return
