@@ -43,7 +43,7 @@ class Position(NamedTuple):
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0
-    """The number of bytes to cut. If the rotation makes a backup, 0 stands for the size of that backup."""
+    """The number of bytes to cut in a rotation that makes no backup. All other rotations leave this at 0."""
 
     def after_cut(self, size: int, *, kept: bool) -> Position:
         """Return the position after cutting ``size`` bytes. ``kept`` means that they were backed up."""
@@ -52,7 +52,7 @@ class Position(NamedTuple):
 
 
 def read_position(path: Path) -> Position:
-    """Return the saved position of the log at ``path``, or the default if it is missing or invalid."""
+    """Return the saved position of the log at ``path``, or the default if no valid position was saved."""
     try:
         start, kept_from, stage, mark, cut = json.loads(position_file(path).read_bytes())
         if not all(type(number) is int and number >= 0 for number in (start, kept_from, cut)):

@@ -1,8 +1,8 @@
 """Size-based rotation of the workers' stdout and stderr files.
 
-Workers append directly to their files instead of writing to a pipe, so the supervisor can never block them,
-and logging continues if it is killed. Because a worker keeps its file open, the file is rotated in place
-rather than renamed; see ``log_file``.
+Workers append directly to their files instead of writing to a pipe, so their logging keeps working if the
+supervisor hangs or is killed. Because a worker keeps its file open, the file is rotated in place rather than
+renamed; see ``log_file``.
 
 Rotation runs on its own thread, so that large copies do not delay failure detection. If the disk is full, old
 output is discarded and the workers keep running.

@@ -225,10 +225,10 @@ class ProcessManager:
         return self._restart([self._worker(worker_id)])[worker_id].result()
 
     def restart_healthy_workers(self, exclude_ids: Collection[str] = ()) -> dict[str, bool]:
-        """Restart running workers, and start those stopped by :meth:`stop_all_workers`.
+        """Restart the *healthy* workers: those that are running or were stopped by :meth:`stop_all_workers`.
 
-        Skips ``exclude_ids``. Also skips workers that have failed, have finished, were stopped individually,
-        or are waiting for a delayed start.
+        No health check is run. Skips ``exclude_ids``, and workers that have failed, have finished, were
+        stopped individually, or are waiting for a delayed start.
         """
         with self._lock:
             healthy = [
@@ -290,10 +290,10 @@ class ProcessManager:
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """Keep log offsets monotonic after the log was deleted and recreated.
+        """Keep log offsets monotonic after a worker's log was deleted and recreated.
 
-        ``offset`` is the position that a reader has already reached. If the new log ends before that
-        position, the log's bytes are renumbered to start at ``offset``.
+        ``offset`` is how far a reader has already read. If the log now ends before ``offset``, its first byte
+        is renumbered to ``offset``, so that the reader does not miss the new output.
         """
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 

@@ -238,8 +238,8 @@ class _Owners:
         """Processes whose owner is unknown because they may be in the middle of ``exec``."""
         self._without_environment = without_environment
         self._keys = {search.key for search in searches}
-        # A worker's session ID is the PID of its main process. If that PID has been reused, the session is
-        # gone, because the kernel does not reuse the ID of a live session.
+        # A worker's session ID is the PID of its main process. If an unrelated process now has that PID,
+        # ignore the session, because it no longer belongs to the worker.
         self._sessions = {
             search.pid: search.key
             for search in searches
@@ -297,8 +297,8 @@ def _set_subreaper(on: bool) -> bool:
     return False
 
 
-# The helper processes below unlink shared memory after a worker exits. Killing them would leak it, and a
-# leaked segment with a fixed name would make every restart fail.
+# The helper processes below unlink shared memory after a worker exits. Killing a helper would leak the
+# memory, and a leaked segment with a fixed name would make every restart fail.
 
 
 def is_resource_tracker(pid: int) -> bool:
@@ -307,8 +307,9 @@ def is_resource_tracker(pid: int) -> bool:
 
 
 def is_torch_manager(pid: int) -> bool:
-    """Return whether the process is ``torch_shm_manager``, which orphan searches skip.
+    """Return whether the process is ``torch_shm_manager``, which is not treated as an orphan.
 
-    Its shared memory segments have random names, so a restart need not wait for their removal.
+    A worker restarts only after its orphans have exited. There is no need to wait for this helper, because
+    its segments have random names that do not collide with those of the restarted worker.
     """
     return TORCH_MANAGER.match(read_entry(f"{pid}/cmdline") or b"") is not None

@@ -6,8 +6,8 @@ Each worker has a unique *token* in its ``PROCGUARD_START`` environment variable
 tokens to this program's stdin, one per line. When the guard exits, this program kills every process that has
 one of the tokens, along with its process group if it is a session leader.
 
-The line ``quit`` makes this program exit without killing anything. EOF is ignored, because a fork of the
-guard may hold the pipe open.
+The line ``quit`` makes this program exit without killing anything. This program detects the guard's exit by
+watching its PID, and ignores EOF on stdin.
 
 This script runs with ``python -I -S`` for fast startup, so it may import only the standard library.
 """
@@ -24,7 +24,7 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""The ``PROCGUARD_START`` suffix that exempts a monitor process from being killed with its worker."""
+"""The ``PROCGUARD_START`` suffix of a *listener*, a helper that is spared to report a worker's exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""

@@ -41,8 +41,8 @@ class Record:
         started_at: Unix seconds.
         pid: None until the process has been spawned.
         start_ticks: The process's start time from /proc, used to detect PID reuse.
-        ending: How to stop the process, such as its stop signal and timeout. The next guard needs these
-            settings if the worker has been removed from the configuration.
+        ending: The settings for ending the process, such as its stop signal and timeout. The next guard needs
+            these settings if the worker has been removed from the configuration.
     """
 
     worker_id: str

@@ -172,7 +172,7 @@ class Registered(_Message):
     heartbeat_timeout_s: float
     """How long the guard or the launcher waits for a message before it considers the other unreachable."""
     recovers: bool
-    """Whether the guard restarts failed workers. If False, or while disconnected, the launcher does."""
+    """If True, the launcher leaves worker restarts to the guard, as long as the guard is reachable."""
     log_ends: dict[str, int]
     """The byte offsets at which the launcher should resume uploading ``stdout`` and ``stderr``."""
 

@@ -113,7 +113,6 @@ class MainProcess:
         return False
 
     def leads(self, pid: int) -> bool:
-        """Whether ``pid`` is in this process's group."""
         with contextlib.suppress(OSError):
             return os.getpgid(pid) == self.pid
         return False
@@ -227,8 +226,8 @@ def _pidfd_of(pid: int) -> int:
     try:
         return pidfd_open(pid)
     except ProcessLookupError:
-        # The application that embeds the guard has already reaped the process, for example by ignoring
-        # SIGCHLD. Return an eventfd that polls as readable, like the pidfd of an exited process.
+        # This happens if the process was already reaped, for example because SIGCHLD is ignored. Return an
+        # eventfd that polls as readable, like the pidfd of an exited process.
         return os.eventfd(1, os.EFD_CLOEXEC)
 
 

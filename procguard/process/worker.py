@@ -89,7 +89,6 @@ class WorkerContext:
     """State shared by a ``ProcessManager``'s workers.
 
     Attributes:
-        book: Stores the workers' records.
         end_orphans: Called as ``end_orphans(worker, kill)`` to find and terminate a worker's orphans.
     """
 
@@ -421,7 +420,7 @@ class Worker:
         self._handle_event(lifecycle.Spawned())
 
     def _handle_pending_exit(self) -> None:
-        """Handle an unnoticed exit before a command runs, so that a crash is not mistaken for a stop."""
+        """Handle any pending exit. Commands call this first, so that a crash is not mistaken for a stop."""
         if self._process and self.lifecycle.stage is Stage.RUNNING and self._process.has_ended():
             self._main_process_exited()
 
@@ -466,10 +465,9 @@ class Worker:
     ) -> MainProcess | None:
         """Find the worker's running main process, normally by the PID in its record.
 
-        If the previous guard died during a spawn, the record may be missing or describe an earlier launch.
-        The fallback is the oldest of ``live_processes``, provided that it leads its session, as every main
-        process does. If the recorded process has exited, the processes that share its token are orphans and
-        are skipped.
+        If the previous guard died during a spawn, the record may be missing or outdated. In that case, the
+        oldest of ``live_processes`` is taken to be the main process if it is a session leader. Orphans of the
+        recorded process are recognized by their token and skipped.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):

@@ -178,8 +178,9 @@ class CheckpointDirectory:
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
         """Delete leftover staging files of steps before ``before_step``.
 
-        Files whose snapshot ID starts with ``prefix`` are deleted immediately. Other files may still be in
-        use, and are deleted only after ``ABANDONED_AFTER_S`` without a change.
+        Each file's name contains a unique ID. The caller passes ``prefix`` to select the IDs that are no
+        longer in use, and those files are deleted immediately. Any other file is deleted only if it has not
+        changed for ``ABANDONED_AFTER_S``.
         """
         for name in _names(self._staging):
             if (match := _STAGED.fullmatch(name)) and int(match[1]) < before_step:

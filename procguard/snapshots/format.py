@@ -28,7 +28,7 @@ class Damaged(CheckpointError):
 
 
 class Job(Struct, frozen=True):
-    """Identifies a running job by its name and the places (network addresses) of its coordination server.
+    """Identifies a running job. ``places`` holds the network addresses of the job's coordination server.
 
     Replicas may know different addresses for one server, so a single common address counts as a match.
     """
@@ -57,7 +57,7 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
     length: int
     """The size in bytes."""
     is_spare: bool = False
-    """In a snapshot, True if this rank need not write the chunk to disk, because another node does."""
+    """True in a snapshot if the chunk is a spare copy of data that another node will write to disk."""
     crc32: int = 0
     record: tuple[int, int] = (0, 0)
     """In a checkpoint, the offset and length of the ``torch.save`` archive that contains the chunk."""

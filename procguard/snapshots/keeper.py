@@ -146,9 +146,9 @@ class SnapshotKeeper:
     def _write_all(self) -> None:
         """Write the newest snapshots to disk during shutdown, on a background thread.
 
-        The thread starts when shutdown begins, and normally writes once ``close`` is called. A hung trainer
-        can delay that call. If ``close`` has not been called within ``GRACE_S``, the thread writes the
-        snapshots early, and repeats the write when ``close`` is called.
+        The thread starts when shutdown begins, and waits for ``close`` to be called before it writes. A hung
+        trainer can delay that call. After waiting for ``GRACE_S``, the thread therefore writes the snapshots
+        anyway, and repeats the write when ``close`` is finally called.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:

@@ -43,7 +43,7 @@ class Plan(NamedTuple):
     copy_to: int | None = None
     """The buffer that receives a new snapshot. None takes no snapshot."""
     write_checkpoint: bool = False
-    """If True, write a checkpoint from the buffer ``copy_to``, or from the live tensors if it is None."""
+    """Whether to write a checkpoint. If no snapshot is taken, it is written from the live tensors."""
 
 
 class Schedule:

@@ -42,7 +42,7 @@ class Index(msgspec.Struct, frozen=True):
 
     part: Part
     neighbors: tuple[int, ...]
-    """The ranks on this node, among which the replicated tensors are divided."""
+    """The ranks on this node. If several of them have the same tensor, only one rank saves that tensor."""
     job: Job
     keep: int
     """The number of checkpoints to keep on disk."""

@@ -94,8 +94,8 @@ class Timeouts(Deadlines[K]):
     def prolong_all(self, now: float, stalled_s: float) -> None:
         """Compensate all timeouts for a stall of this process, during which it could not see heartbeats.
 
-        Each deadline is postponed by ``2 * stalled_s``, but never further than ``renew`` would postpone it.
-        Calling ``renew`` after every short stall could keep a long timeout from ever expiring.
+        The time left on each timeout grows by ``2 * stalled_s``, up to its full duration. Timeouts are not
+        simply reset, because frequent short stalls would then keep them from expiring.
         """
         for key, ends_at in self._deadlines.items():
             self._deadlines[key] = min(ends_at + 2 * stalled_s, now + self._lengths[key])

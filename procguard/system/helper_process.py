@@ -1,4 +1,4 @@
-"""``HelperProcess``: runs a Python module in a child process that cannot outlive this process."""
+"""``HelperProcess``: runs a Python module in a child process that is killed after its parent exits."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ class HelperProcess:
 
 
 def linger_after_parent_exit(seconds: float) -> None:
-    """Let this helper process run for ``seconds`` after its parent exits. Does nothing outside a helper."""
+    """Delay killing this helper until ``seconds`` after its parent exits. Does nothing outside a helper."""
     prctl, current, parent = ctypes.CDLL(None).prctl, ctypes.c_int(), os.getppid()
     prctl(_PR_GET_PDEATHSIG, ctypes.byref(current), 0, 0, 0)
     if current.value == signal.SIGKILL and parent:

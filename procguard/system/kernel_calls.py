@@ -51,10 +51,10 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_from_parent(pidfd: int) -> int:
-    """Adopt an inherited pidfd that refers to this process's parent.
+    """Make an inherited pidfd usable for detecting the exit of this process's parent.
 
-    An emulated pidfd depends on a polling thread in the parent, which cannot report the parent's own exit.
-    Such a pidfd is replaced with one that this process polls, under the same descriptor number.
+    A native pidfd already works. An emulated pidfd relies on a polling thread that runs in the parent and
+    dies with it. In that case, this process takes over the polling. The descriptor number does not change.
     """
     if _is_emulated(pidfd):
         with contextlib.suppress(ProcessLookupError):

@@ -37,7 +37,7 @@ class Signal(Enum):
     PAUSE = auto()
     RESUME = auto()
     LEAVE = auto()
-    """Stop tracking the rank, because it has exited or is unable to send ``WAIT`` signals."""
+    """Exclude the rank from the ``Watchdog``'s check of whether all ranks are waiting."""
 
 
 class Watchdog:

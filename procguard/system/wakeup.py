@@ -13,14 +13,12 @@ _RECV_BYTES_MAX = 4096
 class Wakeup:
     """A pollable event: ``wake`` makes its file descriptor readable, and ``clear`` resets it.
 
-    It uses a socket pair instead of an ``eventfd``, because a late ``wake`` after ``close`` could otherwise
-    write to a reused descriptor number.
+    It uses a socket pair because a closed socket object rejects writes. With a raw ``eventfd``, calling
+    ``wake`` after ``close`` could write to an unrelated file that has reused the descriptor number.
     """
 
     def __init__(self) -> None:
-        self._reader, self._writer = map(
-            close_in_children, socket.socketpair()
-        )  # forked children close their copies
+        self._reader, self._writer = map(close_in_children, socket.socketpair())
         self._reader.setblocking(False)
         self._writer.setblocking(False)
 

@@ -53,7 +53,7 @@ def _without_surrogates(value: Any) -> Any:
 
 
 _VERSION_AND_KIND = slice(1, 3)
-"""Bytes 1 and 2 of a frame. This holds for arrays of under 16 items, which have a one-byte msgpack header."""
+"""The bytes that follow the msgpack array header, which is one byte long for fewer than 16 items."""
 
 _LENGTH_MISMATCH = "Expected `array` of length"
 """Part of msgspec's error message for a tuple with too few or too many fields."""

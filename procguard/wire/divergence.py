@@ -4,10 +4,11 @@ Each replica appends its checksum to the ``data`` field of its quorum request. T
 server) and every replica then run the same comparison, so they agree on which replicas must *heal*, that is,
 load their state from a peer. Replicas that are behind or send no checksum are not compared.
 
-The correct state is chosen in one of two ways:
+There are two kinds of check:
 
-- In a periodic check, it is the state of a strict majority. Without a majority, no replica heals.
-- In a check that verifies a heal, it is the state of the replicas that have gone longest without healing.
+- A *periodic check* trusts a strict majority. Without a majority, no replica heals.
+- A *verification* runs after a replica has healed, in case the state was corrupted in transit. It trusts the
+  replicas that have gone longest without healing.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class StateChecksum(NamedTuple):
     sums: tuple[int, ...]
     """One 64-bit checksum per rank of the replica."""
     healed_at: int | None = None
-    """In a check that verifies a heal, the step of the last heal or resume (0 if none). Otherwise None."""
+    """The step at which the replica last healed or resumed (0 if never). None in a periodic check."""
 
 
 def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:

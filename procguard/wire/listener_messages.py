@@ -61,7 +61,7 @@ class UncaughtError(NamedTuple):
 
     text: Text
     exit_code: UInt63 | None = None
-    """Set if other threads delay the process's exit. The listener then reports the crash without waiting."""
+    """The expected exit code. If given, the listener reports the crash without waiting for the exit."""
 
 
 class StopListener(NamedTuple):

@@ -11,8 +11,8 @@
 - An *observer* is a starting replica that fetches the training state before it joins a quorum.
 - A *quarantined* replica is suspected of being faulty. It runs trial steps alone, which never commit.
 
-Messages of different types can compare equal as tuples, so dispatch on the type. Every field's annotation
-must declare its bounds, which ``codec`` enforces. No message carries wall-clock time.
+Messages are named tuples, so two messages of different types can compare equal. Every field's annotation must
+declare its bounds, which ``codec`` enforces. No message carries wall-clock time.
 """
 
 from __future__ import annotations
@@ -40,11 +40,10 @@ DATA_BYTES_MAX = 1 << 16
 NAMED_MAX = 6
 """Lists of replica names in status and error messages are truncated to this length."""
 BROKEN_QUORUM = (1 << 32) + 1
-"""The multiplier that packs two counters into the single field ``Participant.commit_failures``.
+"""Packs two counters into the single field ``Participant.commit_failures``.
 
-The field holds ``failed_commits + broken_quorums * BROKEN_QUORUM``. A quorum is *broken* if it is invalidated
-before its step begins. If either counter is nonzero, the next quorum gets a new ID. Each increment also
-changes the peer from which the replica fetches the training state.
+The field holds ``failed_commits + broken_quorums * BROKEN_QUORUM_MULTIPLIER``. A quorum is *broken* if it is
+invalidated before its step begins. If the field is nonzero, the next quorum gets a new ID.
 """
 STOP_DEADLINE_S = 5.0
 """How long a stopping replica waits for its peers. Well below the 30 s grace period of many schedulers."""
@@ -313,7 +312,7 @@ class Heartbeat(NamedTuple):
     """A counter that increases whenever the trainer makes progress, for hang detection."""
     step: UInt63
     stops: StopScope = StopScope.NONE
-    """The scope of the graceful shutdown that the trainer requests, if any. Unrelated to ``stopped``."""
+    """What the trainer wants to stop gracefully: nothing, its own replica, or the whole job."""
 
 
 class Rank(NamedTuple):
@@ -387,7 +386,7 @@ class Participant(NamedTuple):
     """An opaque payload for the other members, such as a description of the replica's model and dataset."""
     ranks: tuple[Rank, ...]
     can_stand: bool = False
-    """Whether the member can take part in a standing quorum."""
+    """Whether the member supports standing quorums, that is, can reuse one quorum for many steps."""
     stops: StopScope = StopScope.NONE
     stop_reason: Text = ""
     report: StepReport | None = None
@@ -443,7 +442,7 @@ class Blocked(NamedTuple):
 
 @optional_fields("step")
 class Obituary(NamedTuple):
-    """An *exit report* for a process that has definitely exited, identified by ``token`` or ``process``."""
+    """An *obituary* (exit report): the process identified by ``token`` or ``process`` has exited."""
 
     job_id: Name
     token: Annotated[bytes, Meta(max_length=16)]
@@ -589,11 +588,11 @@ class Directive(NamedTuple):
     """Rotates the batches among the replicas on a retry, to distinguish a bad batch from a bad replica."""
     bad_batches: tuple[BadBatch, ...] = ()
     lost_step: UInt63 = 0
-    """The highest step that the job has reached, if this quorum starts from an earlier one. Otherwise 0."""
+    """If this quorum rolls training back, the highest step that the job had reached. Otherwise 0."""
     is_late: bool = False
     """Whether this quorum's members joined after the job had already ended. If so, they must not train."""
     loss: Text = ""
-    """A message for the user that explains ``lost_step`` or ``is_late``. Unrelated to the training loss."""
+    """A description of the lost training progress or, if ``is_late`` is set, of how the job ended."""
     observers: tuple[Name, ...] = ()
     """If not empty, the quorum runs no step, and only sends the training state to these observers."""
 
@@ -712,11 +711,10 @@ class LookedUp(NamedTuple):
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """The highest step of any healthy peer, plus 1 if that peer is waiting for a quorum.
+    """The step of the most advanced healthy peer, or None if the lighthouse runs an earlier release.
 
-    The replica can get the training state from a peer if its own step is below this value. Adding 1 lets a
-    peer at the same step qualify, once a quorum request has shown that the peer is not hung. The value is
-    None if the lighthouse runs an earlier release.
+    A peer that has requested a quorum for its next step counts as having reached that step. If this value
+    exceeds the replica's own step, the replica can safely restart, because a peer can supply the state.
     """
 
 
@@ -783,7 +781,7 @@ class NoticeBatch(NamedTuple):
     asked_at: Seconds = 0.0
     """If this batch is the reply to a ``Resync``, the time at which the listener sent that request.
 
-    The listener renews its standing quorum's lease from this time, because the reply may have been delayed.
+    The listener counts its renewed lease from this time, so that a delayed reply cannot lengthen the lease.
     """
 
 

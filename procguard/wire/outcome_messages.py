@@ -104,6 +104,6 @@ class LaunchStatus(NamedTuple):
     record: OutcomeView | None
     """None while the lighthouse cannot tell whether the node belongs to a finished launch or a new one."""
     obsolete: tuple[Name, ...] = ()
-    """The groups that the launcher must stop, because the job has ended without them."""
+    """The groups that the launcher must stop, because the job has ended and no longer needs them."""
     others_run: bool = False
     """Whether groups on other nodes are still running."""

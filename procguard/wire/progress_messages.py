@@ -28,12 +28,12 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         is_healing: the process is sending model and optimizer data to a peer, or loading such data.
         is_state: this report only updates the process's state (running, paused or waiting), and does not
             count as progress.
-        manager: None if the process has no ProcGuard ``Manager``. Otherwise, the manager's restart timeout in
-            seconds (0 disables it). A replica that is left behind is restarted once it has made no progress
-            for this long.
+        manager: the restart timeout of the process's ProcGuard ``Manager``, or None if it has no ``Manager``.
+            If the other replicas continue without the sender, the sender is restarted after this many seconds
+            without progress. 0 disables the restart.
         is_done: every ``Manager`` in the process has shut down.
-        collectives: whether the process still has a process group. The field is set only when there is a
-            change in collective activity, so True also counts as progress.
+        collectives: True if the process has run new collectives, which counts as progress. False if the
+            process no longer has a process group. None if the report is not about collectives.
         is_left_behind: the other replicas have continued without the sender's replica. Reported by the
             trainer's monitor process.
     """

@@ -120,10 +120,11 @@ class NodeReport(NamedTuple):
 
 
 NOTES_PREFIX = "procguard/notes/"
-"""Keys with this prefix hold one value per node, called a *note*, and remain usable after a round ends.
+"""The prefix of the store keys through which nodes share *notes*, such as the state of their workers.
 
-A SET of such a key works like a non-blocking all-gather: it replaces the sender's note, and returns the
-nonempty notes of all nodes. A lighthouse that is too old to support notes performs an ordinary SET.
+Each node has one note per key, and notes outlive the round. A SET works like a non-blocking all-gather: it
+replaces the sender's note, and returns the nonempty notes of all nodes. A lighthouse that is too old to
+support notes performs an ordinary SET.
 """
 
 
@@ -154,7 +155,7 @@ class RoundReason(IntEnum):
     """Why the next round has not formed yet."""
 
     GOES_ON = 0
-    """The current round goes on running. It is full or about to finish, so additional nodes must wait."""
+    """The current round is still running. It is full or about to finish, so additional nodes must wait."""
     TOO_FEW_NODES = 1
     NODES_MISSING = 2
     """Nodes of the last round have yet to stop their workers, or have lost their connection."""
@@ -178,7 +179,7 @@ class RunStatus(NamedTuple):
 
     epoch: UInt63
     answers: UInt63
-    """The ``serial`` of the ``NodeReport`` that this status replies to, or 0."""
+    """The ``serial`` of the ``NodeReport`` that this status answers, or 0 if it is not a reply."""
     round: RoundId
     """The last round, or (0, 0) if the lighthouse knows of none."""
     called_off: Text

@@ -1,7 +1,7 @@
 """The status that the lighthouse (the quorum server) reports to dashboards and scripts.
 
-A *member* is a replica that has joined a job. An *incident* is a member's failure or voluntary departure. A
-*health incident* is a problem in which the replicas stay alive, such as a stall. Times are in seconds, and
+A *member* is a replica that has joined a job. An *incident* is a member's failure or voluntary departure.
+Other problems, such as stalls, are recorded separately as *health incidents*. Times are in seconds, and
 ``age_s`` is the time since an event.
 """
 
@@ -80,7 +80,7 @@ class QuarantineView(NamedTuple):
     reason: Text
     age_s: Seconds
     strikes: UInt63
-    """The number of quarantines and failed tests since the replica last trained without a fault."""
+    """How many times the replica has recently been quarantined or has failed a readmission test."""
     retry_in_s: Seconds | None
     """Time until the next readmission test, or None if the replica is excluded permanently and must exit."""
 

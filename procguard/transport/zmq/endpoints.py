@@ -12,8 +12,8 @@ Misbehaving peers are handled as follows:
   has the format that libzmq generates (5 bytes with a leading zero).
 - Multipart messages: these are dropped. However, libzmq buffers an incomplete message without limit, so a
   peer could exhaust the server's memory. With authentication, only authorized peers can send messages.
-- Forged unsubscriptions: a peer that knows a listener's topic can cancel its subscription, so each listener
-  keeps its topic secret.
+- Forged unsubscriptions: any peer that knows a topic can unsubscribe others from it. Each listener therefore
+  subscribes to a secret topic of its own.
 - Revoked keys: the handshake checks a key only once, so each frame's sender is checked against the current
   allow-list too. Successful checks of members are cached until the list changes.
 

@@ -70,7 +70,7 @@ class NoticeSockets:
         """Broadcast a frame. Subscribers receive it if it starts with one of their topics."""
         for one in self._sockets:
             one.send(frame, _NOBLOCK)
-        self._unread |= self._by_fd  # a send can swallow a socket's edge-triggered read event
+        self._unread |= self._by_fd  # after a send, libzmq may not signal pending input to epoll
 
     def receive(self, count_max: int) -> Iterator[tuple[zmq.Frame, bool]]:
         """Yield up to ``count_max`` pairs of ``(frame, is_multipart)`` from the subscribers.

@@ -215,12 +215,12 @@ def endpoint(host: str, port: int | str) -> str:
 def endpoint_with_reuseaddr(host: str, port: int) -> str:
     """Return an endpoint for ``connect`` that makes libzmq set ``SO_REUSEADDR`` on the outgoing socket.
 
-    While the lighthouse is down, the kernel may pick its port as the local port of an outgoing connection.
+    While the lighthouse is down, the kernel may pick the lighthouse's port for an outgoing connection.
     Without ``SO_REUSEADDR``, a restarted lighthouse could not bind that port until TIME_WAIT expires.
 
-    libzmq sets the option only if the endpoint has a source address, so this adds the wildcard ``[*]`` (a
-    leading ``*`` is rejected). A specific address would make libzmq enumerate the network interfaces on every
-    attempt, which aborts the process if it has run out of file descriptors.
+    libzmq sets the option only for endpoints of the form ``tcp://SOURCE;DESTINATION``. The source used here
+    is ``[*]:0``, which means any address and port. libzmq requires the brackets. A specific address is
+    unsafe: libzmq would list the network interfaces, and abort if no file descriptor is available.
     """
     return endpoint(host, port).replace("//", "//[*]:0;")
 

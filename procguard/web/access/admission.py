@@ -7,7 +7,7 @@
 
 Wrong tokens are rate limited per address, and repeats of the same wrong token count once. The correct token
 is accepted even from a rate-limited address, because a legitimate client may share an address with an
-attacker. Only the token's length protects against brute force.
+attacker. The rate limit therefore does not stop brute force, so the token must be too long to guess.
 """
 
 from __future__ import annotations

@@ -36,9 +36,9 @@ class Verb(str, Enum):
 class Command(BaseModel):
     """A command for one worker.
 
-    `stop` with `force: true` sends SIGKILL immediately, and the worker stays stopped. `kill` sends `signal`,
-    and the guard treats the exit as a crash and recovers the worker. `kill` with `restart: false` is a forced
-    stop.
+    - `stop` leaves the worker stopped. With `force: true`, it sends SIGKILL immediately.
+    - `kill` sends `signal`. The guard treats the exit as a crash and recovers the worker. To leave the worker
+      stopped after SIGKILL, set `restart: false`.
     """
 
     model_config = ConfigDict(extra="forbid")

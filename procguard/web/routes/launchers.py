@@ -90,11 +90,11 @@ class LauncherRoutes:
         return answer
 
     async def heartbeat(self, worker_id: WorkerId, heartbeat: Heartbeat) -> Response:
-        """Send a launcher heartbeat, and wait up to `wait_s` seconds for a command."""
+        """Accept a launcher's heartbeat. The response is held for up to `wait_s` until there is a command."""
         answer = self._remote.heartbeat(worker_id, heartbeat)
         if heartbeat.wait_s and not answer.commands and self._loop is not None:
             command = self._start_poll(worker_id, self._loop)
-            # Recheck, in case a command raced with _start_poll
+            # Check again, in case a command was queued before ``_start_poll`` began to watch for one.
             answer = self._remote.answer(worker_id, heartbeat.received)
             if not answer.commands:
                 with suppress(asyncio.TimeoutError):
