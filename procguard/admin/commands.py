@@ -20,7 +20,7 @@ POLL_INTERVAL_S = 0.5
 RECONNECT_GRACE_FACTOR = 2
 """How long to wait for replicas to reconnect after a lighthouse restart.
 
-The value is a multiple of the heartbeat timeout. The wait restarts whenever a replica reconnects.
+The value is a multiple of the heartbeat timeout. The time is measured from the most recent reconnection.
 """
 NAMES_SHOWN_MAX = 20
 OPERATOR_KEY_HINT = (

@@ -176,7 +176,7 @@ class LocalElasticAgent:
 
     @property
     def told_to_all(self) -> str:
-        """The reason for the job's failure, as told to all nodes."""
+        """The message that told all nodes why the job failed. Empty if there is no such message."""
         return self._calls.failure_reason or self._no_restart_reason
 
     @property
@@ -343,7 +343,7 @@ class LocalElasticAgent:
                 self._step(event)
 
     def _check_restart(self, round_: Round) -> str:
-        """Reset the hang timers for a new round. Return why its workers must not start, or "" if they may."""
+        """Reset the hang timers. If the new round must not start, return the reason."""
         group, has_stepped = self._state.group, self._step_watch.last_step is not None
         ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]

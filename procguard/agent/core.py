@@ -325,7 +325,6 @@ class AgentCore:
             self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
             yield Join()
         elif self.phase is Phase.RUNNING:
-            # Do not log that the workers will restart, because the restart limit may have been reached.
             yield Log(f"Stopping all workers: {why}")
             self.phase = Phase.STOPPING
             yield StopWorkers(why)
@@ -357,7 +356,6 @@ class AgentCore:
         yield from self._restart_or_end()
 
     def _restart_or_end(self) -> Iterator[Effect]:
-        """Restart or end the run, once all workers have exited and the restart decision is known."""
         if self.phase is not Phase.STOPPING or not self._is_stopped:
             return
         if self._outcome is not None:

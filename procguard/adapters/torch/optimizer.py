@@ -50,8 +50,8 @@ class Optimizer(torch.optim.Optimizer):
 
         adamw = torch.optim.AdamW(model.parameters())
         optimizer = Optimizer(manager, adamw, CosineAnnealingLR(adamw, T_max=STEPS))
-        optimizer.zero_grad()            # starts a step (the next one, if called after step())
-        loss(model(batch)).backward()
+        optimizer.zero_grad()            # starts a step
+        loss(model(batch)).backward()    # averages gradients across replicas
         optimizer.step()                 # returns whether the step committed
 
     ``GradScaler.step`` accepts this optimizer if the Manager has ``use_async_quorum=False``. If the gradients
@@ -140,8 +140,8 @@ class Optimizer(torch.optim.Optimizer):
         return {wrapper for wrapper in found if wrapper is not None}
 
     def _begin_step(self) -> None:
-        # After a graceful stop, starting a step would make this replica rejoin the job, so a trailing
-        # zero_grad() must not start one. If training does continue, backward() starts the next step.
+        # Some loops end each iteration with ``zero_grad``. If this replica is leaving the job, that call must
+        # not start a step, or the replica would rejoin. If training continues, ``backward`` starts the step.
         if not (self._ddp_wrappers() and self.manager.should_stop()):
             begin_step(self.manager)
 

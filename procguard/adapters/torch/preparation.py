@@ -123,8 +123,8 @@ def prepare(
         keep_checkpoints: number of checkpoints to keep. Default: 3.
         snapshot_every: steps between snapshots, which are in-memory checkpoints held by the ``procguard-run``
             launcher. Default: the shortest interval at which snapshots take at most 3% of the training time.
-        snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2, or 3 with
-            ``snapshot_every``.
+        snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2. Setting
+            ``snapshot_every`` raises the default to 3, to keep snapshots on schedule during disk writes.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
             ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a
             ``timeout`` of 10 minutes. Use ``state_dict`` and ``load_state_dict`` for additional state, such
@@ -175,7 +175,8 @@ def prepare(
     if len(optimizers) > 1 and arguments.get("use_async_quorum"):
         raise UsageError("several optimizers update weights before the commit; remove use_async_quorum=True")
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
-    # Add a barrier before each commit, so that no replica commits while another is still sending gradients.
+    # Add a barrier at the end of each step, so that no replica updates its weights while another is still
+    # sending gradients.
     group.confirms_steps = True
     manager = join_for_trainer(device=device, replica_local_keys=["model.buffers"], **arguments)
     try:

@@ -158,9 +158,9 @@ class PreparedOptimizer(Optimizer):
     def step(self, closure: Any = None) -> bool:
         """Update the weights if the step commits, and return whether they were updated.
 
-        With several optimizers, the last ``step`` call of an iteration triggers the commit. Each earlier call
-        applies a provisional update, which is rolled back if the commit fails. In a step that has already
-        failed, or in a joining replica's warm-up step, these calls skip the update and return False.
+        With several optimizers, the last one to call ``step`` in an iteration triggers the commit. The
+        earlier optimizers update their weights provisionally, and these updates are rolled back if the commit
+        fails. The provisional updates are skipped if the step is already known not to commit.
         """
         if "found_inf" in self.__dict__ and (scaler := _calling_scaler()) is not None:
             self._prepared_step.discovered.use_scaler(scaler)

@@ -120,8 +120,8 @@ class PreparedStep:
         """
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
             self._mismatches += 1
-            # Tolerate one mismatch. A peer that has finished training runs a different collective, to verify
-            # that all replicas ended up with the same weights.
+            # A single mismatch can be harmless: a peer that has finished training runs a collective to
+            # compare the final weights, while this replica is still reducing gradients.
             if self._mismatches > 1:
                 raise UsageError(
                     f"the replicas updated different models in step {self._manager.current_step()}. Choose "

@@ -1,8 +1,10 @@
 """Hierarchical all-reduce of gradient buckets, for replicas with several ranks.
 
 Each bucket is reduce-scattered within the replica, all-reduced shard by shard across replicas, and then
-all-gathered within the replica. The intra-replica collectives run in the same order even in a failed step,
-because some ranks may not have detected the failure yet.
+all-gathered within the replica.
+
+A rank runs all intra-replica collectives even after it has detected a failure. The other ranks may not have
+detected the failure yet, and would hang in any collective that this rank skipped.
 """
 
 from __future__ import annotations

@@ -31,7 +31,10 @@ POSITION, FLAGS = 0, 1
 class ReductionManager(Protocol):
     """The Manager methods that gradient averaging uses.
 
-    ``require_alike`` checks that all replicas are set up alike, by comparing their ``description`` strings.
+    ``require_alike`` compares ``description`` across replicas, to check that they have the same setup.
+
+    A failed ``allreduce`` may keep writing to ``buffers``, so the caller must treat that memory as lost. The
+    ``on_lost`` callback is then called to allocate a replacement.
     """
 
     def require_alike(self, description: str) -> Callable[[], None]: ...
@@ -123,7 +126,8 @@ class Reduction:
         self.is_non_participant = False
         """Whether this replica contributes no gradients, for example while it loads a peer's state.
 
-        Such a replica receives gradients even for its frozen parameters, in case the peer has unfrozen them.
+        Loading that state also copies the peer's ``requires_grad`` flags, which can unfreeze parameters. A
+        non-participant therefore receives gradients for its frozen parameters too.
         """
         self._quorum_id = 0
         self._order = order
@@ -213,7 +217,7 @@ class Reduction:
         self._manager.report_error(without_frames(error))
 
     def retry(self, reason: str) -> None:
-        """Prevent the step from committing, without blaming this replica or its batch."""
+        """Discard the step so that it is retried, without marking this replica or its batch as faulty."""
         self.fail(CollectiveError(reason, self._quorum_id))
 
     def _replica_weight(self) -> float:
@@ -271,7 +275,8 @@ class Reduction:
         extras = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
         if self._started == len(self._bucket_order):
             if not (self._waits_for_backward or self._postpones_finite_check):
-                self._handle_nonfinite()  # no peer can commit until the last bucket is sent
+                # Check for non-finite gradients now, because peers can commit once the last bucket is sent.
+                self._handle_nonfinite()
             if self._check is not None and self._check.exclusion_enabled:
                 extras |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
         bucket = self._buckets[number]

@@ -7,7 +7,6 @@ effects, so they must not apply twice.
 Before the first step, this module restores the weights. It also reverts any changes that the training loop
 made to the hyperparameters or to the script's additional state (see ``Manager.register_state_dict_fn``). It
 does not reload the whole checkpoint, because the script's setup may have changed hyperparameters on purpose.
-A replica that recovers from a peer does not need this module, because it can reload the peer's state.
 """
 
 from __future__ import annotations

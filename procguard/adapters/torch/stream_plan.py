@@ -2,8 +2,8 @@
 
 Several shards are read concurrently, each in a slot called a *lane*. The step's global batch is split evenly
 across the lanes. For example, with 64 samples and 2 lanes, lane 0 supplies samples 0-31 and lane 1 supplies
-samples 32-63. Each rank takes the same slice of every global batch, so it keeps reading the same shards until
-replicas join or leave.
+samples 32-63. Each rank is assigned its own range of these sample indices. The range stays fixed until
+replicas join or leave, so a rank keeps reading the same lanes from step to step.
 
 If a shard is exhausted before it has supplied its samples, the next shard replaces it in that lane. The ranks
 then read again, until the global batch is full.

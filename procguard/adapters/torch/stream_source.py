@@ -38,7 +38,7 @@ class StreamSchedule(BatchSchedule):
     """A ``BatchSchedule`` that takes the current epoch from the stream's read position."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """A step number and the stream position at which that step starts. None matches any step."""
+    """A step number (None for whichever step runs next) and the stream position at which that step starts."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
@@ -308,7 +308,7 @@ class Update(NamedTuple):
     offset: int
     """The number of samples already used from ``block``."""
     state: bytes
-    """The dataset's encoded state at the start of ``block``. Empty if the lane is still in the same block."""
+    """The dataset's encoded state at the start of ``block``. Empty if this read did not enter a new block."""
 
 
 def exchange(
@@ -346,13 +346,15 @@ def exchange(
 
 
 def _maximum(manager: Any, ranks_per_replica: int, values: torch.Tensor) -> torch.Tensor | None:
-    """All-reduce across the job with ``MAX``, because ``SUM`` would double-count tensor-parallel ranks."""
+    """All-reduce across the job with ``MAX``, because ``SUM`` would double-count tensor-parallel ranks.
+
+    The values are reduced first across replicas and then within this replica. The second reduction includes
+    an error flag, so that all ranks of the replica return None if any of them has seen a failure.
+    """
     values = values.to(loop_of(manager).device)
     manager.allreduce(values, "max").wait()
     values = torch.cat([values, values.new_tensor([manager.errored() is not None])])
-    if (
-        ranks_per_replica > 1
-    ):  # reduce within the replica last, so that its ranks agree on whether the step failed
+    if ranks_per_replica > 1:
         dist.all_reduce(values, dist.ReduceOp.MAX, group=replica_group())
     values = values.cpu()
     return None if values[-1] else values[:-1]

@@ -26,7 +26,10 @@ from procguard.client.manager import Manager
 from procguard.wire.messages import STOP_DEADLINE_S
 
 DEFAULT_TIMEOUT = timedelta(minutes=10)
-"""Long, because peers wait while a replica evaluates or saves. It does not delay crash detection."""
+"""The default timeout of the Manager's operations, such as collectives and waiting for a quorum.
+
+It must cover the time that a peer spends on evaluation or saving. Crashes are detected independently.
+"""
 POLL_S = 0.05
 EVALUATION_SEED = 0
 
@@ -44,7 +47,9 @@ def join_for_trainer(
     may_differ: Collection[str] = (),
     **arguments: Any,
 ) -> TrainingManager:
-    """Join the job with synchronous healing, so that a trainer's step count is right when it loads a batch.
+    """Join the job, and return a ``Manager`` that heals synchronously by default.
+
+    A trainer uses its step count to select a batch, so a heal must update the count before that happens.
 
     Args:
         replica_local_keys: state keys that are not compared between replicas, such as logged losses.
@@ -130,7 +135,8 @@ class WriterElection:
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logging and for saving the final model.
 
-        This role passes to the next member only on failure. A replica that exits gracefully saves the model.
+        The role belongs to the first quorum member that has not failed. If that member leaves the job
+        gracefully, it is still expected to save the model, so no other member takes over.
         """
         return self.has_written or all(
             self._has_exited(each, failures_only=True) for each in self._earlier_members
@@ -191,7 +197,8 @@ class CheckpointWriter:
     def on_healed(self) -> None:
         """Make this replica ineligible to write the checkpoints that were requested before it healed.
 
-        ``pending`` is kept, so that ``flush`` runs the same collectives on every rank, healed or not.
+        The writes stay queued in ``self.pending``. ``flush`` runs a collective whenever that queue is not
+        empty, so clearing the queue on only the ranks that have healed would cause a hang.
         """
         self.requested, self._election = set(), None
 
@@ -214,8 +221,8 @@ class CheckpointWriter:
     def flush(self) -> None:
         """Write the pending checkpoints if this replica is now the elected writer.
 
-        Call it both before waiting for a quorum and before committing, because the writer's failure may be
-        reported only after the new quorum has formed.
+        Call this before waiting for a quorum, to take over promptly from a writer that has failed. Call it
+        again before committing, in case the failure notification arrived in the meantime.
         """
         if self.pending and self.is_true_on_all_ranks(
             self._election is not None and self._election.must_write()

@@ -1,8 +1,9 @@
 """``TrainingManager``: the ``Manager`` that ``prepare``, Lightning and Transformers use.
 
 It adds checkpointing, and lets a single-replica job run without a lighthouse (the coordination server).
-Snapshots (in-memory checkpoints) and healing (loading a peer's state) both read the state at the start of a
-step, so they include changes that the previous iteration made after ``optimizer.step()``.
+
+A *snapshot* is an in-memory checkpoint. A replica *heals* by loading a peer's state. In both cases, the state
+is captured at the start of a step. It thus includes any changes made after the last ``optimizer.step()``.
 """
 
 from __future__ import annotations
@@ -85,7 +86,10 @@ class TrainingManager(VerifyingManager):
         self._checkpoint_state: ManagerState | None = None
         """None before ``start_checkpoints`` and after the final checkpoint."""
         self._can_save_live_state = True
-        """False from a heal until the next commit, because the heal may have succeeded on only some ranks."""
+        """Whether the final checkpoint may be written from the current training state.
+
+        Healing clears this flag until the next commit, because a heal may fail on some of the ranks.
+        """
         self._is_checkpoint_writer = True
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
@@ -228,7 +232,7 @@ class TrainingManager(VerifyingManager):
         return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
 
     def may_have_counter(self, epoch: int) -> bool:
-        """Guess whether the script saves its own epoch counter, by looking for an int near ``epoch``."""
+        """Guess whether the script saves an epoch counter, that is, an int within 1 of ``epoch``."""
         values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
 
@@ -408,7 +412,8 @@ class TrainingManager(VerifyingManager):
         try:
             self._end_training(is_complete=wait and reason is LeaveReason.FINISHED)
         except ProcGuardError:
-            self.shutdown(wait=False)  # inside ``except``, ``shutdown`` reports this replica as failed
+            # This nested call sees the exception in ``sys.exc_info()`` and reports the replica as failed.
+            self.shutdown(wait=False)
             raise
         if self._snapshots is None:
             super().shutdown(wait, finished=finished)
@@ -468,7 +473,6 @@ class TrainingManager(VerifyingManager):
 
 
 def _job_of(options: ManagerOptions) -> Job:
-    """Build the job's identity from its ID and the port and resolved addresses of its lighthouse."""
     places = _addresses(options.lighthouse.host)
     if any(_is_loopback(each) for each in places):
         places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}

@@ -45,8 +45,9 @@ class VerifyingManager(Manager):
     ) -> None:
         """Enable the divergence checks after each heal or resume, and at the end of training.
 
-        A replica that differs from its peer heals a second time. If it diverges again, all replicas raise
-        ``ReplicasDiverged``.
+        If the script keeps state that healing does not transfer, a healed replica can diverge from its peer
+        in the following steps. The first time this happens, the replica heals again. The second time, all
+        replicas raise ``ReplicasDiverged``.
 
         Args:
             essential: dotted paths of the state that must not differ. Other differences only log a warning.

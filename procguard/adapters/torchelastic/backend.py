@@ -85,7 +85,10 @@ class LighthouseBackend(RendezvousHandler):
         return True
 
     def next_rendezvous(self) -> RendezvousInfo:
-        """Wait for the next round. If the current round is still active, report that local workers failed."""
+        """Wait for the next round.
+
+        If torchrun calls this during an active round, local workers have failed. Report that failure first.
+        """
         self._workers_store = None
         if self._round is not None and not self._rendezvous.cancel_reason():
             self._rendezvous.workers_failed("see the log of that node")

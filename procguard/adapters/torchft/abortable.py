@@ -181,8 +181,8 @@ class AbortableGroup:
 class NativeGroup:
     """Adapts a native PyTorch process group, whose methods cannot be patched.
 
-    Normally, a step can reuse the previous step's quorum if an all-reduce has shown that the peers are still
-    training. This class cannot observe all-reduces, so every step requests a new quorum.
+    As an optimization, ProcGuard skips a step's quorum request if an all-reduce has shown that the peers are
+    still training. Counting all-reduces requires patching, so a native group does not get this optimization.
     """
 
     allreduce_count = 0

@@ -1,4 +1,4 @@
-"""A drop-in replacement for torchft's ``LighthouseClient``, which talks to the quorum server (lighthouse).
+"""A drop-in replacement for torchft's ``LighthouseClient``. The lighthouse is the quorum server.
 
 In torchft, any process may send requests for any ``replica_id``. ProcGuard's lighthouse instead identifies
 each process by a random token, and rejects a second process with the same ``replica_id``. This client
@@ -226,7 +226,6 @@ class _HeartbeatTransport(ZmqMemberTransport):
 
 
 def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:
-    """Ping the lighthouse with a dummy query. Raises ``LighthouseUnreachable`` on timeout."""
     transport = ZmqMemberTransport(endpoint.address.host, endpoint.address.port, endpoint.keys)
     request = SnapshotRequest(secrets.token_hex(TOKEN_BYTES))
     with closing(Observer(transport)) as observer:

@@ -32,9 +32,9 @@ _log = logging.getLogger(__name__)
 JOIN_TIMEOUT_MS = 100
 HEARTBEAT_INTERVAL_MS = 100
 HEARTBEAT_TIMEOUT_MS = 1_000
-"""The default for trainers, whose heartbeats come from a separate monitor process."""
+"""The default heartbeat timeout for trainers, whose heartbeats come from a separate monitor process."""
 CLIENT_TIMEOUT_MS = 5_000
-"""The default for callers of ``LighthouseClient.heartbeat``. It equals torchft's default."""
+"""The default heartbeat timeout for callers of ``LighthouseClient.heartbeat``, as in torchft."""
 DISCONNECT_GRACE_MS = 300
 QUORUM_CACHE_TTL_S = 0.0
 """How long replicas may reuse a quorum. With 0, new replicas can join at every step, as in torchft."""

@@ -69,13 +69,13 @@ class ManagerClient:
                 self._get_group()
 
     def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Take a seat in the job, that is, register a rank with the lighthouse.
+        """Register a rank with the lighthouse. ``ends`` is the process group to abort when a peer fails.
 
-        Call this early, so that a crash during startup is detected too. Not part of torchft's API.
+        Call this early, so that a crash during startup is detected too. torchft has no such method.
 
         Args:
             group_rank (int): Rank of this process in its replica group.
-            ends (Abortable): A process group wrapper that ends this rank's collectives when a peer fails.
+            ends (Abortable): The wrapped process group. Aborting it ends this rank's pending collectives.
 
         Raises:
             RuntimeError: If the rank cannot join.

@@ -2,7 +2,7 @@
 
 Each rank connects to the lighthouse (the server that forms quorums) and has its own monitor process, so a
 crash of any rank is detected immediately. The ranks of a group still join quorums and commit steps together.
-A process has one ``RankMember`` per rank, shared by all ``ManagerClient`` objects.
+All ``ManagerClient`` objects of a rank share one ``RankMember``.
 
 ProcGuard's protocol needs two values that torchft's API does not supply. Both are inferred from the sequence
 of ``quorum`` and ``vote`` calls:

@@ -80,14 +80,15 @@ class Epochs(TrainerCallback):
         return control
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Raise ``SkipEpochEnd`` if the event is a duplicate, or if the epoch will be resumed later.
+        """Raise ``SkipEpochEnd`` to hide an unwanted ``on_epoch_end`` event from the other callbacks.
 
-        This callback runs first, so the others never see the event. They would otherwise evaluate and save
-        twice for the same epoch.
+        Trainer emits this event when its loop exits. If ``on_step_end`` has already emitted the event for
+        this epoch, the callbacks would evaluate and save twice. This callback runs first, so the exception
+        bypasses all the others. ``ProcGuardTrainer`` catches it.
         """
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
         is_interrupted = is_interrupted and state.global_step % self._steps_per_epoch != 0
-        # After a mid-epoch stop, ``on_epoch_end`` is left to the run that resumes from the checkpoint.
+        # Also hide the event after a mid-epoch stop. The run that resumes from the checkpoint will emit it.
         if self._has_ended or (is_interrupted and manager.has_checkpoints):
             raise SkipEpochEnd

@@ -168,7 +168,11 @@ class BaseTrainer(Trainer):
             self.args.save_total_limit = limit
 
     def _load_best_model(self) -> None:
-        """Load the best checkpoint, unless it holds the current weights (it may not be fully written yet)."""
+        """Load the best checkpoint, if it is from an earlier step.
+
+        A checkpoint of the current step holds the weights that the model already has, and another replica may
+        still be writing its files.
+        """
         if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
             super()._load_best_model()
 

@@ -11,7 +11,8 @@ class JobTotals:
     """Accumulates the tokens and FLOPs of all replicas, excluding steps discarded after a failure.
 
     Attributes:
-        operations: The FLOPs of the same rank in all replicas. Trainer adds up the values of all ranks.
+        operations: The FLOP count, summed across replicas but not across the ranks within a replica. Trainer
+            computes the sum across ranks itself.
     """
 
     def __init__(self, trainer: Any) -> None:

@@ -255,9 +255,8 @@ class ProcGuardTrainer(BaseTrainer):
                 # Divide the loss by the mean token count across replicas, to weight all tokens equally.
                 self.manager.allreduce(count).wait()
             else:
-                # ``loss_divisor`` expects one rank's token count, but Trainer has summed ``count`` over all
-                # ranks, so pass the average. Trainer will also multiply the loss by the number of ranks. To
-                # cancel that factor, multiply the divisor by the same number.
+                # ``loss_divisor`` takes and returns per-rank values, whereas Trainer treats ``count`` as a
+                # total over the ranks of this replica.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         return self._remaining_batches[: self.args.gradient_accumulation_steps], count
@@ -284,7 +283,6 @@ class ProcGuardTrainer(BaseTrainer):
         return loss
 
     def _finish_batches(self, model: Any, num_items_in_batch: Any, losses: list[Any]) -> Any:
-        """Run the step's remaining micro-batches, and return the loss for Trainer to log."""
         self._is_nested = True
         try:
             while left := len(self._remaining_batches):
@@ -355,8 +353,8 @@ class ProcGuardTrainer(BaseTrainer):
         step = self.state.global_step
         self._load(state)
         if self._epochs.on_heal(state[EPOCHS], step):
-            # The peer is in a later epoch, so ``on_heal`` has just called ``on_epoch_begin``. The peer had
-            # already made that call. Reload the peer's state, so that the callbacks do not take effect twice.
+            # ``on_heal`` has run the ``on_epoch_begin`` callbacks, but the peer's state already included
+            # their effects. Load that state again, so that the effects are not applied twice.
             self._load(state)
         self._writer.on_healed()
 

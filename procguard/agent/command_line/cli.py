@@ -32,8 +32,8 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
     status = DONE
-    # Treat a scheduler's SIGUSR1 like SIGTERM. By default, SIGUSR1 would kill this process before it could
-    # write the workers' in-memory snapshots to disk.
+    # A scheduler may send SIGUSR1 to announce preemption. Treat it like SIGTERM, so that this process shuts
+    # down gracefully and has time to write the workers' in-memory checkpoints to disk.
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
     try:

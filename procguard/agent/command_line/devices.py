@@ -55,9 +55,10 @@ def visible_gpus(environment: Mapping[str, str]) -> list[str]:
 
 
 def unverified_gpus(environment: Mapping[str, str]) -> list[str]:
-    """Return the GPUs listed in ``CUDA_VISIBLE_DEVICES``, without checking that they exist.
+    """Return a fallback list of GPUs, for containers in which NVML is unavailable.
 
-    This is a fallback for containers in which NVML is unavailable. The result is empty if NVML finds a GPU.
+    The list is taken from ``CUDA_VISIBLE_DEVICES``, without checking that the devices exist. If NVML does
+    find a GPU, no fallback is needed and the list is empty.
     """
     return [] if _nvml_count() else _filter_visible(GPUS_MAX, environment.get("CUDA_VISIBLE_DEVICES", ""))
 

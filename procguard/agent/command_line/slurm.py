@@ -54,7 +54,7 @@ def defaults(
 ) -> dict[str, RawValue]:
     """Derive option defaults from Slurm, keyed by names such as ``rdzv_id``.
 
-    ``given`` names the options that the user set explicitly, which are omitted.
+    ``given`` is the set of options that the user passed explicitly. No defaults are returned for them.
 
     Raises:
         UsageError: this is not an ``srun`` task, or the host of task 0 cannot be determined.
@@ -100,8 +100,8 @@ def variables(
         and not options.get("replicas")
         and not (environment.get("REPLICA_GROUP_ID") or environment.get("REPLICA_ID"))
     ):
-        # Each task is its own replica group, identified by SLURM_PROCID. That ID is unique only within one
-        # Slurm job, so set PROCGUARD_JOB_ID too.
+        # Each task is its own replica group, identified by ``SLURM_PROCID``. Slurm jobs that share a
+        # coordination server would have clashing IDs, so give each job its own ``PROCGUARD_JOB_ID``.
         found["REPLICA_GROUP_ID"] = environment["SLURM_PROCID"]
         found["PROCGUARD_JOB_ID"] = f"slurm-{environment['SLURM_JOB_ID']}"
     if options["stop_before_end"] and (end := _end_of_job(environment, now, run_command)):

@@ -112,5 +112,5 @@ def _lacks_group(state: RankState, wait: Wait) -> bool:
 
 
 def _is_not_waiting(state: RankState) -> bool:
-    """Whether a rank is known not to be waiting for others. Used when its collectives were not recorded."""
+    """Whether there is evidence that a rank is doing something other than waiting for its peers."""
     return not (state.is_waiting or state.exit) and bool(state.stack or state.condition or state.has_departed)

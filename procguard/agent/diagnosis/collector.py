@@ -68,8 +68,8 @@ class Collector:
     def capture(self, pids: Mapping[int, int], *, may_signal_running: bool) -> dict[int, RankState]:
         """Query the running workers during a stall, and return all states by local rank.
 
-        Blocked processes may be signaled to dump their stacks. Pass ``may_signal_running`` to signal busy
-        processes too, at the risk of crashing them.
+        A blocked process may be sent a signal that makes it dump its stack. If ``dump_busy_stacks`` is True,
+        busy processes are signaled too, at the risk of crashing them.
         """
         states = self._query(pids, may_signal_running)
         for local_rank in self._empty_states.keys() - pids.keys():

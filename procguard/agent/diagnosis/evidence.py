@@ -219,8 +219,8 @@ class RankState(msgspec.Struct, frozen=True):
         has_ended = self.has_departed or bool(self.exit)
         if caught.thread:
             return caught if self.waits_for_thread or (has_ended and caught.when == "recently") else None
-        # Libraries routinely catch their own exceptions. Ignore an exception whose traceback has no user
-        # code, unless the rank is exiting or waiting for other ranks.
+        # Libraries routinely catch their own exceptions. An exception that is still being handled counts only
+        # if the rank is exiting, the rank is waiting for others, or the traceback includes user code.
         if caught.when == "now":
             return caught if has_ended or self.is_waiting or has_user_code(caught.stack) else None
         return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None

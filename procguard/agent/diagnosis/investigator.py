@@ -29,7 +29,7 @@ CLOSE_TIMEOUT_S = 1.0
 
 
 class Stall(NamedTuple):
-    """Requests a restart after a round's progress timeout. A ``Hang``, by contrast, concerns one process."""
+    """A request to restart the workers, because the round has exceeded its progress timeout."""
 
     round: Round
     why: str

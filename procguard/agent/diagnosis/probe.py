@@ -54,9 +54,8 @@ def live_state(
     Args:
         root_pid: The PID of the worker's top-level process.
         empty_state: A state with only the rank and host set. Returned if no process is found.
-        may_signal_running: If False, only blocked processes are signaled to dump their stacks. If True,
-            running processes are signaled too. That can crash them, so pass True only if the worker is about
-            to be terminated.
+        dump_busy_stacks: Whether to signal busy processes, as well as blocked ones, to dump their stacks. The
+            signal can crash a busy process, so pass True only if the worker is about to be terminated.
     """
     found = []
     for pid, path in hook.sockets_by_pid(local_rank).items():
