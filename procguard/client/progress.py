@@ -1,12 +1,13 @@
 """Reports this process's progress, so that hangs can be detected.
 
-Reports go to the lighthouse (the quorum server), by way of a Manager, and to the local supervisor. The
-supervisor is ``procguard-run`` (the *agent*, a torchrun replacement) or a *guard* (a general-purpose process
-supervisor). Each supervisor has a hang timeout that stays inactive until a call arms it:
+Reports go to the lighthouse (the quorum server), by way of a Manager, and to the local supervisor. There are
+two kinds of supervisor. Each has a hang timeout, which stays inactive until this process arms it:
 
-- ``report_step`` arms only the agent's timeout, because a training step may outlast the guard's timeout.
-- ``beat`` arms only the guard's timeout.
-- ``report_progress`` arms the agent's timeout under ``procguard-run``, and otherwise the guard's.
+- The *agent* is ``procguard-run``, a torchrun replacement. ``report_step`` and ``report_progress`` arm its
+  timeout.
+- A *guard* is a general-purpose process supervisor. ``beat`` arms its timeout, and so does
+  ``report_progress`` if there is no agent. ``report_step`` does not, because a training step may take longer
+  than a guard's timeout.
 
 All three functions reset any timeout that is already armed.
 
@@ -247,8 +248,9 @@ class ManagerProgress:
     def enter(self, phase: Phase) -> None:
         """Record the Manager's new phase.
 
-        When a wait for peers ends, the new state is sent immediately. The background thread that sends other
-        updates needs the GIL, so a hang could block that thread and leave the old state in effect.
+        The hang timeout is suspended while this process waits for peers, so the end of a wait must be
+        reported reliably. This method sends that update itself. The background thread that sends other
+        updates needs the GIL, which a hung thread might never release.
         """
         self.phase, self._reporter.has_progressed = phase, True
         if phase is Phase.PAUSED or self._reporter.last_sent_state is not Signal.RESUME:

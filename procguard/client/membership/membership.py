@@ -96,7 +96,7 @@ class Membership:
             thread, and the trainer is not notified of peer failures.
         observer: receives failure notifications on the failure-handling thread.
         notice_port: the notification port to use until the lighthouse reports the actual one.
-        run_promptly: called by the failure-handling thread at startup to reduce its scheduling latency.
+        reduce_scheduling_latency: called once on the failure-handling thread, when that thread starts.
 
     Raises:
         LighthouseUnreachable, LighthouseRejected: the attempt to join timed out or was rejected.
@@ -205,7 +205,7 @@ class Membership:
 
         Raises:
             QuorumTimeout, LighthouseRejected: no quorum formed. The message gives the reason.
-            QuorumForgone: this replica was asked to stop training, so it canceled the wait.
+            QuorumForgone: the request was canceled ("forgone"), because this replica was asked to stop.
             ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()
@@ -325,9 +325,12 @@ class Membership:
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle this replica's removal from the job.
 
-        A multi-rank replica is removed as a whole if any rank hangs, crashes or leaves. After a hang, the
-        ranks can rejoin without restarting. After a crash, they must all restart. A graceful exit usually
-        means that training is complete, so the other ranks may finish the current step.
+        If one rank hangs, crashes or exits, the lighthouse removes the whole replica. What the other ranks do
+        next depends on the cause:
+
+        - After a hang, they can rejoin without restarting.
+        - After a crash, they must all restart.
+        - After a graceful exit, which usually means that training is complete, they may finish their step.
         """
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
             self._group.on_evicted(incarnation, cause)
@@ -347,8 +350,6 @@ class Membership:
 
     def regroup(self, regroup: Regroup) -> None:
         self._observer.regroup(regroup)
-
-    # --- helpers ------------------------------------------------------------------------------------
 
     def _get_stop_scope(self) -> StopScope:
         return StopScope(self.status.read().stop_scope)

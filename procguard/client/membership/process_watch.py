@@ -266,7 +266,8 @@ class ProcessWatcher:
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
                 os.eventfd_read(self._wake_fd)
-        # Read the flag before /proc. In the reverse order, an exit could be mistaken for an ``exec``.
+        # Check for the mutex's release before reading /proc. In the reverse order, a trainer that exits
+        # between the two reads would appear to be alive with a released mutex, as if it had called ``exec``.
         released = self._released
         state = self._examine(released)
         if self._death is None:
@@ -331,7 +332,6 @@ class ProcessWatcher:
         threading.Thread(target=self._watch_mutex, args=waiting, name="procguard-watch", daemon=True).start()
 
     def _watch_mutex(self, mutex: RobustMutex, wake_fd: int, entry: ProcEntry) -> None:
-        """Block a background thread until the mutex is released, then wake the event loop."""
         try:
             mutex.wait_for_owner_exit()
         except OSError as error:

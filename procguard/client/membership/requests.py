@@ -7,7 +7,7 @@ Terms:
 
 - A trainer registers by sending ``Hello``, and the lighthouse replies with ``Welcome``. The trainer registers
   again after an eviction or a lighthouse restart.
-- An *incarnation* is the ID of one membership of a replica. A replica gets a new one when it rejoins.
+- An *incarnation* is the ID that a replica gets each time it joins the job.
 - The *epoch* is the lighthouse's generation number, which increases when the lighthouse restarts.
 - The *listener* is the monitor process that sends this trainer's heartbeats and receives notifications.
 """
@@ -101,7 +101,8 @@ class Requests:
         self.epoch = 0
         """The highest epoch seen. Replies from a lower epoch are stale and are ignored.
 
-        Every Hello includes this value, so that a lighthouse whose epoch is too low can correct it.
+        A lighthouse that has lost its saved epoch may restart with a lower one. Every ``Hello`` carries this
+        value, so that such a lighthouse can skip ahead to a higher epoch.
         """
         self.quorum: Quorum | None = None
         self._last_quorum: Quorum | None = None
@@ -111,11 +112,7 @@ class Requests:
         self.group_address = ""
         """The address of this replica group's rank 0. Set by ``lookup``."""
         self.peer_step: int | None = None
-        """The highest step among healthy peers, plus 1 if that peer is waiting for a quorum.
-
-        If this replica's step is lower, it can recover its state from a peer. Set by ``lookup``; None if
-        unknown.
-        """
+        """This replica can recover from a peer if its own step is below this value. Set by ``lookup``."""
         self.group_loss_cause: Cause | None = None
         """Set if a rank has exited or left, in which case the replica group cannot rejoin."""
         self.rejection: Rejected | None = None
@@ -169,10 +166,9 @@ class Requests:
     def join(self, now: float, topic: bytes = b"") -> tuple[Effect, ...]:
         """Register with the lighthouse. May be called again after joining.
 
-        Args:
-            topic: the listener's pub/sub topic. The lighthouse watches this subscription to detect the exit
-                of this process, and delays its reply until the subscription exists. Retries omit the topic,
-                so that the join succeeds even if the subscription never reaches the lighthouse.
+        ``topic`` names the listener's pub/sub subscription, which the lighthouse uses to detect the exit of
+        this process. If a ``Hello`` has a topic, the lighthouse replies only after the subscription arrives.
+        The subscription might never arrive, so retries omit the topic.
         """
         self.pending = RequestKind.JOIN
         self._topic = topic
@@ -298,7 +294,6 @@ class Requests:
         self._reconnect_at = now + SILENCE_TIMEOUT_S
 
     def _request(self, now: float) -> None:
-        """Send the pending request, or a Hello if the trainer must register first. Schedule a retry."""
         rejoins = self._has_ended and self.pending is not RequestKind.LEAVE
         if self.welcome is None or rejoins or self.pending is RequestKind.JOIN:
             self._send_hello()
@@ -334,8 +329,8 @@ class Requests:
             return
         if known is not None and welcome.incarnation < known.incarnation:
             if welcome.epoch > max(known.epoch, self._ended_in_epoch):
-                # A delayed Hello registered an old incarnation with the restarted lighthouse. Register the
-                # current one instead.
+                # The lighthouse has restarted and then accepted an outdated ``Hello``, so it has the wrong
+                # incarnation for this replica. Send it the current incarnation.
                 self._send_hello(force_resume=True)
             return
         is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation

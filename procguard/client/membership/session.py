@@ -8,9 +8,9 @@ The listener has two connections: one for requests and replies, and a pub/sub co
 The lighthouse also publishes a keepalive, the *beacon*, every 0.5 s. Published messages can be dropped, so
 the listener fetches missed ones with a *resync* request.
 
-A ``Hello`` message registers the listener with the lighthouse. An *incarnation* is one membership of a
-replica, from joining until it fails or leaves. Only the trainer can start a new one. The *epoch* is the
-lighthouse's generation number, which increases when the lighthouse restarts.
+A ``Hello`` message registers the listener with the lighthouse. An *incarnation* is the ID that a replica gets
+each time it joins the job. Only the trainer can request a new incarnation. The *epoch* is the lighthouse's
+generation number, which increases when the lighthouse restarts.
 """
 
 from __future__ import annotations
@@ -75,10 +75,10 @@ SILENCE_TIMEOUT_MAX_S = 10.0
 BEACON_TIMEOUT_S = 1.0
 """How long to wait for a beacon before sending a resync, which also checks that the lighthouse is alive."""
 ALIGNED_INTERVAL_S_MAX = 0.25
-"""Heartbeats are aligned with beacons only if the heartbeat interval is at most this long.
+"""The longest heartbeat interval at which the listener also sends a heartbeat on every beacon.
 
-To align them, the listener sends a heartbeat on every beacon. With a longer interval, that would add too much
-traffic.
+All listeners receive a beacon at the same time, so their heartbeats arrive together and wake the lighthouse
+only once. With a longer interval, a heartbeat on every beacon would add too much traffic.
 """
 RENEWALS_PER_LEASE = 8
 """How many times the listener renews the quorum lease within one lease period.
@@ -496,7 +496,6 @@ class Session:
             yield ToTrainer(IncarnationEnded(self._notices.epoch, self._claim.incarnation, cause))
 
     def _register(self, now: float) -> Effect:
-        """Start registering with the lighthouse. Heartbeats continue in the meantime."""
         self.state = SessionState.REGISTERING
         self._retry.reset_delay()
         return self._send_request(now)
@@ -528,7 +527,6 @@ class Session:
 
 
 def _exit_report(hello: Hello, claim: Claim, cause: Cause, step: int, uncaught: str) -> Obituary | Leave:
-    """Build the exit report: a ``Leave`` for a clean exit, or an ``Obituary``, which carries a cause."""
     if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
         if claim.incarnation == UNKNOWN_INCARNATION:  # cannot send Leave without an incarnation
             return Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))

@@ -132,10 +132,10 @@ def _import_path() -> list[str]:
 
 
 def _child_fd_numbers(fds: Sequence[int]) -> dict[int, int]:
-    """Map each descriptor to a number in the new process that is not already in ``fds``.
+    """Choose the number that each descriptor will have in the new process.
 
-    Before glibc 2.29, duplicating a descriptor onto itself does not clear close-on-exec. Duplicating it onto
-    another descriptor in ``fds`` would overwrite that one.
+    The chosen numbers must not overlap with ``fds``. Before glibc 2.29, duplicating a descriptor onto itself
+    does not clear close-on-exec. Duplicating it onto another descriptor in ``fds`` would overwrite that one.
     """
     first = _FIRST_FD
     while any(first <= fd < first + len(fds) for fd in fds):

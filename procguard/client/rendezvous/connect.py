@@ -90,7 +90,7 @@ def connect(
 
 
 def _hosted_replica(settings: TrainerSettings, run_id: str) -> HostedReplica | None:
-    """Return the replica group that the environment assigns to this run's workers, if any."""
+    """If this run's workers form one replica group of a fault-tolerant job, return that group."""
     job_id = settings.job_id or (DEFAULT_JOB if settings.lighthouse else run_id)
     timeout = settings.quorum_timeout or QUORUM_TIMEOUT
     return HostedReplica(job_id, settings.group, timeout.total_seconds()) if settings.group else None

@@ -158,7 +158,7 @@ class LighthouseRendezvous:
         self._session_thread.callbacks.append(callback)
 
     def workers_failed(self, text: str) -> bool:
-        """Report a failure of this node's workers. Return False if no restart remains or the run ended."""
+        """Report a worker failure. Return False if the run has ended or reached its restart limit."""
         with self._changed:
             self._session.workers_failed(text, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
@@ -227,13 +227,15 @@ class LighthouseRendezvous:
     def exchange_values(self, topic: str, value: bytes) -> tuple[bytes, ...] | None:
         """Publish this node's ``value`` under ``topic``, and return the nonempty values of all nodes.
 
-        This also works after a round has ended. Returns None if the lighthouse is unreachable or too old.
+        This also works after a round has ended. Returns None if the lighthouse is unreachable or does not
+        support this operation.
         """
         session = self._session
         with self._exchange_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # An old lighthouse that has restarted would cancel the round on receiving the value. So after a
-            # restart, send the value only if an earlier exchange showed that the lighthouse is not old.
+            # Some lighthouse releases do not support this request. If such a lighthouse has restarted since
+            # the round began, it reacts to the request by canceling the round. So after a lighthouse restart,
+            # send the request only if an earlier reply has shown that the request is supported.
             if (
                 self._has_left
                 or self._supports_exchange is False
@@ -285,7 +287,6 @@ class LighthouseRendezvous:
             self._session_thread.wake()
 
     def _make_join_request(self) -> NodeOffer:
-        """Build this node's request to join the next round, reserving a master port if none is configured."""
         options = self._options
         if self._port is not None:
             self._port.close()

@@ -31,7 +31,8 @@ class SessionThread:
     """Runs one session on a background thread.
 
     Attributes:
-        changed: guards the session, and is notified on each change. Do not block while holding it.
+        changed: a condition variable that is notified whenever the session changes. Hold its lock to access
+            the session, but do not block while holding it.
         cancel_reason: why the current round was canceled. Readable without the lock.
     """
 
@@ -49,11 +50,9 @@ class SessionThread:
         self._thread.start()
 
     def wake(self) -> None:
-        """Wake the thread to send the session's pending messages."""
         self._wakeup.wake()
 
     def close(self) -> None:
-        """Stop the thread and close the connection."""
         self._is_closed = True
         self._wakeup.wake()
         if threading.current_thread() is not self._thread:

@@ -122,10 +122,11 @@ class FencedAbort:
 
         The order matters:
 
-        1. If the step has not used its standing quorum yet, replace that quorum instead of aborting it. This
-           comes first, so that the step cannot start a collective in the stale quorum.
+        1. If the step has not started to communicate in its standing quorum, request a new quorum and skip
+           the abort. This comes first, so that the step cannot start a collective in the stale quorum.
         2. Run the ``on_failure`` callbacks.
-        3. Abort. This comes last, because it wakes threads that would delay the callbacks.
+        3. Abort the quorum. This comes last, because the abort wakes the threads that are blocked in
+           collectives, and the callbacks would have to compete with those threads.
         """
         for notice in notices:
             kind = "Peer departure" if notice.left else "Peer failure"
@@ -183,8 +184,8 @@ class FencedAbort:
     def _try_replace_quorum(self, quorum_id: QuorumId) -> bool:
         """Try to switch the current step to a new quorum, and return whether a request was sent.
 
-        An aborted quorum is never replaced. The abort may mean that this replica was evicted for hanging, and
-        a new request would let the hung replica rejoin and block its peers.
+        If the step's quorum was aborted, the next request is left to the training loop. This replica may have
+        been evicted for hanging, and a request from this thread would let it rejoin while it is still hung.
         """
         return not self.was_aborted(quorum_id.packed) and self._request_replacement()
 

@@ -7,7 +7,8 @@
 
 Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure-handling thread*.
 The failure-handling thread and the process group's threads are limited to two actions. They can mark the
-current round as failed, and they can request a new quorum if the round has not yet used its standing quorum.
+current round as failed. They can also replace the round's standing quorum with a new quorum, until the round
+starts a collective or calls ``wait_quorum``.
 """
 
 from __future__ import annotations
@@ -182,11 +183,13 @@ class StepDriver:
     ) -> None:
         """Start a step, reusing the previous quorum if it is still valid.
 
-        With ``use_async_quorum``, this method returns immediately, and the first collective waits for the
-        quorum. Without that option, it blocks until the quorum has formed and this replica has healed.
+        Without ``use_async_quorum``, this method blocks until the quorum has formed and this replica has
+        healed. With that option, it returns immediately. The first collective then waits for the quorum, and
+        healing completes at the end of the step.
 
-        Healing in the middle of a step would overwrite any value that the training loop has just assigned to
-        its state. Once the Manager has detected such an assignment, this method blocks for every new quorum.
+        Some training loops set a value such as the learning rate during the step, and healing at the end of
+        the step would overwrite that value. If the Manager detects such a loop, this method blocks whenever
+        it requests a new quorum, so that healing completes before the step begins.
 
         A previous step that never reached ``should_commit`` is discarded.
 
@@ -218,8 +221,9 @@ class StepDriver:
     def _begin(self, terms: QuorumTerms, limit: timedelta, *, is_early: bool = False) -> None:
         """Begin a round.
 
-        With ``is_early``, the round begins before the training loop calls ``start_quorum``, and this method
-        blocks until the replica has healed. The next ``start_quorum`` call then resumes this round.
+        When a joining replica finishes its warm-up step, ``should_commit`` calls this method with
+        ``is_early`` to begin the first real round. The method then blocks until the replica has healed, and
+        the training loop's next ``start_quorum`` call continues that round.
         """
         self._catch_up_quorum = None
         self._reload(None)
@@ -259,7 +263,6 @@ class StepDriver:
         current.is_prestarted = is_early
 
     def _state_checksum(self, step: int) -> StateChecksum | None:
-        """Return a checksum of the state for the divergence check, or None if this step has no such check."""
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
         if (comparison is None and not self._state_check.is_due(step)) or self._is_alone():
             return None
@@ -315,7 +318,7 @@ class StepDriver:
         Raises:
             QuorumTimeout: no quorum formed in time.
             CheckpointError: loading a peer's state failed repeatedly.
-            UsageError: the training loop would produce a wrong result.
+            UsageError: a check found a bug in the training loop, such as gradients that were not averaged.
             ProcGuardError: more than ``max_retries`` consecutive steps failed.
             ReplicaGroupLost: another rank of this replica exited or did not vote. Exit this process too.
             ReplicaQuarantined: this replica kept failing in quarantine. Exit, and replace its node.
@@ -378,7 +381,8 @@ class StepDriver:
 
         If ``error`` is a ``CollectiveError`` from an earlier quorum, this method does nothing.
 
-        If only this replica keeps reporting errors, it is quarantined. A ``CollectiveError`` does not count.
+        A replica that keeps reporting errors while its peers report none is quarantined. A
+        ``CollectiveError`` does not count toward quarantine.
         """
         current = self._round
         if current is None:
@@ -469,7 +473,6 @@ class StepDriver:
             )
 
     def _record(self, current: Round) -> None:
-        """Record the finished step's outcome and health metrics, which are reported to the lighthouse."""
         quorum, recorder = current.quorum, self._recorder
         batch, update_stats = None, False
         if current.has_committed:
@@ -488,7 +491,6 @@ class StepDriver:
             self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
     def _verify(self, current: Round) -> None:
-        """Run the registered commit checks, then the process group's commit barrier, if it has one."""
         try:
             for check in self._commit_checks:
                 check()
@@ -591,8 +593,7 @@ class StepDriver:
     def _watch_stop(self, blocked_round: Round | None, waited_s: float) -> None:
         """Fail the current step if a blocked collective delays a requested stop for too long.
 
-        Reschedules itself on the failure-handling thread until the stop takes effect. ``waited_s`` is how
-        long ``blocked_round`` had been blocked at the previous poll.
+        Reschedules itself on the failure-handling thread until the stop takes effect.
         """
         current = self._round if self._round is not None and self._round.pending else None
         waited_s = waited_s + STOP_POLL_S if current is blocked_round else 0.0
@@ -602,7 +603,6 @@ class StepDriver:
             self._call_later(STOP_POLL_S, partial(self._watch_stop, current, waited_s))
 
     def _apply_stop_request(self, quorum: Quorum) -> bool:
-        """Apply any stop request at the end of a step. Return True if this was the final step."""
         stop = self._machine.stop
         if is_last := stop.on_step_end(quorum, self._is_alone()):
             _log.info(
@@ -630,7 +630,6 @@ class StepDriver:
         self._membership.check_group()
 
     def _last_round(self, caller: str) -> Round:
-        """Return the most recent round, which may have ended. ``caller`` is for the error message."""
         self._check_owner()
         if (current := self._machine.round) is None:
             raise UsageError(f"{caller} needs a quorum: call start_quorum first")

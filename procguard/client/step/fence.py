@@ -1,4 +1,4 @@
-"""Matches failure notifications to quorums, so that a replica never trains with a failed peer. No I/O.
+"""Matches failure notifications to quorums, to abort any quorum that has lost a member. No I/O.
 
 The lighthouse server sends both quorums and notifications, but on different connections, so they race:
 
@@ -6,13 +6,14 @@ The lighthouse server sends both quorums and notifications, but on different con
 - If the notification arrives first, ``install`` rejects the quorum.
 - If the quorum has already been replaced, the notification aborts nothing.
 
-An *incarnation* is the increasing ID that a replica gets each time it joins. It ends when the replica fails
-or leaves. A *standing quorum* is reused across steps until it loses a member or the lighthouse invalidates it
-with a ``Regroup`` message.
+An *incarnation* is the increasing ID that a replica gets each time it joins. When the replica fails or
+leaves, its incarnation is said to have *ended*. A *standing quorum* is reused across steps until it loses a
+member or the lighthouse invalidates it with a ``Regroup`` message.
 
-The *epoch* increases each time the lighthouse restarts. A restarted lighthouse has forgotten earlier failures
-and may put an ended incarnation into a new quorum. Peers that missed the old notification would accept that
-quorum, so this replica must accept it too. A notification therefore never applies to a later epoch.
+The *epoch* increases each time the lighthouse restarts, and a notification never applies to a later epoch. A
+restarted lighthouse has forgotten earlier failures and may put an ended incarnation into a new quorum. Peers
+that missed the old notification would accept that quorum. If this replica rejected the quorum, those peers
+would wait for this replica in their collectives.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Fence:
         """If set, the current quorum may finish its step but must not be reused."""
         self._last_regroup: Regroup | None = None
         self._scheduled_to_end: tuple[int, int] | None = None
-        """The latest quorum whose end the lighthouse has scheduled, usually to admit a new replica."""
+        """The ``(epoch, sequence number)`` of the last standing quorum that was given an expiry step."""
         self._last_ended: dict[str, EndedIncarnation] = {}
         self._seen_notices: dict[tuple[str, Incarnation], None] = {}
 
@@ -129,7 +130,6 @@ class Fence:
 
 
 def _invalidates(regroup: Regroup, quorum: Quorum, step: int) -> bool:
-    """Whether ``regroup`` invalidates ``quorum`` once ``step`` steps are committed."""
     order = quorum.quorum_id.epoch, quorum.formation
     is_same = order == regroup.order and step >= regroup.at_step
     return quorum.formation > 0 and (order < regroup.order or is_same)

@@ -168,7 +168,6 @@ class Formation:
             self._transfer(current, current.quorum)
 
     def _request_for_step(self, current: Round) -> Quorum:
-        """Request this step's quorum. After each transfer quorum, run its transfer and repeat the request."""
         while observers_of(quorum := self._request(current)):
             current.can_reuse = False
             self._transfer(current, quorum)
@@ -214,7 +213,6 @@ class Formation:
         )
 
     def _stop_without_quorum(self, current: Round, error: QuorumForgone) -> None:
-        """Fail the round, because the replica was asked to stop training while it waited for a quorum."""
         _log.info("%s", error)
         current.fail(error)
         # Record the stop request. If it came from an operator, this rank may not know about it yet.
@@ -242,8 +240,9 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # Do not request a standing quorum while state checksums are verifying a heal. A mismatch requires
-        # another heal, which needs a new quorum. Older lighthouse releases do not enforce this rule.
+        # After a heal, the replicas compare checksums of their states. If the checksums differ, a replica
+        # must heal again, which requires a new quorum. So do not request a standing quorum during that
+        # comparison. Older lighthouse releases do not enforce this rule.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,

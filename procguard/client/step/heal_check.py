@@ -40,7 +40,6 @@ class HealCheck:
         self._healed_at = 0
         self._has_harmful_mismatch = self._has_harmless_mismatch = False
         self._has_rechecked = False
-        """Whether a seemingly harmless mismatch was rechecked. It gets one recheck, at an epoch boundary."""
 
     def state_loaded(self) -> None:
         """Record that this replica has loaded a checkpoint, which must be verified like a heal."""

@@ -11,9 +11,10 @@ also heals if its state checksum differs from the majority's.
 Healing replicas are spread evenly over the sources. A replica moves to the next source after each failed
 step, in case the network path to the previous one is broken.
 
-Healing is throttled for multi-rank replicas. One failed transfer to any rank fails that replica's heal, so an
-overloaded source might complete no heal at all. Single-rank replicas need no throttling: some transfers
-succeed, and those replicas become sources in the next step.
+Healing is throttled for multi-rank replicas. Such a replica recovers only if the transfers to all of its
+ranks succeed. If an overloaded source drops some transfers, it is possible that no replica recovers.
+Single-rank replicas need no throttling: some transfers succeed, and those replicas become sources in the next
+step.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class RecoveryPlan(NamedTuple):
     divergence: Divergence | None = None
     """The replicas whose state checksums unexpectedly differ, if any."""
     is_deferred: bool = False
-    """Whether some replica's heal is postponed because that replica, or every source, sent ``DEFERRED``."""
+    """Whether ``DEFERRED`` metadata prevents an outdated replica from healing in this step."""
 
     @property
     def has_outdated_replicas(self) -> bool:

@@ -80,7 +80,7 @@ class QuorumTerms(NamedTuple):
     settings: tuple[Any, ...] = ()
     """Values that must be identical on all replicas."""
     abstains: bool = False
-    """Whether this replica withholds its possibly stale gradients, provided that enough others contribute."""
+    """Whether to leave this replica's gradients out of the average if enough others contribute."""
 
 
 @dataclass(slots=True)
@@ -147,7 +147,7 @@ class Round:
 
     @property
     def defers_healing(self) -> bool:
-        """Whether this rank must postpone both sending and loading the training state to the next step."""
+        """Whether this rank can neither send nor load the training state until the next step."""
         return self.terms.allow_heal and self.snapshot is None and not self.may_read_state
 
     @property
@@ -323,13 +323,15 @@ class StepMachine:
     ) -> None:
         """Make this the final round, because a stop was requested and no quorum formed in time.
 
-        The round gets a placeholder quorum, whose first member saves the final checkpoint. By default, this
-        replica is the only member, because a duplicate checkpoint is better than none.
+        The first member of the final quorum saves the final checkpoint. This method builds a placeholder
+        quorum that determines which replica saves:
 
-        If no peer is still training, the survivors of the last step all have the same state, and just one of
-        them needs to save. Each stopping replica then lists all survivors in its placeholder, so that all
-        placeholders have the same first member. A request to stop the whole job keeps the default, because
-        the first survivor may not know about the request.
+        - If the replicas are stopping individually and none is still training, the placeholder lists the
+          survivors of the last step. They all have the same state and build the same list, so just one saves.
+        - In every other case, the placeholder lists only this replica, which therefore saves. A duplicate
+          checkpoint is better than none.
+
+        A job-wide stop falls under the second case, because the peers may not know that they should save.
 
         Args:
             own_entry: this replica's entry in the placeholder quorum.
@@ -350,8 +352,9 @@ class StepMachine:
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
         """Run the round as a trial, because this replica is in quarantine.
 
-        A quarantined replica has outdated state and must not save the final checkpoint. A replica that is
-        behind never saves, so on a stop, the trial quorum lists the former peers as one step ahead.
+        A quarantined replica has outdated state and must not save the final checkpoint when it stops. Only an
+        up-to-date replica saves, so this method makes a stopping replica appear to be behind. It adds a fake
+        entry to the quorum for each former peer, with a step that is one greater than this replica's.
         """
         (ours,) = members = trial.participants
         if ours.stops and self._last_adopted is not None:
@@ -368,7 +371,7 @@ class StepMachine:
     def require_blocking_heal(self) -> None:
         """From now on, wait for each new quorum and heal before the step starts to compute.
 
-        Called if the training loop modifies its state mid-step. A later heal would overwrite such a change.
+        Healing at the end of a step would undo any change that the loop made to the state in that step.
         """
         self._requires_blocking_heal = True
 
@@ -410,8 +413,8 @@ class StepMachine:
         """Conclude the round and return whether it can commit on this rank."""
         error, plan = current.conclude(), current.plan
         assert plan is not None
-        # ``min_replica_size`` normally counts the replicas that contribute gradients. A first step that
-        # copies one replica's state to the others has just one contributor, so that step counts all members.
+        # ``min_replica_size`` normally counts the replicas that contribute gradients. If the first step
+        # copies one replica's state to the others, there is just one contributor, so count all members.
         present = plan.replica_world_size if plan.is_initial_sync else len(self.contributors(current))
         return error is None and not current.behind and present >= self.options.min_replica_size
 
@@ -445,7 +448,7 @@ class StepMachine:
     # --- stop, on the failure-handling thread -------------------------------------------------------
 
     def should_abandon(self, current: Round, waited_s: float) -> bool:
-        """Whether to fail a round whose collectives have delayed a requested stop for ``waited_s`` seconds.
+        """Whether to fail a round that has been blocked for ``waited_s``, so that this replica can stop.
 
         A collective can block for a long time on a peer that is saving, evaluating or hung. Failing the round
         unblocks this replica, which can then stop while it waits for the next quorum.
@@ -455,5 +458,5 @@ class StepMachine:
 
 
 def is_same_standing_quorum(one: Quorum, other: Quorum) -> bool:
-    """Equal IDs are not enough, because a quorum that forms again with the same members keeps its ID."""
+    """Compare ``formation`` as well as the ID, because a quorum that forms again may keep its ID."""
     return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)

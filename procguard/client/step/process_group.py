@@ -102,7 +102,7 @@ class ProcessGroup(ABC):
     def confirm(self, step: int) -> Work | None:
         """Start a barrier that must succeed before ``step`` commits, or return None to skip it.
 
-        Called only if ``confirms_steps`` is True and the backends of all replicas can compare step numbers.
+        Called only if ``confirms_steps`` is True and every replica's backend sets ``checks_steps``.
         """
         return None
 

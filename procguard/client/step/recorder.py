@@ -96,7 +96,7 @@ class StepRecorder:
 
         Args:
             quorum: the step's quorum ID, packed into one integer.
-            batch: the number of this rank's batch if the step did not commit, and otherwise None.
+            batch: the index of this rank's batch, or None if the step committed.
             update_stats: whether to include this step in ``compute_us`` and ``nonfinite_steps``.
         """
         compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0

@@ -135,8 +135,8 @@ class Replica(StepDriver):
             return False
         if current.formed.exception() is not None or current.quorum is None:
             return False
-        # If the last step did not commit here, this replica cannot join the all-reduce. Abort it so that
-        # peers do not hang.
+        # A replica that failed to commit the last step cannot take part in the all-reduce. Abort the quorum
+        # so that the peers do not wait for this replica.
         if current.concluded and not current.has_committed:
             self._abort.abort_quorum(
                 current.quorum.quorum_id, "this replica has no part in an exchange between steps"
@@ -170,14 +170,16 @@ class Replica(StepDriver):
     def abandon_step(self) -> None:
         """Discard the current step at the next ``start_quorum``, without reporting a failure.
 
-        For example, fetching a batch can start a step even if the script only wants to inspect the batch.
+        Call this method if a step was started but will not be completed, for example because the script
+        fetched a batch only to inspect it.
         """
         self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:
-        """Run the next step locally, without communicating or committing.
+        """Run the next iteration of the training loop locally, without communicating or committing.
 
-        Peers wait for this replica to rejoin them in the following step.
+        The peers do not train in the meantime. They wait until this replica has finished the local iteration
+        and called ``start_quorum`` again.
         """
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:
@@ -293,8 +295,8 @@ class Replica(StepDriver):
         """Return the job-wide index of this replica's batch in this step. Waits for the quorum.
 
         Selecting data by this index neither skips nor repeats samples. Returns None for a spare replica, and
-        for a replica that heals during the step. After a failed heal, it may return an index even though
-        ``is_participating`` is False.
+        for a replica that heals during the step. A replica that was assigned an index keeps it even if
+        healing fails, so use ``is_participating`` to check whether this replica's gradients count.
         """
         self.wait_quorum()
         index = self._machine.batch_index(self._last_round("batch_number"))
@@ -385,7 +387,7 @@ class Replica(StepDriver):
         return self._abort.failures()
 
     def hears_of_peers(self) -> bool:
-        """Return whether this replica currently receives notifications of peer failures.
+        """Return whether this replica currently receives ("hears") notifications of peer failures.
 
         This requires ``proactive_recovery`` and a reachable lighthouse.
         """
@@ -432,8 +434,8 @@ class Replica(StepDriver):
     def exclude_from_state_check(self, keys: Sequence[str]) -> None:
         """Exclude state dict keys from the comparison that ``check_state_every`` enables.
 
-        Healing still copies these keys. To exclude a key from healing too, list it in the Manager's
-        ``may_differ`` argument.
+        Healing still overwrites these keys with the peer's values. In contrast, the keys in the Manager's
+        ``may_differ`` argument are neither compared nor overwritten.
         """
         self._state_check.exclude(keys)
 

@@ -37,7 +37,6 @@ class StopAgreement:
         """All ``(scope, reason)`` requests. A set, so that signal handlers can add to it without a lock."""
         self._quorum: Quorum | None = None
         self._quorum_request = _NO_REQUEST
-        """Cached per quorum, because many steps reuse the same quorum."""
         self.is_agreed = False
         self.scope = StopScope.NONE
         self.reason = ""

@@ -4,8 +4,8 @@ The state consists of *parts*: named pairs of ``state_dict`` and ``load_state_di
 is behind *heals* by loading all parts from a peer.
 
 ``state_dict`` functions may modify the model (FSDP reshards it), so they must not run during a forward or
-backward pass. The training loop can block while a background thread reads the state for a peer.
-Alternatively, the loop can take a snapshot before the step.
+backward pass. To send the state to a peer safely, the training loop either pauses while a background thread
+reads the state, or takes a snapshot before the step.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Progress(NamedTuple):
     step: int = 0
     """The job's number of committed steps, including steps that this replica skipped by healing."""
     committed_in: int = 0
-    """The packed ID of the quorum that committed the last step, or 0 if unknown."""
+    """The ID of the quorum that committed the last step, encoded as one integer, or 0 if unknown."""
     batches: int = 0
     """The number of batches in the committed steps, summed over replicas."""
     commit_failures: int = 0
@@ -97,8 +97,9 @@ class TrainState:
         The shuffle seed is optional, so it cannot have its own key. It shares the key ``committed_in``:
 
         - Without a seed, the value is the ID of the quorum that committed the last step.
-        - With a seed, the value is ``~seed``, which is negative. The quorum ID is lost, so a restored replica
-          cannot verify that its state matches its peers'. It heals even if the peers are at the same step.
+        - With a seed, the value is ``~seed``, which is negative. The quorum ID is lost. A replica counts as
+          up to date only if both its step and this ID match its peers', so a restored replica heals even if
+          the steps are equal.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
