@@ -43,16 +43,17 @@ _log = logging.getLogger(__name__)
 class Accelerator(accelerate.Accelerator):
     """A fault-tolerant ``accelerate.Accelerator``. Each replica is one process, or one ``torchrun`` job.
 
-    The first ``DataLoader`` passed to ``prepare`` is the training data. The replica joins the job once that
-    loader, a model and an optimizer are prepared. ``num_processes``, ``gather`` and ``wait_for_everyone``
-    refer to the ranks of this replica.
+    The first ``DataLoader`` passed to ``prepare`` is the training data. The replica joins the job after you
+    have prepared the training data, a model and an optimizer. ``num_processes``, ``gather`` and
+    ``wait_for_everyone`` refer to the ranks of this replica.
 
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. If it is
-            above 1, each step advances an LR scheduler once per process of the whole job, rather than once
-            per process of this replica. Pass the scheduler and its optimizer to the same ``prepare`` call.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. In each
+            step, Accelerate advances an LR scheduler once per process. If ``replicas`` is above 1, the
+            processes of the other replicas count too. Pass the scheduler and its optimizer to the same
+            ``prepare`` call.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -305,7 +306,8 @@ class Accelerator(accelerate.Accelerator):
         rows = manager.gather_between_steps([is_set]) if is_aligned else None
         if any(flag for (flag,) in rows or ()):
             self.set_trigger()
-        # The all-gather may have failed on some ranks, so also reduce the trigger within this replica.
+        # The all-gather may have failed on only some ranks of this replica. Share the trigger among the
+        # replica's ranks, so that they all return the same result.
         if super().check_trigger():
             return True
         if is_set:

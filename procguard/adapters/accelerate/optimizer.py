@@ -30,7 +30,10 @@ class CommittingOptimizer(AcceleratedOptimizer):
 
 
 class CommittingScheduler(AcceleratedScheduler):
-    """A scheduler that ignores failed steps, and any completed epochs that a restarted script revisits."""
+    """A scheduler that does not advance after a failed step, or in an epoch that is already complete.
+
+    A restarted script reaches such epochs if its loop always counts from epoch 0.
+    """
 
     accelerator: Any
     repeat_per_replica = False

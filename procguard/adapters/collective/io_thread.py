@@ -3,9 +3,9 @@
 A *quorum* is one set of ranks that train together. Each quorum has a queue of *tasks*: connection setup
 first, then the collectives. The I/O thread owns all sockets, and callers only wait on futures.
 
-Any thread may end a quorum (on abort, timeout, peer failure or reconfiguration), which fails its queued
-tasks. That races with the I/O thread finishing a task, so only the thread that dequeues a task may complete
-its future. As a result:
+A task stays in the queue while it runs. Any thread may end a quorum (on abort, timeout, peer failure or
+reconfiguration), which fails all queued tasks, even one that the I/O thread is about to finish. To settle
+this race, only the thread that dequeues a task may write the result or complete the future. As a result:
 
 - Each future is completed exactly once.
 - An aborted collective never writes to the caller's buffers.

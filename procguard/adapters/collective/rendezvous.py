@@ -49,8 +49,8 @@ GREETING_TIMEOUT_S = 5.0
 DEFERRED_REPLY_TIMEOUT_S = 60.0
 ACCEPT_PAUSE_S = 0.1  # retry delay when file descriptors run out
 RETRY_INTERVAL_S = 0.05
-# A peer that refuses connections for this long is presumed dead. It cannot still be starting, because a rank
-# listens before it publishes its address.
+# A peer that refuses connections for this long is presumed dead. A slow start cannot explain the refusals,
+# because each rank is already listening when the other ranks learn its address.
 REFUSED_GRACE_S = 0.5
 
 

@@ -81,7 +81,7 @@ class LighthouseAdapter(CommunicationAdapter):
         job_id: The job that the workers belong to.
         keys: A key file or key directory, if the lighthouse requires authentication.
         replica_ids: Maps worker IDs to replica IDs. By default, a worker's replica ID is its worker ID.
-        is_living: A replacement for ``is_process_alive``, which checks whether a process is still running.
+        is_living: Returns whether a process is still running. Defaults to a built-in check.
         connect: Creates the transport to the lighthouse. Defaults to ZeroMQ.
     """
 
@@ -113,7 +113,7 @@ class LighthouseAdapter(CommunicationAdapter):
         self._heartbeat_at: dict[str, float] = {}
         self._last_ended_incarnation: dict[str, Incarnation] = {}
         self._last_alive: dict[str, tuple[Process, ...]] = {}
-        """Maps the ID of each replica that was last known to be alive to its processes."""
+        """For each replica that was alive when last seen, maps the replica's ID to its processes."""
         self._transport_lost = False
         self._has_first_snapshot = False
         self._failure_callback: FailureCallback | None = None

@@ -160,7 +160,7 @@ class TrainingLoops:
         return self._trainer._val_check_time_interval is not None
 
     def validation_metrics(self) -> set[str]:
-        """Return the names of all metrics logged during validation, whether here or on a peer."""
+        """Return the names of all metrics that this replica or a peer has logged during validation."""
         for each in self._epoch.val_loop._results.values():
             self._validation_metrics.update(
                 _metric_name(each.meta, on_step) for on_step in (None, True, False)
@@ -361,14 +361,16 @@ class TrainingLoops:
         fetcher.done = progress.is_last_batch = is_last
 
     def fetch(self) -> Any:
-        """Fetch the next batch and transfer it to the device, as the training loop does."""
         batch, _, _ = next(self._fit._combined_loader)
         batch = self._trainer.precision_plugin.convert_input(batch)
         batch = self._trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     def accumulate(self, batch: Any, batches_left: int, optimizer: Any) -> None:
-        """Run ``training_step`` and ``backward`` on a batch whose index is ``batch_idx - batches_left``."""
+        """Run ``training_step`` and ``backward`` on one batch of a step that is being retried.
+
+        ``batch_idx`` already refers to the step's last batch, so ``batches_left`` is subtracted from it.
+        """
         batch_idx = self._epoch.batch_idx - batches_left
         arguments = self._epoch._build_kwargs({}, batch, batch_idx)
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()

@@ -307,9 +307,9 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _ends_schedule(self) -> bool:
-        """Whether the current step is the last one of the LR schedule.
+        """Whether the current step is the last one of the LR schedule, after which training stops.
 
-        Training stops after this step, even though missing replicas may have left some data unused.
+        If replicas were missing, the steps consumed fewer samples than planned, so some data may stay unused.
         """
         return bool(self._trainer.global_step + 1 == self._lr_schedule_steps != self._trainer.max_steps)
 

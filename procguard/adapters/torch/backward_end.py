@@ -22,8 +22,8 @@ def current_backward() -> int:
 
 def after_backward(callback: Callable[[], None]) -> None:
     """From inside a backward pass, run ``callback`` just before the user's ``backward()`` call returns."""
-    # The callback is queued in two stages so that it runs after the end-of-backward callbacks of DDP and
-    # FSDP, which write the gradients.
+    # DDP and FSDP write the gradients in their own end-of-backward callbacks, which must run first. Queue a
+    # helper that, when it runs, adds ``callback`` to the very end of the queue.
     queue = torch.autograd.Variable._execution_engine.queue_callback
     queue(partial(queue, partial(_run_or_defer, callback)))
 

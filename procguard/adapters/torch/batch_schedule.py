@@ -67,10 +67,10 @@ class BatchSchedule:
 
     Attributes:
         global_batch: splits a fixed global batch among the replicas. None if the size is not fixed.
-        step_places: where each of this rank's batches is located in the job's data.
+        step_places: the place of each of this rank's batches in the job's data, as a ``BatchPosition``.
         step_shares: the shares that all replicas together train on.
         own_shares: the shares that this replica trains on.
-        skips_bad_batches: whether to skip a batch that repeatedly fails its step, instead of raising.
+        skips_bad_batches: if a batch causes repeated step failures, skip the batch instead of raising.
         is_abandoned: whether the loop abandoned the current step. If so, the next fetch starts a new step.
         requested_epoch: the epoch that the script passed to ``set_epoch``. The loader uses this value to
             detect that the script is repeating a completed epoch.
@@ -136,7 +136,7 @@ class BatchSchedule:
         return not self.batches_left
 
     def places(self) -> Iterator[BatchPosition]:
-        """Yield the positions of this rank's batches until the end of the epoch.
+        """Yield the place of each of this rank's batches in the data, until the end of the epoch.
 
         A replica that heals (loads a peer's state) jumps to that peer's epoch. The iterator may then stop
         early, in which case the next iterator yields the rest of that epoch.

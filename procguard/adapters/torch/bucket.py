@@ -151,7 +151,7 @@ class Bucket:
             self.flat, self._views = None, []
 
     def discard_buffer(self, flat: torch.Tensor) -> None:
-        """Replace ``flat`` after an aborted reduction, and reset the gradients that it held to zero."""
+        """Stop using ``flat`` after an aborted reduction. Each gradient in it is replaced with zeros."""
         if self.flat is flat:
             self.flat = self._version = None
         lost = flat.untyped_storage().data_ptr()
@@ -215,10 +215,10 @@ def buckets_of(
 
 
 def pad(buckets: Sequence[Bucket], ranks: int) -> None:
-    """Pad each bucket so that it divides evenly among the ranks and has a unique size.
+    """Pad the buckets so that each divides evenly among the ranks, and no two have the same size.
 
-    If replicas sent their buckets in different orders, gradients of different layers could be summed. Unique
-    sizes prevent that, because the process group rejects an all-reduce whose sizes differ.
+    Distinct sizes guard against replicas that send their buckets in different orders. The process group then
+    rejects the all-reduce for its mismatched sizes, instead of adding one layer's gradients to another's.
     """
     multiple = ranks * ALIGNMENT
     taken: set[int] = set()

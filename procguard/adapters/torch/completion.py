@@ -35,9 +35,9 @@ POLL_GROWTH = 1.2
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0
-"""After a collective has run on the GPU for this long, the rank counts as blocked on its peers.
+"""How long a collective may run on the GPU before ``CompletionWatcher`` marks the rank as blocked on peers.
 
-Shorter collectives are assumed to overlap with computation.
+The rank is then not mistaken for a hung one. Shorter collectives are assumed to overlap with computation.
 """
 
 _log = logging.getLogger(__name__)
@@ -63,10 +63,7 @@ class Operation(NamedTuple):
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
     are_inputs_ready: Callable[[], bool] = lambda: False
-    """Whether the GPU has finished all the work that was queued before the operation.
-
-    From then on, synchronizing with that GPU may block until the peers join the operation.
-    """
+    """Whether the GPU has finished all earlier work. The ``STALL_S`` timer starts once this is true."""
 
 
 class CompletionWatcher:

@@ -144,9 +144,9 @@ class DistributedDataParallel(nn.Module):
         self._reduction_started_step = 0
         """The value of ``manager.steps_begun()`` when the last reduction started."""
         self._gave_gradients_to_frozen = False
-        """Whether the last reduction also gave averaged gradients to frozen layers.
+        """Whether the last reduction also set ``grad`` on frozen parameters, as it does during healing.
 
-        A healing replica needs those gradients if the peer's state unfreezes the layers.
+        The peer's state may unfreeze those parameters, and the optimizer then needs their gradients.
         """
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
@@ -216,7 +216,7 @@ class DistributedDataParallel(nn.Module):
         self._check_ranks()
 
     def step_counted(self) -> None:
-        """Called once a step is counted, that is, committed. Applies the averaged batch norm statistics."""
+        """Called after a step commits (counts as progress). Applies the averaged batch norm statistics."""
         if self.has_reduced():
             self._statistics.apply()
             if self._order is not None:
@@ -415,10 +415,10 @@ class DistributedDataParallel(nn.Module):
 
 
 class _StaleGradients:
-    """Resets ``grad`` to None if it exists only because of a discarded step.
+    """Removes the gradients that a discarded step left behind.
 
-    ``zero_grad(set_to_none=False)`` would keep such a gradient as zeros. An unused parameter would then look
-    used, and weight decay and momentum would change it.
+    A discarded step may give ``grad`` to a parameter that had none, and ``zero_grad(set_to_none=False)`` only
+    zeroes that gradient. Weight decay and momentum would then change the parameter even if no step used it.
     """
 
     def __init__(self) -> None:

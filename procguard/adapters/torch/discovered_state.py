@@ -31,8 +31,8 @@ PLATEAU_FIELDS = ("best", "num_bad_epochs", "cooldown_counter")
 SEARCH_BACKOFF = 16
 """The backoff factor of the search for new schedulers.
 
-An unexplained learning rate change may come from an undiscovered scheduler. But some loops set the rate
-manually in every step, so only the 1st, 16th, 256th, ... change triggers a search.
+If the learning rate changes although no known scheduler has stepped, there may be an undiscovered one. But
+some loops set the rate manually in every step, so only the 1st, 16th, 256th, ... change triggers a search.
 """
 
 _log = logging.getLogger(__name__)
@@ -80,8 +80,8 @@ class DiscoveredState:
     def resumed(self) -> None:
         """Snapshot the schedulers after resuming from a checkpoint.
 
-        If the script steps them before training continues, those calls are rolled back, because the
-        checkpoint already includes them.
+        A script may try to fast-forward a scheduler by calling ``step()`` before training continues. The
+        checkpoint has already restored the scheduler's position, so those calls are rolled back.
         """
         self._needs_rollback, self._snapshot = True, self._take_snapshot()
 

@@ -52,8 +52,8 @@ class ElasticLoader:
         seed_micro_batches: seed Python, NumPy and PyTorch for each batch, from ``seed`` and the batch's
             global index.
         shuffle_buffer: for a stream (an ``IterableDataset``), the number of samples that are shuffled
-            together. If nonzero, the order of the shards is shuffled too.
-        open_shards: for a stream, how many shards supply the samples of one step, across all replicas.
+            together. If nonzero, the order of the stream's *shards* (such as files) is shuffled too.
+        open_shards: the number of a stream's shards that are open at a time, in the whole job.
             Default: one shard per batch.
         skip_bad_batches: skip a batch that repeatedly makes the step fail, instead of raising ``UsageError``.
 
@@ -193,9 +193,9 @@ class ElasticLoader:
     def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Like ``enumerate(loader)``, but all replicas get the same index, even after a restart.
 
-        The index measures the job's progress through the epoch, in batches per rank at the expected number of
-        replicas. An index can repeat after a failed step, or while fewer replicas are training. For a
-        streaming dataset, the index does not reset between epochs.
+        The index is the number of batches that one rank would have needed to reach this point in the epoch,
+        had all expected replicas been training. An index can repeat after a failed step, or while replicas
+        are missing. For a streaming dataset, the index does not reset between epochs.
         """
         return self._batches(start)
 
@@ -233,8 +233,8 @@ class ElasticLoader:
                 if not (number or is_next_call):
                     self._source.begin_pass()
                 batch = self._deliver(position)
-                # ``script_tracks_progress`` means that the user's script has read the step or epoch. The
-                # loader's own calls to ``manager.current_step()`` also set the flag, so undo that.
+                # A script that reads the job's step is assumed to skip completed epochs by itself. Fetching a
+                # batch also reads the step, so restore ``script_tracks_progress`` after a peek.
                 if is_next_call and not number:
                     self._loop.script_tracks_progress = has_asked
                 yield batch if start is None else (start + self._index(position), batch)

@@ -52,7 +52,7 @@ class EpochPasses:
         self._missed_epochs = 0
         """How many epochs the script's loop is behind the job."""
         self._possible_peek: tuple[int, object, bool] | None = None
-        """Set if the script may have fetched the last batch only to inspect it, without training on it.
+        """Set if the script may have fetched the most recent batch just to inspect it, not to train.
 
         The tuple is (step, iterator ID, whether the script called ``next()``).
         """
@@ -147,9 +147,9 @@ class EpochPasses:
         if not self._has_training_manager:
             current.epoch, current.is_in_later_epoch = epoch, False
         elif manager.is_rehearsing():
-            # A joining replica first runs a warm-up step, during which its peers may reach a later epoch. Its
-            # script would then compute gradients with the settings of the old epoch. To keep such gradients
-            # out of the average, the replica withholds its gradients until it has finished joining.
+            # A replica that joins the job starts with a warm-up step, during which its peers may reach a
+            # later epoch. Its script would still be in the old epoch, which matters if, say, the loss depends
+            # on the epoch. Keep this replica's gradients out of the average until it commits a step.
             manager.abstains = current.withholds_gradients = True
         elif current.is_in_later_epoch and manager.is_participating():
             manager.abstains = current.withholds_gradients = False
@@ -160,8 +160,8 @@ class EpochPasses:
             ):
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
             else:
-                # This script resumes from the job's progress, and expects every pass to commit at least one
-                # step. The current pass has committed none, so continue it with data from the job's epoch.
+                # In this case, the script tracks the epoch itself, and the pass has not committed a step yet.
+                # Rather than end the pass with no training done, continue it with data from the job's epoch.
                 self._missed_epochs += epoch - current.epoch
                 current.epoch, current.is_in_later_epoch = epoch, False
         elif self._peers_may_have_finished(current) and manager.peer_has_finished():
@@ -170,7 +170,6 @@ class EpochPasses:
         return True
 
     def _finish_joining(self, current: _Pass) -> None:
-        """If a joining replica has committed its first step, stop withholding its gradients."""
         if current.withholds_gradients and self._loop.commits > current.commits_at_last_batch:
             self._manager.abstains = current.withholds_gradients = False
             if current.is_in_later_epoch:

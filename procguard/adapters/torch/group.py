@@ -193,7 +193,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         return self._ring.allreduce([], step=step)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
-        """Convert ``future`` to this backend's own (foreign) future type, ``torch.futures.Future``."""
+        """Convert a standard library future to a foreign (third-party) one, a ``torch.futures.Future``."""
         return torch_future(future, value)
 
     # --- internals ----------------------------------------------------------------------------------

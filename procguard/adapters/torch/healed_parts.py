@@ -30,8 +30,8 @@ def register_parts(
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
 
     Returns:
-        The optimizers whose state is indexed by name (a single optimizer or an ``OptimizerList``), and the
-        keys under which the model and those optimizers were registered.
+        A pair. The first item is the optimizer whose state is indexed by name, or an ``OptimizerList`` if
+        there are several. The second lists the state dict keys of the model and those optimizers.
     """
     manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()

@@ -38,7 +38,7 @@ class IndexedSource:
         self._iterator_key: tuple[int, int | None] = 0, None
         """The (epoch, shuffling seed) of the ``DataLoader`` iterator, which is recreated when either changes.
 
-        If the workers do not need to restart in each epoch, the first element of this key is always 0.
+        If the workers need not restart in each epoch, the epoch stays 0 so that the iterator is reused.
         """
         self._seeds_batches = seed_batches
         self._ahead = ReadAhead(self._request, self.sampler.after)

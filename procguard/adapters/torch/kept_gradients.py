@@ -1,6 +1,7 @@
 """Gradient accumulation for Accelerate scripts that call ``zero_grad()`` after every micro-batch.
 
-With ``global_batch_size``, a step can span several micro-batches without the script being aware of it.
+The ``global_batch_size`` option fixes the number of samples per optimizer step. To reach that number, a step
+may span several micro-batches, even if the script was not written for gradient accumulation.
 """
 
 from __future__ import annotations

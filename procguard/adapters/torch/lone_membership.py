@@ -43,8 +43,8 @@ class LoneMembership:
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum whose only member is this replica.
 
-        The quorum also reports any request to stop training gracefully. If the replica has several ranks, the
-        request is reported only after the next ``vote``, so that all ranks stop at the same step.
+        If training should stop gracefully, the member's ``stops`` field is set. If the replica has several
+        ranks, that field is not set until after the next ``vote``, so that all ranks stop at the same step.
         """
         # A failed step aborts the process group, so change the quorum ID to have the group reconfigured.
         self._quorum_number += request.commit_failures > 0

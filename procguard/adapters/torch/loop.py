@@ -1,8 +1,8 @@
 """Training loop state that a Manager's data loader, DDP wrappers and optimizers share.
 
 This module also decides which call starts a step: fetching a batch, ``zero_grad``, or ``backward``. A step
-begins by requesting a quorum, and ends when it commits (the update is applied) or is discarded. Only a
-committed step is *counted* as progress. To *heal* is to load a peer's state, typically after a restart.
+begins by requesting a quorum, and ends when it commits (the update is applied) or is discarded. To *heal* is
+to load a peer's state, typically after a restart.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class WrappedModel(Protocol):
 
     - ``trained`` returns which parameters are being trained, as one ``requires_grad`` flag per byte.
     - ``train_those`` sets ``requires_grad`` on each parameter from such flags.
-    - ``step_counted`` notifies the wrapper that the current step was counted, that is, committed.
+    - ``step_counted`` notifies the wrapper that the current step has committed and so counts as progress.
     """
 
     def trained(self) -> bytes: ...
@@ -134,10 +134,7 @@ class Loop:
     """A weak reference to the ``PreparedStep`` that coordinates multiple optimizers, if there is one."""
 
     def add_model(self, manager: Any, model: WrappedModel) -> None:
-        """Register a DDP wrapper.
-
-        Its ``requires_grad`` flags become part of the state that peers heal from.
-        """
+        """Register a DDP wrapper. A replica that heals also loads the wrapper's ``requires_grad`` flags."""
         if not self.has_registered_callbacks:
             self.has_registered_callbacks = True
             manager.register_state_dict_fn(

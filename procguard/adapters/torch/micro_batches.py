@@ -16,9 +16,9 @@ from procguard.errors import UsageError
 class MicroBatches:
     """This rank's batches in one step, as returned by ``ElasticLoader.micro_batches()``.
 
-    Iterate over it once per optimizer, and run the backward pass of each batch before you take the next.
-    Divide each mean loss by ``len(batches)``, or each summed loss by ``loss_divisor(...)``. ProcGuard applies
-    each replica's ``weight`` when it averages the gradients.
+    Loop over the batches, running each backward pass before you take the next batch. With several optimizers,
+    repeat the loop for each. Divide each mean loss by ``len(batches)``, or each summed loss by
+    ``loss_divisor(...)``. ProcGuard applies each replica's ``weight`` when it averages the gradients.
     """
 
     def __init__(

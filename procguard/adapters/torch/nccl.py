@@ -44,8 +44,8 @@ LAUNCH_GRACE_S = 2.0
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    # PyTorch's flight recorder holds pointers to CUDA events until the watchdog clears them. With no
-    # watchdog, the pointers remain, so enable the event cache, which never frees an event.
+    # PyTorch's flight recorder holds pointers to CUDA events until the watchdog clears the pointers. Without
+    # a watchdog, the pointers could dangle. The event cache prevents that by never freeing an event.
     "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
 }
 """Environment variables that select blocking-wait mode, in which PyTorch starts no NCCL watchdog.
@@ -92,8 +92,8 @@ class NcclBackend:
         with torch.cuda.device(device), _temporary_environment(WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
             self._completion_stream = torch.cuda.Stream(device)
-            # This stream must differ from NCCL's, where work would queue behind collectives. PyTorch reuses
-            # streams from one pool per priority, and NCCL uses the default priority, so request a high one.
+            # Avoid NCCL's stream, where work would queue behind collectives. PyTorch takes that stream from
+            # its default-priority pool, so a high-priority stream is always a different stream.
             self._result_stream = torch.cuda.Stream(device, priority=-1)
         self._closed: Future[Any] = Future()
         self._communicator_lock = threading.Lock()

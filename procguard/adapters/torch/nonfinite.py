@@ -31,11 +31,11 @@ OVERFLOWS_MAX = 5
 Occasional overflows are normal. Steps in which all replicas overflow do not count.
 """
 EXCLUDED, LAST_CHECK_FINITE = 0, 1
-"""Indices of the flags in the last bucket.
+"""Indices of the flags in the last bucket. The all-reduce sums each flag over the replicas.
 
 - ``EXCLUDED``: this replica sent zeros instead of its gradients.
-- ``LAST_CHECK_FINITE + rank``: the last check on ``rank`` found finite gradients. A replica whose gradients
-  overflowed reads this flag to learn whether the same rank overflowed on all other replicas too.
+- ``LAST_CHECK_FINITE + rank``: the last check on ``rank`` found finite gradients. If the sum is nonzero, at
+  least one replica did not overflow on that rank.
 """
 
 _log = logging.getLogger(__name__)
@@ -45,9 +45,8 @@ class FiniteCheck:
     """Checks one model's gradients for non-finite values in each step.
 
     Args:
-        spans_replica: whether all ranks of the replica finish the backward pass together (False for pipeline
-            parallelism). If False, the ranks cannot agree on an exclusion, so steps with non-finite gradients
-            are always discarded.
+        ranks_finish_together: whether all ranks of the replica finish the backward pass together. If not, as
+            with pipeline stages, they cannot agree on an exclusion, and non-finite gradients fail the step.
     """
 
     def __init__(self, manager: Any, *, spans_replica: bool) -> None:

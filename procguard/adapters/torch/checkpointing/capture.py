@@ -28,9 +28,9 @@ class ShardSpec(NamedTuple):
 
     key: str
     lowest_rank: int
-    """The lowest rank that has any shard of the tensor.
+    """The lowest rank that has any shard of the tensor. Together with ``key``, it identifies the tensor.
 
-    It distinguishes per-rank tensors, such as RNG states, that have the same key on every rank.
+    For example, all ranks save their own RNG states under one key, but each with a different ``lowest_rank``.
     """
     dtype: torch.dtype
     offsets: tuple[int, ...]

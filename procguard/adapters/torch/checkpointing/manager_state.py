@@ -113,7 +113,7 @@ class ManagerState:
             parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
 
     def training_begins(self) -> None:
-        """Restore the RNG state. This is deferred until now so that the script's setup cannot advance it."""
+        """Restore the RNG state. If it were restored earlier, the script's setup code could change it."""
         if self._resumed is not None:
             restore_generators(self._resumed.state["rng"], self._resumed.reader.part.step)
 

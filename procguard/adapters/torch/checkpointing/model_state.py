@@ -76,9 +76,9 @@ class ModelState:
         return None
 
     def is_distributed_over(self, ranks: int) -> bool:
-        """Return whether the model is replicated or sharded over that many ranks.
+        """Return True if replication or sharding spreads the model over exactly ``ranks`` ranks.
 
-        False for a pipeline stage.
+        If ``ranks`` is the world size, the result is False for a pipeline stage.
         """
         meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
         return ranks in (len(self.replicated_ranks), *meshes)

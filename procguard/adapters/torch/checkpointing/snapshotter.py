@@ -1,7 +1,7 @@
 """Asynchronous checkpointing for one rank, used by the Manager and ``Checkpointer``.
 
-A *snapshot* is a copy of the training state in host memory. If ``procguard-run`` (the torchrun replacement)
-launched the process, it keeps snapshots across restarts. A *checkpoint* is a copy on disk.
+A *snapshot* is a copy of the training state in host memory. Snapshots survive a restart if the process was
+launched by ``procguard-run`` (the torchrun replacement). A *checkpoint* is a copy on disk.
 
 All ranks of a replica make the same calls. A typical step is::
 
@@ -96,8 +96,8 @@ class Snapshotter:
         read: returns extra state to save, such as a scheduler's. Model, optimizer and RNG state are always
             saved.
         job: identifies a job with several replicas. None for a single-replica job.
-        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this if the process
-            catches SIGTERM, because ``procguard-run`` normally relies on that signal to terminate it.
+        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. A restart normally stops the
+            process with SIGTERM, so set this option if the process catches that signal.
 
     Attributes:
         files: the open files of the checkpoint that was loaded.
@@ -394,8 +394,8 @@ class Snapshotter:
             else:
                 now.append((view, data))
         # The background copy overlaps with the next forward pass, so it is unsafe for tensors that the
-        # forward pass modifies. At the first snapshot, those tensors have not been identified yet. To be
-        # safe, copy all tensors synchronously whenever a buffer is used for the first time.
+        # forward pass modifies. Those tensors are unknown until after the first snapshot, which must
+        # therefore be fully synchronous. ``is_new`` is always true for that snapshot.
         if blocking or is_new:
             now, later = now + later, []
         Copy(now).run()
@@ -519,7 +519,7 @@ class Snapshotter:
         if has_failed:
             step = None
         elif wait_for_ranks and self._votes is not None:
-            # Ranks vote only after completing their previous snapshot, so this waits for those snapshots.
+            # Wait until all ranks have voted. A rank votes only after completing its previous snapshot.
             self._votes()
         max_wait_s = FINAL_STALL_S if wait_for_ranks and step is not None else 0.0
         if (
