@@ -119,9 +119,8 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 def lighthouse_ports(port: int) -> tuple[int, ...]:
     """Return the preferred port and the fallback port for a job's embedded lighthouse.
 
-    A lighthouse binds two consecutive ports. The preferred pair starts at ``port + PORT_OFFSET``, so two jobs
-    conflict if their values of ``port`` differ by 1. To keep such jobs apart, the fallback pair starts at
-    ``port + 1000`` if ``port`` is even, and at ``port + 2001`` if it is odd.
+    A lighthouse binds two consecutive ports, so jobs with adjacent values of ``port`` conflict. To separate
+    such jobs, the fallback offset is different for even and odd values of ``port``.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

@@ -232,7 +232,7 @@ def _can_bind(host: str, port: int = 0) -> bool:
 def _is_lighthouse(host: str, port: int) -> bool:
     """Detect a lighthouse by its ZeroMQ greeting, which it sends even if it requires authentication.
 
-    The probe only reads, because the port may belong to a TCPStore.
+    The probe sends no data, so it cannot disturb another server on the port, such as a ``TCPStore``.
     """
     try:
         with socket.create_connection((host, port), CONNECT_TIMEOUT_S) as connection:

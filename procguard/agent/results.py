@@ -67,9 +67,9 @@ class RoundState:
         end.hang_reason, end.timer_expired, end.at = end.hang_reason or why, timer_expired, time.time()
 
     def save_stacks(self, local_rank: int, text: str) -> Path | None:
-        """Save ``text``, if any, as the worker's stack dump.
+        """Save ``text`` as the worker's stack dump. An empty ``text`` leaves any earlier dump in place.
 
-        Return the dump's path, or None if it has none.
+        Return the path of the dump file, or None if no such file exists.
         """
         path = self.files[local_rank].error_file
         if path is None:

@@ -94,7 +94,7 @@ class RoundCalls:
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
             self._post(core.Joined(joined))
-            # AgentCore ignores a RoundCanceled event that arrives before Joined, so post it again.
+            # ``AgentCore`` ignores cancellations that precede ``Joined``, so post ``RoundCanceled`` again.
             if why := self._rendezvous.cancel_reason():
                 self._post(core.RoundCanceled(why))
         except RendezvousClosed as error:

@@ -106,8 +106,8 @@ class StoreHost:
         return self._call({key: request[key] for key in ("path", "port", "use_libuv")}, OPEN_TIMEOUT_S)
 
     def _start(self, python: str, environment: dict[str, str]) -> None:
-        # The environment variable ``START_VARIABLE`` tags a worker and its descendants, so that they can be
-        # terminated together. Replace the worker's tag with the agent's, so that the subprocess survives.
+        # ``environment`` comes from rank 0. Its ``START_VARIABLE`` tags the processes to terminate along with
+        # that worker. The store must outlive rank 0, so give the subprocess the agent's tag.
         environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:

@@ -134,7 +134,10 @@ class WorkerMonitor:
         return core.WorkerHangs(min(hung), text)
 
     def record_exits(self) -> None:
-        """Pass the workers' exits to the analysis. Skip hung workers, unless they recorded an error."""
+        """Pass the workers' exits to the root cause analysis.
+
+        The agent terminates hung workers, so their exits are evidence only if they also recorded an error.
+        """
         failures, hung = self._state.failures(), self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
         self.investigator.record_exits(own, self._state.finished - hung)

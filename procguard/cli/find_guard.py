@@ -34,7 +34,10 @@ START_HINT = "Start one with `procguard --config FILE`"
 
 
 def find_guard(config: str | None = None, socket: str | None = None) -> Path:
-    """Return the socket path of the selected guard, which may be down, or else of the only running one.
+    """Return the socket path of the guard to connect to.
+
+    If an option or the environment selects a guard, return that guard's path, even if the guard is not
+    running. If no guard is selected, return the path of the only running guard.
 
     Raises:
         UsageError: The options conflict, or several guards are running and none is selected.
@@ -73,7 +76,6 @@ def sole_running_guard() -> Path | None:
 
 
 def _format_guard_list(guards: Sequence[Entry], *, by_config: bool = True) -> str:
-    """Format one line per guard, showing the ``--config`` or ``--socket`` option that selects it."""
     served = Counter(guard.config for guard in guards)
     lines = []
     for guard in guards[:GUARDS_SHOWN_MAX]:

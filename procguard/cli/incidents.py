@@ -15,6 +15,7 @@ from procguard.system.text import display_width, format_duration, printable, tab
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
 HEADINGS = ("When", "Replica", "Cause", "Notified", "Next step after", "Lost", "Rejoined")
+"""The "Next step after" column shows how long the job took to commit a step without the replica."""
 UNLABELED_COLUMNS = 3
 """In the narrow layout, the first three columns are printed without their headings."""
 RIGHT_ALIGNED_COLUMNS = (3, 4)

@@ -56,8 +56,9 @@ class DepartureFile:
     """The file in which one trainer records why it left. Nothing is written if ``path`` is None.
 
     Attributes:
-        provenance: launch metadata, such as this trainer's replica group and attempt. The constructor adds
-            the last attempt that exited cleanly, so that the lighthouse can recognize a crash.
+        provenance: launch metadata, such as this trainer's replica group and attempt. The constructor sets
+            ``exited_attempt`` to the last attempt that exited cleanly. If the attempt that most recently left
+            the job is a different one, the lighthouse concludes that it crashed.
     """
 
     def __init__(self, path: Path | None, provenance: Provenance | None) -> None:
@@ -77,7 +78,7 @@ class DepartureFile:
         """Record why this trainer is leaving, and return the reason that was recorded.
 
         A trainer cannot tell whether a signal came from its agent or from a scheduler, so the agent writes
-        its own reason to a file before it sends one. The agent's reason overrides ``reason`` in two cases:
+        its reason to a file before sending a signal. The agent's reason overrides ``reason`` in two cases:
 
         - The agent reports ``FAILED``.
         - The script reports ``FINISHED``, although the agent interrupted it.

@@ -158,8 +158,8 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
             same = GLOO_SAME_SHAPE_OPS if call.backend == "gloo" else SAME_SHAPE_OPS
             tensors = f" with {call.tensors}" if call.name in same else ""
             variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
-        # Gloo aborts a rank that receives more data than it expects. So if the tensor sizes differ, count the
-        # aborted ranks among those that passed the smallest tensor.
+        # Gloo aborts a rank that receives more data than it expects, and that rank's call goes unrecorded. If
+        # the recorded calls differ only in size, assume that the aborted ranks passed the smallest tensor.
         unrecorded = [rank for rank in aborted if rank in group_ranks and rank not in by_rank]
         smallest = min(variants, key=lambda text: by_rank[variants[text][0]].size)
         is_size = len({call.name for call in by_rank.values()}) == 1
@@ -198,7 +198,6 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
 
 
 def _blame_absent_ranks(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
-    """Blame the ranks that others wait for, unless they are themselves waiting for a peer."""
     faults: dict[int, str] = {}
     for blockage in blockages:
         absent = [states[rank] for rank in sorted(blockage.absent) if not states[rank].is_waiting]

@@ -153,7 +153,7 @@ class _ExitFunction:
         try:
             self._notify(self._name)
         finally:
-            # Exit even if ``notify`` raises, as it does once interpreter shutdown has cleared the globals.
+            # ``notify`` can raise during interpreter shutdown. The exit function must still run.
             self._function(*args, **kwargs)
 
     def __reduce__(self) -> str:

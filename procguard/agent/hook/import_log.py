@@ -48,7 +48,8 @@ class ImportLog:
             self._environment_diffs.append({**environment_diff(self._initial, current), SYS_PATH_KEY: path})
             if self._is_seeded:
                 self._environment_diffs[-1][SEEDED_KEY] = "1"
-        # A module can be looked up before it is imported, so order the modules by their last lookup.
+        # Code can check whether a module exists long before importing it. The actual import is the last
+        # lookup, so every lookup moves the module to the end of the log.
         self._names.pop(name, None)
         self._names[name] = len(self._environment_diffs) - 1
 
@@ -74,7 +75,7 @@ class ImportLog:
         }
 
     def _detect_seed(self) -> bool:
-        """Return True once, when the script first appears to have seeded ``random``.
+        """Detect whether the script has just seeded ``random``. Only the first seeding is reported.
 
         Any change of the RNG state normally counts as seeding. But installed packages may draw random numbers
         on import, so a change during such an import counts only if it looks like ``random.seed()``.

@@ -4,7 +4,8 @@ Runs inside the worker, and writes these files to the agent's private directory:
 
 - ``PREFIX-PID.stacks``: ``faulthandler`` output, on a fatal signal or when the agent requests a stack dump
   with ``HOOK_SIGNAL``. The worker's ``multiprocessing`` children write to the same file.
-- ``PREFIX-PID.threads``: the address of the GIL, and the ID of the thread that handles ``HOOK_SIGNAL``.
+- ``PREFIX-PID.threads``: the ID of the thread that handles ``HOOK_SIGNAL``, and the GIL's memory address. If
+  the worker hangs, the agent reads the memory at that address to find the thread that holds the GIL.
 - ``PREFIX-PID.json``: the worker's state at an uncaught exception, or otherwise at exit.
 """
 

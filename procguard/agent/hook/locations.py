@@ -11,8 +11,8 @@ _PACKAGE = re.compile(r".*?/(?:site|dist)-packages/([^/.]+)")
 _PROCGUARD = __file__.rpartition("/agent/hook/")[0] + "/"
 """ProcGuard's package directory, which counts as installed code even in an editable install.
 
-Warm restarts preload a package only if everything that the package imports is installed code. They must be
-able to preload torch, which imports ProcGuard's rendezvous plugin.
+Warm restarts cannot preload a package that imports user code, and torch imports ProcGuard's rendezvous
+plugin. If an editable install of ProcGuard counted as user code, torch could not be preloaded.
 """
 
 

@@ -34,8 +34,8 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # The first report after an ``exec`` cancels any pause of the agent's hang detection. Send that report
-        # before the script has a chance to request a pause.
+        # A script can pause the agent's hang detection. After ``os.exec*``, the first report cancels the old
+        # script's pause. Send that report now, before the new script can request a pause of its own.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

@@ -1,8 +1,8 @@
 """Hosts the workers' default ``TCPStore`` in a separate process instead of in rank 0.
 
 The ``procguard-run`` agent runs this file with rank 0's Python interpreter. Stdin is a socket to the agent,
-with one JSON value per line: an object opens a store, and ``null`` closes all stores. Each reply is an error
-message, or an empty string on success. The program exits when the agent does.
+which sends one line of JSON per request: either the options for a new store, or ``null`` to close all stores.
+Each reply is an error message, or an empty string on success. The program exits when the agent does.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ The launcher reports the state of its groups to the lighthouse (the quorum serve
 with the *job record*, which holds the job's progress and whether it has ended. If the lighthouse is
 unreachable, the launcher falls back on the last record that it received.
 
-A script may have several training phases, so a job that seems to have ended can still continue. A group that
-is stopped at such an end is *parked*: it restarts if training continues.
+A job with several training phases can appear to be finished between two phases. The launcher therefore keeps
+stopped groups *parked*, and restarts them if training continues.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Settings(NamedTuple):
     has_per_node_launch_id: bool = False
     """Whether each node had to generate its own ``launch_id``, because no shared ID was provided.
 
-    Without a shared ID, the lighthouse cannot tell a late node from a new run of the job.
+    In that case, the lighthouse cannot tell whether a new node is joining the last run or starting another.
     """
     hosts_lighthouse: bool = False
     max_restarts: int = 3
@@ -154,7 +154,7 @@ class Supervision:
         self._lost_steps_at_start = self._lost_steps_logged = 0
         self._log_late_at: float | None = None
         self.forbids_restarts = False
-        """True once the job has ended, so agents must not restart failed workers."""
+        """Whether the agents are forbidden to restart failed workers. True once the job has ended."""
 
     def observe(self, name: str, status: AgentStatus) -> None:
         group = self._groups[name]

@@ -93,8 +93,8 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         )
     wanted = options["nproc_per_node"]
     workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
-    # GPU detection can fail in a container. Fall back on the devices in ``CUDA_VISIBLE_DEVICES`` if there is
-    # one for every worker, or if the user passed ``--nproc-per-node gpu``.
+    # GPU detection can fail in a container. If no GPU is found, use ``CUDA_VISIBLE_DEVICES``, provided that
+    # it lists enough GPUs for all workers. With ``--nproc-per-node gpu``, a list of any length is accepted.
     if not gpus:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []

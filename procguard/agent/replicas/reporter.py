@@ -17,9 +17,10 @@ ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
 LEGACY_PROBE_THRESHOLD = 3
-"""Assume an old lighthouse version if it answers this many probes without answering a report.
+"""The number of answered probes after which a lighthouse that ignores reports is considered outdated.
 
-A probe is a status request that all versions support. Old versions silently ignore reports.
+Old lighthouse versions silently ignore reports. To distinguish an old lighthouse from an unreachable one,
+``Reporter`` also sends *probes*, which are status requests that all versions answer.
 """
 
 

@@ -207,7 +207,6 @@ class Supervisor:
             self._manager.kill_worker(effect.group, signal.SIGHUP)
 
     def _update_restart_marker(self) -> None:
-        """Create or remove the marker file that forbids the agents to restart their workers."""
         with suppress(OSError):
             self._directory.mkdir(mode=0o700, exist_ok=True)  # a /tmp cleaner may have removed the directory
             if self._core.forbids_restarts:
@@ -216,7 +215,6 @@ class Supervisor:
                 (self._directory / link.FINISHED_MARKER).unlink(missing_ok=True)
 
     def _check_join_timeout(self, reporter: Reporter) -> None:
-        """Raise ``LighthouseUnreachable`` if no agent has been started within ``JOIN_TIMEOUT_S``."""
         now = time.monotonic()
         if self._core.has_started or self._is_stopping:
             return

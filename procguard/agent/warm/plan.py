@@ -1,6 +1,6 @@
 """Combines the imports that the workers reported into a list of modules to preload. Does no I/O.
 
-The standby process imports these modules in advance, and restarted workers are forked from it.
+To speed up restarts, a *standby* process imports these modules in advance and later forks the new workers.
 """
 
 from __future__ import annotations

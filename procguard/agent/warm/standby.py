@@ -1,7 +1,7 @@
-"""Implements ``--warm-restart``, which saves restarted workers the time to import their packages.
+"""Implements ``--warm-restart``, which lets workers restart without importing their packages again.
 
-A *standby* process imports the packages in advance, and restarted workers are forked from it. If no standby
-is ready, they are started as new processes (a *cold start*).
+A *standby* process imports the packages in advance, and later forks the new workers. If no standby is ready,
+the workers are started from scratch (a *cold start*).
 """
 
 from __future__ import annotations

@@ -119,8 +119,9 @@ class Liveness:
     def get_idle_s(self) -> float:
         """Return how many seconds this node has been unresponsive, for the HTTP health check.
 
-        Normally this is the time since the agent last called ``check``, which reveals a hung agent. If the
-        workers are hung (past their progress timeout, with no active watchdog timer), it is their idle time.
+        The result is normally the time since the agent last called ``check``, which reveals a hung agent. If
+        the workers are hung, the result is their idle time. Workers count as hung if their progress timeout
+        has expired and no watchdog timer allows them more time.
         """
         return (
             self._next_timer_in_s == inf and self._steps.overdue_s

@@ -49,9 +49,8 @@ class StepWatch:
         timeout: the progress timeout in seconds, or ``"auto"`` to derive it from the observed step times.
             None is like ``"auto"``, but only logs a warning on expiry.
         max_stalled_restarts: how many consecutive restarts may fail to reach a new step. 0 means no limit.
-        allow_rollback: by default, a step is new only if no earlier round has reached it. If True, it only
-            has to exceed the previous round's last step, since the job may have rolled back to an older
-            checkpoint.
+        allow_rollback: whether the job may roll back to an older checkpoint. If True, a step is new if it
+            exceeds the previous round's last step. If False, it must exceed every earlier step.
 
     Attributes:
         interval_s: how often to call ``poll`` and ``check``.
@@ -148,7 +147,6 @@ class StepWatch:
         self._latest[report.pid] = report
         if not (report.is_healing and self._is_left_behind):
             self._watchdog.step(state, now, report.pid)
-        # A replica that had been dropped from the job has rejoined
         if report.step is not None or self._watchdog.is_waiting:
             self._is_left_behind = self._has_warned = False
 
@@ -158,10 +156,10 @@ class StepWatch:
             self._record_progress(self._now(), is_step=self._steps.timer_set(pid), should_arm=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
-        """Check for exited or suspended workers, which must not keep the timeout paused.
+        """Check whether any worker has exited or is suspended.
 
-        A worker can pause the timeout explicitly, or by reporting that it is waiting for its peers. Either
-        kind of pause is canceled if the worker has exited or is suspended.
+        A worker can pause the timeout, either explicitly or by reporting that it is waiting for its peers. An
+        exited or suspended worker cannot end its own pause, so this method cancels the pause.
 
         Args:
             state_of: returns the state of a PID: ``T`` if it is suspended, or ``X`` if it has exited.
@@ -184,9 +182,11 @@ class StepWatch:
     def local_idle_s(self) -> tuple[float, bool]:
         """Return this node's idle time, and whether it is long enough to start polling the other nodes.
 
-        A node's idle time is the time since one of its workers last made progress, or 0 while the timeout is
-        paused. Hang detection uses the minimum across all nodes. If all local ranks are waiting for peers,
-        this node reports infinity, which has no effect on the minimum.
+        Hang detection uses the minimum idle time across all nodes. This node's idle time is:
+
+        - Infinity if all local workers are waiting for peers, so that the other nodes determine the minimum.
+        - 0 if a worker has explicitly paused the timeout.
+        - In all other cases, the time since any local worker last made progress.
         """
         with self._lock:
             idle_s = self._watchdog.idle_s(self._now())

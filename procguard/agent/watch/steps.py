@@ -39,7 +39,8 @@ class Steps:
     def timer_set(self, pid: int) -> bool:
         """Record a new torchelastic watchdog timer, and return whether it counts as a completed step.
 
-        Scripts typically set a timer as each step starts, so a worker's second timer ends its first step.
+        Scripts typically set a timer at the start of each step, so every timer after a worker's first one
+        shows that the worker has completed a step.
         """
         is_second = pid in self._pids_with_timers
         self._pids_with_timers.add(pid)

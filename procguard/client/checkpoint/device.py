@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import Any
 
 _HIGH_PRIORITY = -1
-"""The side stream is high priority, which keeps it distinct from the streams that NCCL uses by default."""
+"""PyTorch has one stream pool per priority. This value avoids the pool that NCCL uses by default."""
 
 
 class QueuedWork:

@@ -45,7 +45,7 @@ _MADV_POPULATE_WRITE = 23  # linux/mman.h
 
 
 class _SourceNotReady(Exception):
-    """The source is still downloading the state from another replica. Repeat the request."""
+    """The source is itself still catching up. This is not a failure, so the fetch keeps polling."""
 
 
 class CheckpointFetch:

@@ -134,7 +134,7 @@ class CheckpointSource:
     def withdraw(self, timeout_s: float) -> None:
         """Stop serving the state, and wait for the running transfers to finish.
 
-        They are canceled if none of them makes progress for ``timeout_s``.
+        If no transfer makes progress for ``timeout_s``, all remaining transfers are canceled.
         """
         with self._changed:
             self._published = None

@@ -73,7 +73,6 @@ def is_packed(value: Any) -> bool:
 
 
 def needs_unpacking(value: Any) -> bool:
-    """Return whether ``value`` is a packed DTensor or, if CUDA is in use, an optimizer's state dict."""
     return is_packed(value) or (_is_optimizer_state(value) and _uses_cuda())
 
 

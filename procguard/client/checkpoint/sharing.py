@@ -25,7 +25,7 @@ Arrays with the same ID are identical. Small arrays and ``bytes`` objects are ne
 
 
 def manifest_of(encoded: Encoded) -> Manifest:
-    """Build a manifest. Each ID is a digest plus a counter, so that IDs are unique within one state."""
+    """Build a manifest. The Nth array with a given digest gets the ID ``<digest>-<N>``."""
     manifest: Manifest = []
     seen: Counter[int] = Counter()
     with encoded.use_cuda_stream():

@@ -6,7 +6,7 @@ unanswered, the client asks the lighthouse (the job's quorum server) for the cur
 
 If the lighthouse evicts the replica, each rank rejoins the job during its next call. If some ranks fail to
 rejoin, the calls of the other ranks raise an error, which causes the whole replica to restart. A restart
-discards the replica's in-memory training state, so there are two time limits:
+discards the replica's in-memory training state, so the wait for the missing ranks has two possible limits:
 
 - If another replica is ahead, it can supply the state, so the call raises after ``REJOIN_WAIT_S``.
 - If no replica is ahead, a restart could lose training progress, so the call waits for its full timeout.
@@ -57,12 +57,12 @@ DECISION_GRACE_S = 2.0
 REJOIN_WAIT_S = 60.0
 """How long to wait for the other ranks to rejoin after an eviction."""
 BLOCKED_REPORT_S = 2.0
-"""After its step fails, a rank waits this long plus one step time for the other ranks to vote.
+"""After its step fails, a rank waits ``step_s + BLOCKED_REPORT_S`` seconds for the other ranks to vote.
 
-The rank then asks the lighthouse to evict the replica, because the others may be stuck in a collective.
+The other ranks may be stuck in a collective, so the rank then asks the lighthouse to evict the replica.
 """
-# If the votes are still missing after 10 s plus 3 step times, the failed rank raises, so that the replica is
-# restarted. This happens only if the step time is known and another replica is ahead.
+# If the votes are still missing after ``10 + 3 * step_s`` seconds, the rank raises an error to restart the
+# replica. This limit applies only if ``step_s`` (the usual step time) is known and another replica is ahead.
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
 
 ReplyT = TypeVar("ReplyT", GroupFormed, CommitDecision)
@@ -76,7 +76,7 @@ class VoteWait(NamedTuple):
     """Inputs that determine how long ``GroupClient.vote`` waits for the other ranks."""
 
     extended_timeout_s: float = 0.0
-    """A longer timeout for the replica with the newest state, which a timeout and restart would lose."""
+    """The minimum wait if no other replica is ahead, since a restart could then lose training progress."""
     error: str = ""
     """The error with which the step failed on this rank, or empty."""
     step_s: float = 0.0

@@ -107,10 +107,7 @@ class GroupCore:
             self._incarnation, self._wait_reason = incarnation, None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
-        """Handle a rank's message, which arrived on the connection ``peer``.
-
-        Stale messages, from an incarnation that ended before this server started, are ignored.
-        """
+        """Handle a rank's message, which arrived on the connection ``peer``."""
         if message.group_rank < self._size:
             if isinstance(message, Vote):
                 if message.incarnation >= self._first_incarnation:
@@ -179,9 +176,10 @@ class GroupCore:
         return len(self._newest_requests()) == self._size
 
     def _request_quorum(self, now: float) -> None:
-        """Request a quorum once all ranks are waiting for one.
+        """If all ranks are waiting for a quorum, request one from the lighthouse.
 
-        Until then, a new server asks the lighthouse to resend any quorum that its predecessor received.
+        If only some ranks are waiting just after a server restart, the other ranks may have received the
+        quorum from the previous server. In that case, ask the lighthouse to resend that quorum.
         """
         if not self._all_ranks_waiting():
             self._withdraw_at = inf
@@ -198,8 +196,8 @@ class GroupCore:
             ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
             merged = merge_requests(ranks)
             stops, reason = max((merged.stops, merged.stop_reason), self._stop_request)
-            # Withdraw the request only if all ranks are at the same step. Otherwise they have no consistent
-            # state to checkpoint, and first need a quorum to recover it from another replica.
+            # Withdrawing the request makes the ranks stop, usually to save a checkpoint. Ranks at different
+            # steps would save an inconsistent one, so they keep waiting for a quorum.
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
                 self._withdraw_at = min(self._withdraw_at, merged.stop_deadline(now))
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:

@@ -61,7 +61,7 @@ MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 REPORTED_REQUEST_COUNT_MAX = 2
-"""Stop counting quorum requests at this value. The lighthouse only needs to know whether a rank is new."""
+"""The lighthouse only checks whether a rank has made zero, one, or at least two quorum requests."""
 WAIT_LOG_AFTER_S = 10.0
 """Log a warning after waiting this long for a quorum, and again each time the total wait doubles."""
 
@@ -119,9 +119,9 @@ class LighthouseClient:
         return self._requests.peer_step
 
     def begin_round(self, number: int) -> None:
-        """Update this rank's count of quorum requests, which it reports to the lighthouse when it rejoins.
+        """Record how many quorum requests this rank has made. The count is reported on each rejoin.
 
-        This is needed in a multi-rank group, whose requests go through rank 0 and bypass this client.
+        In a multi-rank group, quorum requests go through rank 0, so this client cannot count them itself.
         """
         if self._requests.hello.rounds < REPORTED_REQUEST_COUNT_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)
@@ -169,7 +169,7 @@ class LighthouseClient:
 
         Raises:
             QuorumTimeout: no quorum formed in time.
-            QuorumForgone: the wait was abandoned because of a graceful stop.
+            QuorumForgone: this replica chose to forgo (do without) the quorum in order to stop gracefully.
             LighthouseRejected: the lighthouse no longer accepts this process as a member.
             UsageError: ``leave`` was called before or during the wait.
         """
@@ -288,7 +288,6 @@ class LighthouseClient:
         return True
 
     def _withdraw_request(self, scope: StopScope, now: float) -> None:
-        """Withdraw the quorum request and raise ``QuorumForgone``, unless a quorum has formed meanwhile."""
         requests = self._requests
         all_wait = requests.quorum_may_never_form and not requests.is_silent
         is_answered = self._run_request(requests.withdraw(scope, now), WITHDRAWAL_TIMEOUT_S)

@@ -110,7 +110,7 @@ class ListenerLink(Link):
         data = LENGTH.pack(len(frame)) + frame
         with self._send_lock:
             if self._backlog:
-                # The lighthouse retries its requests to the trainer, so avoid queueing duplicates.
+                # A request for the trainer may be retried many times, so avoid queueing duplicates.
                 if data != self._backlog[-1]:
                     self._backlog.append(data)
                 return True

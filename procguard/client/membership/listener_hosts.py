@@ -173,7 +173,7 @@ class ListenerThread:
 
 
 class ThreadWatch:
-    """Reads the trainer's status from inside its own process, so it never reports an exit or a SIGSTOP."""
+    """Reads the trainer's status from a thread of the trainer. Cannot detect an exit or a SIGSTOP."""
 
     def __init__(self, status: SharedStatus) -> None:
         self._status = status

@@ -37,7 +37,7 @@ from procguard.wire.protocol import Message
 _log = logging.getLogger(__name__)
 
 MESSAGES_PER_READ = 1
-"""Read one message at a time. Checking for more messages would delay a failure notification by 0.05 ms."""
+"""Handle each message immediately. Polling for more first would delay a failure notification by 0.05 ms."""
 YIELD_CPU_S = 0.005
 """How long to sleep after reporting the trainer's exit, so that surviving trainers get the CPU to react."""
 EXIT_CONFIRMATION_TIMEOUT_S = 0.2

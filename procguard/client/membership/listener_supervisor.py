@@ -2,7 +2,7 @@
 
 A *listener* sends the trainer's heartbeats to the lighthouse and receives failure notifications. It normally
 runs as a separate process. Spawning one takes 30 to 300 ms, which can be long enough for the lighthouse to
-evict the trainer. A fallback listener therefore runs in a thread whenever the process is not ready.
+evict the trainer. A fallback listener therefore runs in a thread whenever the listener process is not ready.
 
 The trainer's *failure-handling thread* polls each listener's socket (its *link*). That thread also polls the
 listener's pidfd, because a forked child can keep the link open after the listener exits. Starting or stopping
@@ -116,7 +116,7 @@ class ListenerSupervisor:
         start_thread: starts a listener in a thread.
         start_process: starts a listener process. If None, only the thread is used.
         worker: the executor that starts and stops listeners in the background.
-        run_promptly: called by the failure-handling thread at startup to reduce its scheduling latency.
+        reduce_scheduling_latency: called once by the failure-handling thread when that thread starts.
     """
 
     def __init__(
