@@ -62,7 +62,7 @@ class JoinRequests:
         self._outbox = outbox
         self._subscribed_topics: dict[bytes, None] = {}
         self._deferred_welcomes: dict[bytes, tuple[bytes, Hello]] = {}
-        """Maps a topic to the connection and Hello of a listener that has not subscribed to it yet."""
+        """The connection and ``Hello`` message of each listener that has yet to subscribe, by topic."""
 
     def hello(self, peer: bytes, hello: Hello, now: float) -> None:
         self._ids.observe(hello.epoch, hello.replica_id)
@@ -278,7 +278,6 @@ class JoinRequests:
             job.standing.is_departure_published = any(job.has_ended(*member) for member in quorum.members)
 
     def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
-        """If ``quorum`` is a standing quorum, notify its members that they must request a new one."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
 

@@ -103,8 +103,9 @@ class Leases:
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """Handle an expired timer. Evict the rank's member, unless the eviction must be postponed."""
         text = ""
-        # Any rank of the member can extend the deadline by making progress or pausing stall detection, so
-        # recompute it. If this rank is suspect, its progress reports may have been lost, so keep waiting.
+        # The stall deadline moves whenever any rank of the member makes progress or pauses stall detection,
+        # so the timer may have fired too early. Recompute the deadline. If this rank is suspect, its progress
+        # reports may have been lost, so keep waiting.
         if timer is Timer.STALLED:
             due = None if slot.suspect else slot.member.watchdog.deadline(slot.progress_timeout_s)
             if due is None or due > now:
@@ -154,7 +155,7 @@ class Leases:
         )
 
     def _keep_suspect(self, slot: Slot, now: float) -> None:
-        """Postpone the rank's eviction while its standing quorum is unreachable but may still be training."""
+        """Postpone the rank's eviction, because its unreachable standing quorum may still be training."""
         job = self._members.jobs[slot.member.job_id]
         assert job.standing is not None
         if not job.standing.is_unreachable:
@@ -206,7 +207,6 @@ class Leases:
         self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + extra_s)
 
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
-        """Mark a rank as no longer suspect, and its member as alive once all of its ranks are connected."""
         member = slot.member
         standing = self._members.jobs[member.job_id].standing
         if (

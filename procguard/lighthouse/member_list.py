@@ -1,7 +1,7 @@
 """The lighthouse's registry of jobs and members, which also records failures and departures.
 
 A *member* is a replica group that has joined a job. It *ends* when it fails or leaves. If the group joins
-again, it becomes a new member.
+again, it becomes a new member with a new ID, called its *incarnation*.
 
 Each rank registers with a ``Hello`` message and is stored as a ``Slot``. A *token* is the unique ID of a
 rank's process. A rank's *listener* (its monitor process) subscribes to a unique ZeroMQ *topic*.
@@ -145,8 +145,8 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            # An evicted member might still be training in its old quorum, which blocks the next quorum. Every
-            # collective needs all members, so this exit proves that the old quorum has stopped.
+            # An evicted member may keep training in its old quorum, so the lighthouse delays the next quorum.
+            # Now that this member has exited, the old quorum cannot complete a step, and the delay can end.
             elif (standing := self.jobs[member.job_id].standing) is not None:
                 standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:
@@ -157,8 +157,8 @@ class MemberList:
     def _matching_ranks(self, exit_report: Obituary) -> list[Slot]:
         """Return the ranks that an exit report refers to.
 
-        A report without a token is matched by process identity. It can match several ranks, because a process
-        can rejoin as another member after an exec.
+        A report without a token is matched by the process's PID and start time. ``exec`` preserves both, so a
+        process that calls ``exec`` and then joins as a new member matches more than one rank.
         """
         if exit_report.token:
             slot = self.by_token.get(exit_report.token)

@@ -4,9 +4,10 @@ A *member* is a replica group that has joined a job, with one ``Slot`` per rank.
 a new member with a new ID, called its *incarnation*. If any rank is *suspect* (possibly failed), the member
 is suspect. If any rank fails or leaves, the member is removed.
 
-A rank registers by sending ``Hello``. Each rank has a *listener*: a monitor process or thread that listens
-for failure notifications and also sends the rank's heartbeats. A *standing quorum* is reused across steps, so
-its members send no quorum requests.
+A rank registers by sending ``Hello``. A background process or thread, the rank's *listener*, then receives
+failure notifications and sends heartbeats on the rank's behalf.
+
+A *standing quorum* is reused across steps, so its members send no quorum requests.
 
 ``TRANSITIONS`` covers every state change that a client can cause. Any other change fails an assertion.
 """
@@ -247,6 +248,7 @@ class Member:
         self.step = 0
         """The step in the member's last heartbeat or request."""
         self.idle_since_step = 0
+        """The value of ``step`` when ``idle_since`` was last set."""
         self.cause: Cause | None = None
         """Why the member failed or left."""
         self.request: Participant | None = None
@@ -281,7 +283,7 @@ class Member:
         self.has_auto_timeout = False  # whether the member's progress_timeout is "auto"
         self.request_expires_at = inf
         self.prior_requests = 0
-        """How many quorum requests the replica had made before this join. 0 for a newly started process."""
+        """The number of earlier quorum requests by a process that is rejoining. 0 on its first join."""
         self.provenance: Provenance | None = None
         self.launch: Launch | None = None
         self.has_exited = False
@@ -376,11 +378,11 @@ class Job:
         self.is_quorum_restored = False
         """Whether ``last_quorum`` predates a lighthouse restart and was restored from a member's report."""
         self.is_restored_quorum_invalid = False
-        """Whether the restored quorum was invalidated because some of its members never received it."""
+        """Whether the restored quorum has been invalidated to make all its members request a new one."""
         self.formed_at = 0.0
         """When ``last_quorum`` was formed or restored."""
         self.standing: StandingQuorum | None = None
-        """The state of ``last_quorum`` if it is a standing quorum, otherwise None."""
+        """Tracks the reuse of ``last_quorum``. None if ``last_quorum`` is not a standing quorum."""
         self.standing_quorum_count = 0
         self.shrink_only = False
         """Whether the last quorum admits no new replicas."""

@@ -21,7 +21,7 @@ class PeerLevels:
     def __init__(self) -> None:
         self._connections: dict[bytes, int] = {}
         self._older_subscribers: dict[bytes, tuple[str, int]] = {}
-        """Maps the topic of each subscriber that runs an older release to its job ID and level."""
+        """The job ID and level of each subscriber on an older release, keyed by its pub/sub topic."""
 
     def record(self, peer: bytes, message: Hello | SnapshotRequest) -> None:
         level = message.capability_level

@@ -11,10 +11,9 @@ the loop. The loop is designed to report failures quickly and to avoid false tim
 - If the loop itself stalls for more than a heartbeat interval (SIGSTOP, suspend, CPU starvation), the core is
   informed before it checks timeouts, so members are not blamed. The loop wakes at least twice per interval,
   so it detects every stall that could cause a timeout.
-- Failure notifications take priority. The first message of a turn is handled and answered before any other is
-  read. After sending, the loop briefly yields the CPU to the recipients. Logging comes last.
-- Members send their heartbeats in synchronized bursts. During a burst, the loop polls once per millisecond
-  instead of waking for each heartbeat.
+- Failure notifications take priority. The message that wakes the loop may be a failure report, so the loop
+  handles and answers that message before reading more. After sending, the loop briefly yields the CPU to the
+  recipients. Logging comes last.
 
 No client can crash the loop. Invalid frames are dropped and counted. If a bug in the core raises an
 exception, the loop logs and counts it, drops the event and continues. Exiting would affect all jobs, whereas
@@ -129,7 +128,6 @@ class Service:
         self._log_lines: list[Log] = []
         self._saw_invalid = False
         self._has_sent = False
-        """Whether a message was sent since the last call of ``_yield_cpu``."""
         self._effect_handlers: dict[type, Callable[[Any], None]] = {
             SendMessage: self._send,
             Publish: self._publish,

@@ -47,13 +47,13 @@ class Timer(IntEnum):
     NODES_AWAITED = auto()
     """Waits for more nodes, once an elastic rendezvous has the minimum number."""
     RESTART_LIMIT = auto()
-    """Waits before a run fails at its restart limit, in case a lost node caused the last worker failure."""
+    """Waits to see if a worker failure came from a lost node and so is exempt from the restart limit."""
     NODES_RECONNECT = auto()
     """Waits for the nodes of the last elastic rendezvous to reconnect after a lighthouse restart."""
     SETTLE = auto()
     """The grace period after a lighthouse restart, during which members may still be reconnecting."""
     BEACON = auto()
-    """Schedules the periodic ``Beacon`` broadcast."""
+    """Schedules the periodic broadcast that lets clients detect missed failure notifications."""
     BACKOFF = auto()
     """Delays a job's next quorum after repeated step failures."""
 

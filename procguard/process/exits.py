@@ -100,7 +100,7 @@ class Stop:
 
 
 def killed_late(stop: Stop, timeout_s: float) -> Stop:
-    """Return ``stop`` with a note that the worker was late to exit (beyond ``timeout_s``) and was killed."""
+    """Return ``stop`` with a note that the worker was killed for failing to exit within ``timeout_s``."""
     late = f"killed because it did not exit within {timeout_s:g} s (stop_timeout)"
     return replace(stop, because=f"{stop.because}; {late}" if stop.because else late)
 

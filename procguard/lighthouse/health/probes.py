@@ -1,8 +1,8 @@
-"""Asks ranks to test (*probe*) their network connections to other replicas, and collects the results.
+"""Asks ranks to test (*probe*) their network connections to other replicas (*members*).
 
-Rank N of a replica (*member*) probes rank N of its peers, because collectives use those connections. A
-*round* is a set of probes that are requested together. A round is inconclusive if a rank does not answer or a
-member dies, because partial results could put the blame on the wrong end of a link.
+Like a collective, a probe connects ranks that have the same index in different replicas. A *round* is a set
+of probes that are requested together. If a rank does not answer or a member dies, the round is inconclusive,
+because partial results could put the blame on the wrong end of a link.
 """
 
 from __future__ import annotations

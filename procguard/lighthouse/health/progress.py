@@ -67,7 +67,7 @@ class Progress:
         has_committed: whether the current run has committed a step.
         replicas: the size of the current quorum.
         full_size: the job's full replica count, including replicas that are currently down.
-        shared_idle_s: the longest period since the last commit during which every replica was idle.
+        longest_job_idle_s: the longest time that all replicas were idle simultaneously. Reset at each commit.
     """
 
     def __init__(self, stall_timeout_s: float = 0.0) -> None:

@@ -43,8 +43,8 @@ FORCED_HEAL_INTERVAL_S = 60.0
 def mark_current(job: Job, members: Sequence[Member]) -> None:
     """Set ``is_current`` on the members that have the latest training state.
 
-    A member that was current stays current if it is only one step behind. This happens when a connection
-    breaks mid-collective and only some members commit. The job can then continue from either state.
+    If a connection breaks mid-collective, some members may commit the step while others do not. The job can
+    continue from either state, so a member keeps ``is_current`` while it trails its peers by only one step.
     """
     newest = max([_state_version(member) for member in members])
     claimed = dict(job.last_quorum.members) if job.is_quorum_restored and job.last_quorum else {}
@@ -101,8 +101,8 @@ def quarantined_because_of(job: Job, name: str) -> list[Member]:
 def assign_blame(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return the members to blame for a failed step, based on their reports and on known bad links."""
     cleared = {member.replica_id: quarantined_because_of(job, member.replica_id) for member in members}
-    # If either end of a bad link could be at fault, prefer to blame the member that has had more peers
-    # quarantined for failing to reach it.
+    # A bad link between two members can be blamed on either one. Prefer to blame the member whose bad links
+    # have already put more peers in quarantine.
     names = sorted(cleared, key=lambda name: len(cleared[name]))
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(
@@ -176,9 +176,10 @@ class Quarantines:
             self._outbox.log(text, job.job_id, member.replica_id, logging.WARNING)
 
     def release(self, job: Job, member: Member, why: str, now: float) -> None:
-        """Readmit a member on probation: one or two more failed steps will quarantine it again.
+        """Readmit a quarantined member, and put it on probation.
 
-        Probation does not apply to a member that was quarantined for reporting errors.
+        Probation means that fewer failed steps than usual are enough for another quarantine. A member that
+        was quarantined for reporting errors is exempt from probation.
         """
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
@@ -242,11 +243,11 @@ class Quarantines:
 
         Trial steps use the member's own state, so they can never succeed if that state is corrupt.
 
-        - If the fault is non-finite gradients, the member may heal at every check until it has too many
+        - A member that was quarantined for non-finite gradients may heal at every check until it has too many
           strikes. Readmitting it is harmless, because such gradients are excluded from the average.
-        - If the fault is an error, the member may heal only once, because each error costs the whole quorum a
-          step. If the gradients are also non-finite, this heal happens at the next check. If they are finite,
-          it is a last resort, used when one more strike would force the member to exit.
+        - A member that was quarantined for reporting errors may heal only once, because each error costs the
+          whole quorum a step. This heal is normally saved for the member's last check. It happens sooner if
+          there is a sign of corrupt state, namely a NaN or infinity in the member's gradients.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None

@@ -103,9 +103,9 @@ class MemberHealth:
     errors: int = 0
     """The number of errors that the member has reported since its last commit."""
     extra_errors: int = 0
-    """Extra errors tolerated beyond ``quarantine_after``, because the member has recovered before."""
+    """How far the member's error limit has been raised because it recovered from earlier errors."""
     is_at_fault: bool = False
-    """Whether bad training data has been ruled out as the cause of the member's errors."""
+    """Whether the member's errors are blamed on the member itself rather than on bad training data."""
     missed_quorum: tuple[int, StepReport] | None = None
     """Set if a peer timed out in a step and the next quorum formed without this member.
 

@@ -5,8 +5,8 @@ previous step. Either of two counters can trigger a quarantine:
 
 - The *blame score* rises by 1 for each failed step that is attributed to the replica, for example because it
   made its peers time out. Each commit lowers the score by ``CREDIT_PER_COMMIT``.
-- The *error count* covers errors that the replica reports itself. A commit resets it to 0, because a training
-  loop may report errors just to skip batches.
+- The *error count* is the number of errors that the replica itself has reported since its last commit. A
+  training loop can therefore report an occasional error to skip a batch without being quarantined.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER_FAILURES = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_MAX_S = 1.0
-"""Caps the delay between quorums. Clients reconnect if a quorum request goes unanswered for 2 seconds."""
+"""Caps the backoff after repeated step failures. A 2 s backoff would make the clients reconnect."""
 _NO_STEP = StepReport()
 
 
@@ -92,7 +92,8 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
-            # A member can reach ``quorum_start_step`` without committing, by loading a peer's state.
+            # Loading a peer's state can bring a member up to the quorum's first step without a commit. Only a
+            # later step proves that the member has committed.
             has_committed = record.request is not None and record.request.step > quorum_start_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
@@ -142,8 +143,8 @@ class Review:
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed_quorum = last.quorum_id.packed, waiter
-        # To *heal* is to load a peer's state. If one member healed while another failed to, the peer may
-        # simply have been too busy to serve both. In that case, blame no member for a failed heal.
+        # To *heal*, a lagging member loads the state of an up-to-date replica. If some members healed and
+        # others did not, the up-to-date replica may have been overloaded, so assign no blame for healing.
         if _any_member_has_healed(job, survivors):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._record_failure_cause(job, reports, blamed, now)

@@ -10,8 +10,8 @@ heartbeats and quorum requests, it estimates:
 - **Effective training time ratio**: ``1 - lost time / observed time``.
 
 *Observed time* is the total duration of the job's runs. A *run* starts with a quorum, and ends when the last
-replica leaves gracefully. If the last replica fails instead, the downtime counts as lost once the job
-resumes.
+replica leaves gracefully. If the last replica fails, the run continues, and the downtime is added to the lost
+time when the job resumes.
 
 An incident is *open* until a new quorum commits a step. If several incidents are open, each is charged the
 full loss, but the job's total counts it only once.
@@ -120,7 +120,6 @@ class IncidentLog:
         self._run_started_at: float | None = None
         """When the current run started, or None between runs."""
         self._empty_since: float | None = None
-        """When the job lost its last member."""
         self._earlier_runs_s = 0.0
         self._times = StepTimes()
 

@@ -36,8 +36,8 @@ class Launch:
         members: the most recent member for each replica group name.
         holders: the members of the last quorum, which hold the training state, by replica ID.
         synced: the members that caught up with the job and have not missed a quorum since.
-        synced_at_finish: a copy of ``synced``, taken when a replica finished training. The job then counts as
-            finished, but any of these members that lag behind that replica may still run their last steps.
+        synced_at_finish: a copy of ``synced``, taken when a replica finished training. Members in this set
+            are allowed to run their remaining steps, even though the job already counts as finished.
         nodes: the last report of each launcher, by node rank.
         notified_groups: the (node rank, group name) pairs whose launcher was told that the job has ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
@@ -93,7 +93,7 @@ class Launch:
         )
 
     def recoverable_step_bound(self, member: Member) -> int:
-        """Return a bound such that ``member`` can recover its state from a peer if ``member.step < bound``.
+        """Return the lowest step at which no peer could replace the training state of ``member``.
 
         Any healthy peer that is ahead of ``member`` can supply the state. A peer at the same step might be
         hung, so it qualifies only if it has shown that it is responsive by requesting a quorum.

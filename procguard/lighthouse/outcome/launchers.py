@@ -106,8 +106,9 @@ class Launchers:
         # A group that has not joined may still be starting. When it joins, it learns that the job is over.
         if member is None:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        # Stop any replica that was not in the last quorum, with one exception. A launch that resumes from the
-        # job's final checkpoint may never form a quorum, so let its up-to-date replicas exit on their own.
+        # Stop a replica that was not in the last quorum. The exception is a launch that resumes from the
+        # final checkpoint: with no steps left to train, it might not form any quorum, so its up-to-date
+        # replicas are left to exit on their own.
         if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > UNRESPONSIVE_GRACE_S:
@@ -115,8 +116,8 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # Another replica was wrongly presumed dead, so ``group`` rolled back to an earlier step. The
-            # other replica has since finished the job, so ``group`` is only repeating completed work.
+            # The replica with the newest state was wrongly presumed dead, and ``group`` resumed from an older
+            # state. That replica has since finished the job, so ``group`` is only repeating work.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
@@ -124,8 +125,8 @@ class Launchers:
 def is_concluded(view: OutcomeView) -> bool:
     """Return whether the job has ended and no replica needs a restart.
 
-    A replica can still fail after its last training step, for example while saving the model. If that happens
-    to all of the replicas that finished training, a restart is needed.
+    A script may do more work after its last training step, such as saving the model. If that work fails on
+    every replica that finished training, a replica must be restarted to redo the work.
     """
     if view.outcome is not JobOutcome.FINISHED:
         return view.is_final

@@ -1,11 +1,12 @@
 """Decides which launch each replica and quorum belongs to, and detects rollbacks. Does no I/O.
 
 A *launch* is one run of a job, including all replica restarts. A *member* is a replica that has joined the
-lighthouse (the quorum server). Replicas that a *launcher* (``procguard-run``) started send a launch ID.
+lighthouse (the quorum server).
 
-An unknown launch ID becomes an alias for the job's latest launch, unless that launch has finished or was
-stopped. Nodes therefore need not agree on an ID, and a job that is resubmitted after a failure keeps its
-progress record.
+The *launcher*, ``procguard-run``, gives each replica a launch ID to send when it joins. If the job has
+finished or was stopped, a new ID begins a new launch. In all other cases, a new ID is just another name for
+the latest launch. Nodes therefore need not agree on an ID, and a job that is resubmitted after a failure
+keeps its progress record.
 
 Without a launch ID, a replica that arrives after the job has finished is ambiguous. It may have started late,
 or the user may be running the job again. The lighthouse waits for more replicas, which would indicate a new
@@ -173,8 +174,8 @@ class Launches:
         launch = self._launch_for(job, members)
         step, reached = max([each.step for each in participants]), launch.current_record().step
         if launch.has_trained and launch is job.launch:
-            # Heartbeats show only the current step, which decreases when a script reloads a checkpoint. Also
-            # check the step that the health monitor recorded.
+            # Detecting a rollback requires the highest step that the job has reached. Heartbeats report a
+            # lower step once a script reloads a checkpoint, so also consult the job's recorded progress.
             reached = max(reached, job.health.progress.step)
         is_retry = step == reached - 1 and any(map(launch.is_holder, members))
         if launch.record.is_final and step < reached:
@@ -183,8 +184,8 @@ class Launches:
         if not continues and launch.record.is_final:
             if any(member.provenance or member.health.report for member in members):
                 return self._reject_late(job, launch, members, now)
-            # These replicas arrived after the job ended. They run an older version of ProcGuard that would
-            # train even if rejected, so track their training as a new launch.
+            # These replicas arrived after the job ended, but they run an older version of ProcGuard that
+            # would ignore a rejection and train anyway. Track their training as a new launch.
             launch, reached = self._begin(job.job_id, launch), 0
         lost = 0 if is_retry else max(0, reached - step)
         if lost and (waiting := self._wait_for_newer_state(job, launch, members, step, now)):
@@ -267,7 +268,6 @@ class Launches:
 
 
 def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
-    """Return whether a newly started replica begins a new launch instead of joining ``launch``."""
     record = launch.current_record()
     outcome = record.outcome(is_running=True)
     if outcome is not JobOutcome.FINISHED:
@@ -284,9 +284,10 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
 def _is_phase_behind(launch: Launch, last: Departure) -> bool:
     """Return whether a restarted script is entering a training phase that the job has already finished.
 
-    Suppose that a script has two phases, and one replica crashes in phase 2. Its script restarts in phase 1,
-    but loads the peers' state and so actually helps them finish phase 2. When the script later enters phase 2
-    itself, that work is already done, so the script must not begin a new launch.
+    A *phase* is one of a script's training loops, such as pretraining or fine-tuning. If a replica crashes in
+    phase 2, its script restarts in the first loop. There it rejoins its peers, which are still in phase 2,
+    and finishes phase 2 with them. The script then enters its second loop, which must not begin a new launch,
+    because phase 2 is already done.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [
@@ -339,7 +340,6 @@ def _why_lost(launch: Launch, members: Sequence[Member], step: int) -> str:
 
 
 def _insert_bounded(table: dict[Any, Any], key: Any, value: Any, count_max: int) -> None:
-    """Insert an entry, and evict the oldest one if the table is full."""
     table.pop(key, None)
     table[key] = value
     if len(table) > count_max:

@@ -66,8 +66,8 @@ class JobRecord:
         """Record that a group has restarted. If the old process's exit code is unknown, assume a failure.
 
         Args:
-            revoke_finish: change a ``FINISHED`` departure to ``FAILED``. This is for a script that left the
-                job normally, but then deliberately exited with an error.
+            revoke_finish: change a ``FINISHED`` departure to ``FAILED``. Use this if the script was recorded
+                as finished, but later called ``sys.exit`` with a nonzero code.
         """
         if (last := self.departures.get(group)) is not None:
             if revoke_finish and last.reason is LeaveReason.FINISHED:
@@ -150,18 +150,18 @@ class JobRecord:
     def is_final(self) -> bool:
         """Whether the job has ended permanently, so that restarted replicas must not train.
 
-        A stop is permanent only if the job has a launcher. Otherwise, restarting the replicas is how a
-        scheduler resumes a stopped job.
+        A job that was stopped counts as ended only if it has a launcher. Without a launcher, any restart
+        comes from outside, for example from a cluster scheduler, and is meant to resume the job.
         """
         if self.finishers:
             return self.step > 0
         return self.replicas > 0 and self._is_stopped
 
     def awaits_exit_of(self, group: str) -> bool:
-        """Return whether the job's result depends on the exit code of ``group``, which is not known yet.
+        """Return whether the job's success depends on the exit code of ``group``, which is not known yet.
 
-        One successful exit after training decides the result. Until then, the exit code of every group that
-        completed training matters.
+        A script can still fail after it completes training. The job succeeds as soon as any group in
+        ``finishers`` exits with code 0, and the remaining exit codes then no longer matter.
         """
         exit_codes = {each.group: each.exit_code for each in self.finishers}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
@@ -193,7 +193,6 @@ class JobRecord:
         return [each for each in self.departures.values() if each.reason in STOPS and self._is_decisive(each)]
 
     def _is_job_wide_stop(self) -> bool:
-        """Return whether a stop was requested for the whole job, or separately for every replica."""
         reasons = {each.reason for each in self._stop_departures}
         stopped = sum(each.reason in STOPS and not each.has_returned for each in self.departures.values())
         return LeaveReason.JOB_STOPPED in reasons or (bool(reasons) and 0 < self.replicas <= stopped)

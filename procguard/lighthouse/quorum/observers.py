@@ -51,8 +51,8 @@ class Observers:
     """The observers of all jobs.
 
     Args:
-        wait_s: how long an observer may wait for the next step boundary. The time needed for
-            ``EXTRA_WAIT_STEPS`` training steps is added. Deliberate pauses in training do not count.
+        wait_s: an observer waits for the next step boundary for at most ``wait_s`` seconds plus the duration
+            of ``EXTRA_WAIT_STEPS`` steps. This timeout is suspended during deliberate pauses in training.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:

@@ -79,8 +79,9 @@ class QuorumRequests:
     def request(self, peer: bytes, request: QuorumRequest, now: float) -> None:
         """Handle a ``QuorumRequest``.
 
-        A retried request gets the cached answer, unless the original answer may still be in transit. With a
-        thousand replicas, the answers total a gigabyte, and duplicates would only add to the backlog.
+        A retried request gets the cached answer, unless the original answer may still be in transit. Each
+        participant receives a list of all participants, so answering a thousand replicas means sending a
+        gigabyte. Duplicate answers would only add to that backlog.
         """
         slot = self._members.find(peer, request.token)
         if slot is None:
@@ -282,7 +283,7 @@ class QuorumRequests:
                 self._outbox.send(m.request_peer, drain)
 
     def invalidate_restored_quorum(self, job: Job) -> None:
-        """Invalidate the last quorum from before a lighthouse restart, to break a possible deadlock.
+        """Break a possible deadlock by invalidating the quorum that predates a lighthouse restart.
 
         The lighthouse may have restarted partway through sending that quorum. The members that received the
         quorum are then blocked in a collective, while the others are still waiting for the quorum. After the
@@ -358,7 +359,6 @@ class QuorumRequests:
         self._outbox.defer(self._record_quorum, job, quorum, is_new, now)
 
     def _answer(self, job: Job, quorum: Quorum, now: float) -> None:
-        """Send the quorum to its participants, and cache it in case it has to be resent."""
         peers = []
         for participant in quorum.participants:
             member = job.members[participant.replica_id]
@@ -403,7 +403,6 @@ def _estimate_send_time_s(quorum: Quorum) -> float:
 
 
 def _is_reusable(participants: Sequence[Participant]) -> bool:
-    """Return whether every participant supports standing quorums, is up to date, and is not stopping."""
     step, committed_in = participants[0].step, participants[0].committed_in
     for each in participants:
         if not each.can_stand or each.stops or each.step != step or each.committed_in != committed_in:
@@ -426,7 +425,6 @@ def _pending_requests(job: Job) -> list[Participant]:
 
 
 def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
-    """Return whether a member is about to be quarantined or has an undelivered stop request."""
     return any(
         member.unsent_stop is not StopScope.NONE or member.health.eviction is not None
         for member in job.members.values()

@@ -83,7 +83,7 @@ def decide(
         names = tuple([name for name, _ in previous.members])
         return _waiting_for(Reason.QUORUM_STANDS, len(names), names)
     if any(m.request.shrink_only for m in incumbents if m.request and not m.suspect):
-        live = incumbents  # with shrink_only, new members neither join nor count toward the majority
+        live = incumbents  # the quorum is closed to new members, so exclude them from the majority
         candidates = [m for m in candidates if (m.replica_id, m.incarnation) in was_in]
 
     too_few = _check_quorum_size(live, candidates, conditions.min_replicas)
@@ -98,7 +98,7 @@ def decide(
         return _formed(candidates, absent)
     if absent:
         return _waiting_for(Reason.PREVIOUS_MEMBERS_MISSING, len(incumbents), absent)
-    if conditions.is_quorum_restored:  # no previous member has reconnected since the lighthouse restarted
+    if conditions.is_quorum_restored:  # the members of the restored quorum may still reconnect
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
     missing = _missing_ids(live, candidates)
     if missing:

@@ -156,6 +156,7 @@ class StandingQuorum:
         # Measure over at least one heartbeat interval, because two samples can be almost simultaneous.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
         since_last_s = now - last_at + OBSERVATION_DELAY_S
-        # Cap the step count, because the members may have paused training, for example to evaluate.
+        # Extrapolating from the last sample overestimates the step count if the members have since paused
+        # training, for example to evaluate. Cap the estimate to limit that error.
         at_most = int(self._notify_s / step_s) + 1
         return min(int((since_last_s + self._notify_s) / step_s), at_most)

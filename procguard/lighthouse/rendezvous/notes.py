@@ -1,10 +1,10 @@
 """Lets the nodes of an elastic job share small values through the lighthouse (the rendezvous server).
 
-Each node publishes one value (a *note*) per key, such as the state of its workers, and gets back the values
-of all nodes. Unlike the rendezvous store, notes remain readable after the workers are told to restart. They
-are lost if the lighthouse restarts, after which the nodes publish them again.
+Each node publishes one value (a *note*) per topic, such as the state of its workers, and gets back the notes
+of all nodes. Unlike values in the rendezvous store, notes remain readable after the workers are told to
+restart. If the lighthouse restarts, the notes are lost and the nodes publish them again.
 
-Notes are sent as ordinary store requests whose key (the *topic*) starts with ``NOTES_PREFIX``.
+Notes reuse the ``StoreRequest`` message. Each topic must start with ``NOTES_PREFIX``.
 """
 
 from __future__ import annotations

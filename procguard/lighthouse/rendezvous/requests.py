@@ -160,7 +160,7 @@ class RendezvousRequests:
     def _should_keep_waiting(
         self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False
     ) -> bool:
-        """Return whether to keep waiting for a silent node. If not, mark ``replica`` as restarting."""
+        """Return whether to keep waiting for a silent node. If not, mark the node's replica as restarting."""
         launch = self._members.launches.latest.get(replica.job_id) if replica else None
         holder = launch.members.get(replica.group) if launch and replica else None
         if silent_s < max(EVICTION_DELAY_S_MAX, replica.quorum_timeout_s if replica else 0.0):
@@ -222,11 +222,10 @@ class RendezvousRequests:
         self._answer_reports(run)
 
     def _tolerate_stalls(self, job: Job, run: Run, now: float) -> None:
-        """Raise the nodes' failure detection timeouts to the run's keep-alive timeout.
+        """Extend the nodes' heartbeat and reconnection timeouts to the run's keep-alive timeout.
 
-        Evicting a node restarts every worker, so a brief stall must not cause an eviction. The heartbeat
-        timeout is always raised. The time allowed for reconnecting is raised only during a round, because
-        between rounds the workers are restarting anyway.
+        Evicting a node restarts every worker, so a brief stall must not cause an eviction. Between rounds,
+        the workers are restarting anyway, so the reconnection timeout keeps its normal value.
         """
         is_running = run.round is not None and not run.cancel_reason and run.end is RunEnd.OPEN
         grace_s = run.keep_alive_s if is_running else 0.0
@@ -258,10 +257,10 @@ class RendezvousRequests:
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
-        """Answer pending node reports.
+        """Answer pending node reports, unless it is still unclear whether the run will end.
 
-        If a worker has failed and the run has no restarts left, hold back the answers. A lost node may yet
-        turn out to have caused the failure, so it is not known whether the run will end.
+        A worker failure ends a run that has no restarts left. However, the failure does not count if a lost
+        node caused it, and detecting a lost node takes time. The answers wait until the cause is known.
         """
         if run.exceeds_restart_limit:
             return

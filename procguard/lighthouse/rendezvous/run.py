@@ -2,7 +2,7 @@
 
 A *run* consists of the nodes that share a run ID. A *round* is one attempt to run their workers on a fixed
 set of nodes. It is canceled when a node is lost, a worker fails, or a new node can be added. The nodes then
-stop their workers and each sends a join request (an *offer*) for the next round.
+stop their workers. To join the next round, each node sends an *offer*.
 
 The run succeeds when all workers of one round succeed. It also ends if a node aborts it or the restart limit
 is reached.
@@ -315,7 +315,6 @@ def _is_alive(node: Node | RoundNode, live: LiveNode | None) -> bool:
 
 
 def _check_offer(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None:
-    """Validate a join request, and check that it does not conflict with those of the other nodes."""
     limits = offer.limits
     if not 1 <= limits.min_nodes <= limits.max_nodes:
         return _conflict(

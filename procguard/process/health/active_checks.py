@@ -127,7 +127,7 @@ class UrlCheck:
         )
 
     def restart(self, now: float) -> None:
-        """Reset the request timeout, so that a stalled health monitor does not cause a false failure."""
+        """Restart the request timeout, so that the worker is not blamed if ProcGuard itself has stalled."""
         if self._deadline is not None:
             self._deadline = now + self.rule.timeout_s
         self._next_at = max(self._next_at, now)

@@ -115,7 +115,8 @@ class Heartbeat:
 class Reported:
     """The worker reported progress.
 
-    This postpones the heartbeat timeout, but does not enable it for a worker that never sends heartbeats.
+    The heartbeat timeout starts with the first heartbeat. A progress report resets the timeout if it is
+    running, but does not start it.
     """
 
     pid: int

@@ -1,8 +1,8 @@
 """The per-worker state of ``ProcessMonitor``.
 
 Feeds events, such as process starts, exits and heartbeats, to the health state machines in ``rules``, and
-performs the effects that they request, such as sampling CPU usage. A *progress report* is a message in which
-a worker process states that it is making progress or is paused.
+performs the effects that they request, such as sampling CPU usage. Besides heartbeats, a worker's processes
+can send *progress reports*, which state how their work is advancing.
 """
 
 from __future__ import annotations
@@ -121,11 +121,13 @@ class MonitoredWorkers:
         """Each unregistered worker's latest start or exit message, replayed when the worker is registered."""
         self._unmatched_datagrams = UnmatchedDatagrams()
         self._reporters: dict[int, str] = {}
-        """Maps the PID of each process that has sent a progress report to its worker ID."""
         self._failed: list[FailureDetails] = []
         self._changed: dict[str, HealthStatus] = {}
         self.with_heartbeat_timer: set[str] = set()
-        """Workers whose heartbeat timer is running. The monitor need not wake up to extend that timer."""
+        """The workers whose heartbeat timer is running.
+
+        A worker's first heartbeat wakes the monitor to start the timer. Later heartbeats are only queued.
+        """
 
     def __contains__(self, worker_id: str) -> bool:
         return worker_id in self._workers

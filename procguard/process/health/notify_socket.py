@@ -159,7 +159,7 @@ class NotifySocket:
             ) from None
 
     def repair(self, loop: EventLoop, on_readable: Callable[[], None]) -> bool:
-        """Return whether the socket file was missing. If it was, also try to recreate it."""
+        """Try to recreate the socket file if it was deleted. Return whether the file was missing."""
         if os.path.lexists(self.path):
             return False
         old = self._socket
