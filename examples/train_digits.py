@@ -49,7 +49,7 @@ TEST_STRIDE = 5
 """Every fifth image is held out for testing."""
 STOPPED_EARLY = SIGNAL_BASE + signal.SIGTERM
 """The exit code that makes a scheduler restart this replica."""
-SAY_EVERY_STEPS = 100
+PRINT_EVERY_STEPS = 100
 END_EVERY_STEPS = 50
 """After SIGUSR1, training continues until the step number is a multiple of this value.
 
@@ -60,22 +60,24 @@ The signal reaches the ranks at different times, but they must all stop at the s
 def train(manager: Manager, model: Model, steps: int, step_time_s: float, journal: Journal) -> None:
     data = Digits()
     rank_seed = zlib.crc32(f"{manager.replica_id()}/{os.environ.get('RANK', '0')}".encode())
-    asked_to_end: list[int] = []
-    signal.signal(signal.SIGUSR1, lambda number, frame: asked_to_end.append(number))
+    received_signals: list[int] = []
+    signal.signal(signal.SIGUSR1, lambda number, frame: received_signals.append(number))
     while manager.current_step() < steps and not manager.should_stop():
         manager.start_quorum()  # 1: request a quorum in the background
         gradients = model.gradients(*data.batch(manager.current_step(), rank_seed))
         time.sleep(step_time_s)
-        last = np.array([float(len(asked_to_end))])  # the allreduce shares this flag with all replicas
-        manager.allreduce([*gradients.values(), last]).wait()  # 2: aborts if a peer fails
+        stop_flag = np.array(
+            [float(len(received_signals))]
+        )  # the allreduce shares this flag with all replicas
+        manager.allreduce([*gradients.values(), stop_flag]).wait()  # 2: aborts if a peer fails
         committed = manager.should_commit()  # 3: check that the step succeeded
         if committed:
             model.apply(gradients)
         journal.step(manager, committed)
-        if committed and manager.current_step() % SAY_EVERY_STEPS == 0:
-            say = f"step {manager.current_step()}: accuracy {model.accuracy(*data.test):.3f}"
-            click.echo(f"{say}, {manager.num_participants()} replicas")
-        if committed and last.any() and manager.current_step() % END_EVERY_STEPS == 0:
+        if committed and manager.current_step() % PRINT_EVERY_STEPS == 0:
+            progress = f"step {manager.current_step()}: accuracy {model.accuracy(*data.test):.3f}"
+            click.echo(f"{progress}, {manager.num_participants()} replicas")
+        if committed and stop_flag.any() and manager.current_step() % END_EVERY_STEPS == 0:
             break
     accuracy, digest = model.accuracy(*data.test), model.digest()
     journal.write("end", step=manager.current_step(), accuracy=accuracy, digest=digest)

@@ -31,7 +31,7 @@ from procguard.errors import ProcGuardError
 
 BATCH = 32
 LEARNING_RATE = 3e-3
-SAY_EVERY_STEPS = 100
+PRINT_EVERY_STEPS = 100
 
 Batch = tuple[torch.Tensor, torch.Tensor]
 
@@ -107,7 +107,7 @@ def train(
         loss.backward()  # 4: averages the gradients; aborts if a peer fails
         optimizer.step()  # 5: updates the weights and the scheduler only if the step is committed
         step = manager.current_step()
-        if step % SAY_EVERY_STEPS == 0:
+        if step % PRINT_EVERY_STEPS == 0:
             click.echo(f"step {step}: loss {loss.item():.3f}, {manager.num_participants()} replicas")
         if step >= steps:
             return

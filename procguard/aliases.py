@@ -57,8 +57,12 @@ MOVED = {
 }
 """Maps the old path of a module or package to its current path. A package entry covers all its modules."""
 
-RENAMED = {"messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"}}
-"""For each old module path, maps the old names of its classes to their current names."""
+RENAMED = {
+    "messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"},
+    "ctrl_c": {"as_ever": "restore_default", "Working": "Interruptible"},
+    "config.schema": {"Broken": "Violation"},
+}
+"""For each old module path, maps the old names of its classes and functions to their current names."""
 
 
 class _AliasLoader(Loader):

@@ -88,7 +88,7 @@ class _LazyGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
-            with ctrl_c.Working():
+            with ctrl_c.Interruptible():
                 return super().invoke(ctx)
         except ProcGuardError as error:
             error_class = _UsageException if isinstance(error, UsageError) else click.ClickException

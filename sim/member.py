@@ -361,11 +361,11 @@ class SimMembership:
         self._process.is_evicted_or_aborted = True
         self._observer.excluded(quorum_id)
 
-    def regroup(self, regroup: Regroup) -> None:
+    def on_quorum_invalidated(self, regroup: Regroup) -> None:
         named = f"{regroup.quorum_id}, formation {regroup.formation}"
         self._process.checker.line(f"{self._process.label}: regroups at step {regroup.at_step}: {named}")
         self._process.regrouped = max(self._process.regrouped, regroup.order)
-        self._observer.regroup(regroup)
+        self._observer.on_quorum_invalidated(regroup)
 
     def on_new_incarnation(self, welcome: Welcome) -> None:
         self._process.checker.joined(self._process, welcome.incarnation)

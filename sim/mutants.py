@@ -702,7 +702,7 @@ MUTANTS = (
     Mutant(
         "a silent node is evicted with the only state",
         "lighthouse.rendezvous.requests:RendezvousRequests._should_keep_waiting",
-        "holder.launch.depends_on(holder)",
+        "holder.launch.may_lose_state_without(holder)",
         "False",
         _only_replica_is_cut_off,
     ),

@@ -71,14 +71,14 @@ def startup_sigint_handler() -> Iterator[None]:
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     ctrl_c.quiet_start()
     yield
-    ctrl_c.as_ever()
+    ctrl_c.restore_default()
     assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
 
 
 @pytest.mark.usefixtures("startup_sigint_handler")
 def test_ctrl_c_in_a_running_command_runs_finally_blocks_and_exits_with_130() -> None:
     cleaned_up = False
-    with pytest.raises(SystemExit) as result, ctrl_c.Working():
+    with pytest.raises(SystemExit) as result, ctrl_c.Interruptible():
         try:
             signal.raise_signal(signal.SIGINT)
         finally:
@@ -88,7 +88,7 @@ def test_ctrl_c_in_a_running_command_runs_finally_blocks_and_exits_with_130() ->
 
 @pytest.mark.usefixtures("startup_sigint_handler")
 def test_ctrl_c_in_a_running_command_raises_a_catchable_keyboard_interrupt() -> None:
-    with ctrl_c.Working(), pytest.raises(KeyboardInterrupt):
+    with ctrl_c.Interruptible(), pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)
 
 
@@ -96,7 +96,7 @@ def test_sigint_stays_ignored_if_the_parent_process_ignored_it() -> None:
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         ctrl_c.quiet_start()
-        with ctrl_c.Working():
+        with ctrl_c.Interruptible():
             signal.raise_signal(signal.SIGINT)
     finally:
         assert signal.signal(signal.SIGINT, before) is signal.SIG_IGN

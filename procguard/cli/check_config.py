@@ -31,7 +31,7 @@ def check_config(ctx: click.Context, *, file: Path, json_wanted: bool, elsewhere
     Pass --elsewhere if the file will be used on another machine. Exits with code 2 if the file is invalid.
     """
     config, problems = checked(
-        file, elsewhere=elsewhere, warn=lambda warning: click.echo(f"Warning: {warning}", err=True)
+        file, for_other_machine=elsewhere, warn=lambda warning: click.echo(f"Warning: {warning}", err=True)
     )
     if json_wanted:
         click.echo(json.dumps(as_json(file, config, problems), indent=2))

@@ -219,7 +219,7 @@ def replica_id_of(worker: WorkerConfig) -> str:
 # --- Cross-field validation ---
 
 
-class Broken(NamedTuple):
+class Violation(NamedTuple):
     """A broken validation rule: a conflict between settings that are individually valid."""
 
     path: KeyPath
@@ -237,7 +237,7 @@ def broken_rules(
     state: StateConfig | None,
     invalid_worker_ids: Collection[str] = (),
     streams: Collection[str] = (),
-) -> Iterator[Broken]:
+) -> Iterator[Violation]:
     """Yield the conflicts between settings. Pass None for a section that failed validation.
 
     Args:
@@ -264,10 +264,10 @@ def broken_rules(
     yield from _inconsistent_restart_delays(workers)
 
 
-def _timeout_too_short(monitoring: MonitoringConfig) -> Iterator[Broken]:
+def _timeout_too_short(monitoring: MonitoringConfig) -> Iterator[Violation]:
     least_s = INTERVALS_PER_TIMEOUT_MIN * monitoring.interval
     if monitoring.heartbeat_timeout < least_s:
-        yield Broken(
+        yield Violation(
             ("monitoring", "heartbeat_timeout"),
             monitoring.heartbeat_timeout,
             f"must be at least {INTERVALS_PER_TIMEOUT_MIN} times monitoring.interval = "
@@ -275,9 +275,9 @@ def _timeout_too_short(monitoring: MonitoringConfig) -> Iterator[Broken]:
         )
 
 
-def _reassignment_without_auto_save(recovery: RecoveryConfig, state: StateConfig) -> Iterator[Broken]:
+def _reassignment_without_auto_save(recovery: RecoveryConfig, state: StateConfig) -> Iterator[Violation]:
     if recovery.task_reassignment and not state.auto_save:
-        yield Broken(
+        yield Violation(
             ("state", "auto_save"),
             state.auto_save,
             "must be true when recovery.task_reassignment = true, or a guard crash could assign a task "
@@ -285,40 +285,42 @@ def _reassignment_without_auto_save(recovery: RecoveryConfig, state: StateConfig
         )
 
 
-def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Broken]:
+def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Violation]:
     kind, config = communication.adapter_type, communication.adapter_config
     try:
         config.model_dump(mode="json")
     except (ValueError, RecursionError):
         phrase = "is recursive, nested too deeply, or not JSON-serializable; use plain values"
-        yield Broken(("communication", "adapter_config"), config.model_extra, phrase)
+        yield Violation(("communication", "adapter_config"), config.model_extra, phrase)
         return
     known = ADAPTER_KEYS.get(kind)
     for key, value in (config.model_extra or {}).items():
         path = ("communication", "adapter_config", key)
         if known is not None and key not in known:
-            yield Broken(path, value, f"is not a key of the {kind} adapter; {did_you_mean(key, list(known))}")
+            yield Violation(
+                path, value, f"is not a key of the {kind} adapter; {did_you_mean(key, list(known))}"
+            )
         elif known is not None and key == "keys" and not (isinstance(value, str) and value):
-            yield Broken(
+            yield Violation(
                 path,
                 value,
                 "must be the path of a key file; omit it if the lighthouse does not require authentication",
             )
         elif known is not None and key == "job_id" and not _is_name(value):
-            yield Broken(path, value, f"must be a job name of 1 to {_NAME_BYTES_MAX} bytes")
+            yield Violation(path, value, f"must be a job name of 1 to {_NAME_BYTES_MAX} bytes")
 
 
 def _is_name(value: object) -> bool:
     return isinstance(value, str) and "\0" not in value and 1 <= len(value.encode()) <= _NAME_BYTES_MAX
 
 
-def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
+def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Violation]:
     first: dict[str, int] = {}
     owner: dict[tuple[str, str], str] = {}
     for index, worker in workers:
         earlier = first.setdefault(worker.worker_id, index)
         if earlier != index:
-            yield Broken(
+            yield Violation(
                 ("workers", index, "worker_id"),
                 worker.worker_id,
                 f"is already used by workers[{earlier}]; worker IDs must be unique",
@@ -330,19 +332,19 @@ def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]
                 mine = holder == worker.worker_id
                 whose = "is listed twice" if mine else f"is also assigned to {holder}"
                 path = ("workers", index, "tasks", number)
-                yield Broken(path, task, f"{whose}; assign each task only once")
+                yield Violation(path, task, f"{whose}; assign each task only once")
         for key in ("pid_file", "log_file"):
             path_text = getattr(worker, key)
             holder = owner.setdefault((key, path_text), worker.worker_id) if path_text else worker.worker_id
             if holder != worker.worker_id:
-                yield Broken(
+                yield Violation(
                     ("workers", index, key),
                     path_text,
                     f"is also the {key} of {holder}; use a separate file per worker",
                 )
 
 
-def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
+def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Violation]:
     """Check that no worker's stderr file (``x.err`` for ``x.log``) is also written by another worker."""
     owner: dict[Path, tuple[str, str]] = {}
     for index, worker in workers:
@@ -360,24 +362,26 @@ def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterato
                     f"{which}is also the {theirs} of {holder}; use names that differ in more than the "
                     "extension"
                 )
-                yield Broken(("workers", index, "log_file"), worker.log_file, phrase)
+                yield Violation(("workers", index, "log_file"), worker.log_file, phrase)
             # Report at most one collision per worker. Identical log_file values are left to _duplicates.
             break
 
 
-def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: list[str]) -> Iterator[Broken]:
+def _unknown_dependencies(
+    workers: Sequence[tuple[int, WorkerConfig]], known: list[str]
+) -> Iterator[Violation]:
     known_ids = set(known)
     for index, worker in workers:
         for number, name in enumerate(worker.depends_on):
             if name not in known_ids:
                 path = ("workers", index, "depends_on", number)
                 remedy = did_you_mean(name, known, "defined workers:")
-                yield Broken(path, name, f"is not a defined worker; {remedy}")
+                yield Violation(path, name, f"is not a defined worker; {remedy}")
 
 
 def _dependency_cycles(
     workers: Sequence[tuple[int, WorkerConfig]], index_by_id: Mapping[str, int]
-) -> Iterator[Broken]:
+) -> Iterator[Violation]:
     """Report each ``depends_on`` cycle once."""
     waits_for = {worker.worker_id: set(worker.depends_on) for _, worker in workers}
     while True:
@@ -389,17 +393,17 @@ def _dependency_cycles(
             index = index_by_id[cycle[0]]
             listed = next(worker.depends_on for at, worker in workers if at == index)
             phrase = f"creates a dependency cycle: {words}; remove one of these dependencies"
-            yield Broken(("workers", index, "depends_on"), list(listed), phrase)
+            yield Violation(("workers", index, "depends_on"), list(listed), phrase)
             for name in cycle:
                 waits_for.pop(name, None)
         else:
             return
 
 
-def _inconsistent_restart_delays(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
+def _inconsistent_restart_delays(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Violation]:
     for index, worker in workers:
         if worker.restart_delay_max < worker.restart_delay:
-            yield Broken(
+            yield Violation(
                 ("workers", index, "restart_delay_max"),
                 worker.restart_delay_max,
                 f"is less than restart_delay = {worker.restart_delay:g}; raise it to "

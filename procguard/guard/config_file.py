@@ -32,7 +32,7 @@ def absolute_path(path: Path) -> Path:
 def checked(
     file: Path,
     *,
-    elsewhere: bool = False,
+    for_other_machine: bool = False,
     replaces: GuardConfig | None = None,
     warn: Callable[[Problem], object] = lambda warning: None,
 ) -> tuple[GuardConfig | None, list[Problem]]:
@@ -43,11 +43,11 @@ def checked(
         replaces: The running configuration, if the file is being reloaded.
         warn: Called for each setting that is valid but probably unintended.
     """
-    loader = ConfigLoader(file, look_at_machine=not elsewhere, replaces=replaces)
+    loader = ConfigLoader(file, look_at_machine=not for_other_machine, replaces=replaces)
     config, problems = loader.check()
     for warning in loader.warnings:
         warn(warning)
-    if config is not None and not elsewhere:
+    if config is not None and not for_other_machine:
         try:
             adapter_class(config.communication)
         except ConfigError as error:

@@ -97,7 +97,7 @@ def main(**options: Any) -> None:
     """
     os.environ.pop(TOKEN_VARIABLE, None)  # the worker must not inherit the API token
     try:
-        with ctrl_c.Working():
+        with ctrl_c.Interruptible():
             config = worker_config(options)
             url = parse_url(options["manager_url"])
             directory = Path(LOGS, f"{config.worker_id}{DIRECTORY_SUFFIX}").absolute()

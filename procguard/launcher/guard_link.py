@@ -27,7 +27,7 @@ _PORTS = {"http": 80, "https": 443}
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
 
 
-class ManagerUrl(NamedTuple):
+class GuardUrl(NamedTuple):
     """The address of the guard's HTTP server."""
 
     scheme: str
@@ -41,7 +41,7 @@ class ManagerUrl(NamedTuple):
         return f"{self.scheme}://{host}:{self.port}{self.path}"
 
 
-def parse_url(text: str) -> ManagerUrl:
+def parse_url(text: str) -> GuardUrl:
     """Parse a URL such as ``http://host:5000``. The scheme defaults to http. Raises ``UsageError``."""
     whole = text.strip() if "://" in text else f"http://{text.strip()}"
     try:
@@ -53,13 +53,13 @@ def parse_url(text: str) -> ManagerUrl:
         raise UsageError(
             f"--manager-url: {text!r} is not a valid URL; use a URL such as http://manager-host:5000"
         ) from None
-    return ManagerUrl(parts.scheme, parts.hostname, port, parts.path.rstrip("/"))
+    return GuardUrl(parts.scheme, parts.hostname, port, parts.path.rstrip("/"))
 
 
 class GuardLink:
     """A connection to the guard. Not thread-safe. Calling ``close`` before the process exits is optional."""
 
-    def __init__(self, url: ManagerUrl, token: str | None) -> None:
+    def __init__(self, url: GuardUrl, token: str | None) -> None:
         self._url = url
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._connection: http.client.HTTPConnection | None = None

@@ -30,7 +30,7 @@ from procguard.errors import Conflict, GuardUnreachable, NotRegistered, ProcGuar
 from procguard.exit_codes import USAGE
 from procguard.launcher import core
 from procguard.launcher.core import LauncherCore
-from procguard.launcher.guard_link import ANSWER_TIMEOUT_S, GuardLink, ManagerUrl
+from procguard.launcher.guard_link import ANSWER_TIMEOUT_S, GuardLink, GuardUrl
 from procguard.launcher.log_sender import LogSender
 from procguard.launcher.obituary import ExitReporter
 from procguard.launcher.record_file import RecordFile
@@ -97,7 +97,7 @@ class Launcher:
     def __init__(
         self,
         config: WorkerConfig,
-        url: ManagerUrl,
+        url: GuardUrl,
         token: str | None,
         directory: Path,
         *,

@@ -132,7 +132,7 @@ def main(config: Path | None, **flags: object) -> None:
     ticks = [f"--{key}" for key in _IGNORED_TORCHFT_FLAGS if flags.pop(key) is not None]
     try:
         settings = load_lighthouse_config(config, flags)
-        with ctrl_c.Working(), written_log(settings.log_format, settings.log_level):
+        with ctrl_c.Interruptible(), written_log(settings.log_format, settings.log_level):
             if ticks:
                 logger.info("The lighthouse is event-driven: %s ignored", " and ".join(ticks))
             _serve(settings)

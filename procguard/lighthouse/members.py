@@ -204,7 +204,7 @@ class Member:
         "has_requested",
         "health",
         "idle_since",
-        "idle_since_step",
+        "idle_start_step",
         "incarnation",
         "is_restarting",
         "job_id",
@@ -247,7 +247,7 @@ class Member:
         """The address at which the group's other ranks connect to rank 0, or empty if not yet known."""
         self.step = 0
         """The step in the member's last heartbeat or request."""
-        self.idle_since_step = 0
+        self.idle_start_step = 0
         """The value of ``step`` when ``idle_since`` was last set."""
         self.cause: Cause | None = None
         """Why the member failed or left."""
@@ -329,7 +329,7 @@ class Member:
 
     def begin_request(self, participant: Participant, now: float) -> None:
         """Update ``longest_step_s`` when a new quorum request arrives."""
-        steps = max(1, participant.step - self.idle_since_step)
+        steps = max(1, participant.step - self.idle_start_step)
         self.longest_step_s = max(self.longest_step_s, (now - self.idle_since) / steps)
 
     @property
@@ -346,12 +346,12 @@ class Member:
 
     def end_request(self, now: float) -> None:
         self.request = None
-        self.idle_since, self.idle_since_step = now, self.step
+        self.idle_since, self.idle_start_step = now, self.step
 
     def update_idle_time(self, now: float) -> None:
         """Reset the idle time if the step has changed, since a standing quorum trains without requests."""
-        if self.step != self.idle_since_step and self.request is None:
-            self.idle_since, self.idle_since_step = now, self.step
+        if self.step != self.idle_start_step and self.request is None:
+            self.idle_since, self.idle_start_step = now, self.step
 
     def overdue(self, now: float, join_timeout_s: float) -> bool:
         """Return whether the member has gone too long without requesting a quorum or finishing a step.

@@ -112,7 +112,7 @@ class MainProcess:
                 return True
         return False
 
-    def leads(self, pid: int) -> bool:
+    def group_contains(self, pid: int) -> bool:
         with contextlib.suppress(OSError):
             return os.getpgid(pid) == self.pid
         return False
@@ -128,7 +128,7 @@ class MainProcess:
         with contextlib.suppress(OSError):
             # pidfd_wait raises if the process was already reaped. Its group ID may then have been reused.
             pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            members = [pid for pid in proc.all_pids() if self.leads(pid)]
+            members = [pid for pid in proc.all_pids() if self.group_contains(pid)]
             others = [pid for pid in members if not is_resource_tracker(pid)]
             if others == members:
                 os.killpg(self.pid, signal.SIGKILL)

@@ -93,7 +93,7 @@ class WorkerContext:
     """
 
     loop: EventLoop
-    book: RecordBook
+    records: RecordBook
     log_files: LogFiles
     orphans: OrphanFinder
     reaper: Reaper
@@ -197,7 +197,7 @@ class Worker:
     @property
     def key(self) -> str:
         """The prefix that all of this worker's tokens share."""
-        return self._context.book.key_of(self.config.worker_id)
+        return self._context.records.key_of(self.config.worker_id)
 
     def adopt(self, record: Record | None, live_processes: list[tuple[str, ProcessId]]) -> bool:
         """Adopt the worker from a previous guard, and return whether its main process is still running.
@@ -257,7 +257,8 @@ class Worker:
                 if is_resource_tracker(orphan.pid):
                     self._trackers.add(orphan)
                 elif not (
-                    kill or (self._group_signaled and self._process and self._process.leads(orphan.pid))
+                    kill
+                    or (self._group_signaled and self._process and self._process.group_contains(orphan.pid))
                 ):
                     proc.send_signal(pidfd, self.stop_signal)
                     proc.send_signal(pidfd, signals.SIGCONT)
@@ -371,7 +372,7 @@ class Worker:
         self._watch(process, record)
 
     def _spawn_and_write_record(self) -> tuple[MainProcess, Record]:
-        config, book = self.config, self._context.book
+        config, records = self.config, self._context.records
         pid_file = self._configured_pid_file()
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
             if pid_file:
@@ -380,11 +381,11 @@ class Worker:
             undo.callback(self._release_log_files)
             stdout, stderr = opened.enter_context(self._opened_log_files())
             self._forward_output()
-            token, now = book.new_token(self._name), self._context.wall_clock()
+            token, now = records.new_token(self._name), self._context.wall_clock()
             ending = config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True)
             intent = Record(self._name, token, proc.boot_id(), self._config_hash, now, ending=ending)
-            book.write(intent)
-            undo.callback(book.remove, self._name)
+            records.write(intent)
+            undo.callback(records.remove, self._name)
             if config.on_supervisor_death == "kill":
                 self._context.reaper.add(token)
             process = spawn(
@@ -398,7 +399,7 @@ class Worker:
                 forker=self.output.forker if self.output else None,
             )
             record = replace(intent, pid=process.pid, start_ticks=process.start_ticks)
-            book.write(record)
+            records.write(record)
             undo.pop_all()
         self._token, self._started_at, self._pid_file = token, now, pid_file
         self.orphan_search = _orphan_search(self.key, process)
@@ -416,7 +417,7 @@ class Worker:
             if self.config.on_supervisor_death == "kill":
                 self._context.reaper.add(self._token)
             if record is None or record.pid is None:
-                self._context.book.write(self._record_of(process))
+                self._context.records.write(self._record_of(process))
         self._handle_event(lifecycle.Spawned())
 
     def _handle_pending_exit(self) -> None:
@@ -457,7 +458,7 @@ class Worker:
             _log.log(level, "%s left %s terminated%s", self._name, what, hint)
         self._process = self.orphan_search = self._pid_file = None
         self._release_log_files()
-        self._context.book.remove(self._name)
+        self._context.records.remove(self._name)
         self._update_status()
 
     def _find_main_process(

@@ -89,7 +89,7 @@ def run(
     if address is None:
         raise UsageError("no lighthouse address. Start procguard-lighthouse and set --lighthouse HOST:PORT.")
     variables = {"PROCGUARD_LIGHTHOUSE": str(address), "PROCGUARD_JOB_ID": settings.job_id or name}
-    with written_log("text", "info"), ctrl_c.Working():
+    with written_log("text", "info"), ctrl_c.Interruptible():
         runner = Runner(
             name,
             [str(script), *arguments],

@@ -24,12 +24,12 @@ def quiet_start() -> None:
     _replace(signal.default_int_handler, _exit_now)
 
 
-def as_ever() -> None:
+def restore_default() -> None:
     """Restore Python's default Ctrl-C behavior, which is to raise ``KeyboardInterrupt``."""
     _replace(_exit_now, signal.default_int_handler)
 
 
-class Working:
+class Interruptible:
     """Wraps a command's main work, after startup. In this context, Ctrl-C raises ``KeyboardInterrupt``.
 
     The exception lets the command clean up. If it is not caught, the process exits with status 130. During an

@@ -39,7 +39,7 @@ ANSWER_BYTES_MAX = 1 << 26
 DATA_BYTES_MAX = 1 << 16
 NAMED_MAX = 6
 """Lists of replica names in status and error messages are truncated to this length."""
-BROKEN_QUORUM = (1 << 32) + 1
+BROKEN_QUORUM_MULTIPLIER = (1 << 32) + 1
 """Packs two counters into the single field ``Participant.commit_failures``.
 
 The field holds ``failed_commits + broken_quorums * BROKEN_QUORUM_MULTIPLIER``. A quorum is *broken* if it is
@@ -54,7 +54,7 @@ EPOCH_MAX = (1 << (63 - QUORUM_NUMBER_BITS)) - 1
 UInt63 = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Seconds = Annotated[float, Meta(ge=0, le=sys.float_info.max)]
 """Always finite: the upper bound rejects infinity, and the lower bound rejects NaN."""
-Share = Annotated[float, Meta(ge=0, le=1)]
+Fraction = Annotated[float, Meta(ge=0, le=1)]
 Token = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Name = Annotated[str, Meta(min_length=1, max_length=255)]
 Text = Annotated[str, Meta(max_length=4096)]
@@ -395,7 +395,7 @@ class Participant(NamedTuple):
     @property
     def gave_up_step(self) -> bool:
         """Whether the member began a step in its last quorum and did not commit it."""
-        return 0 < self.commit_failures < BROKEN_QUORUM
+        return 0 < self.commit_failures < BROKEN_QUORUM_MULTIPLIER
 
     def stop_deadline(self, now: float) -> float:
         """Return the time at which a stopping replica gives up on this quorum request."""

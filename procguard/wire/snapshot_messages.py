@@ -17,6 +17,7 @@ from procguard.wire.messages import (
     CAPABILITY_LEVEL,
     Cause,
     Divergence,
+    Fraction,
     Incarnation,
     Name,
     Notice,
@@ -26,7 +27,6 @@ from procguard.wire.messages import (
     QuorumWaiting,
     Seconds,
     Settings,
-    Share,
     Text,
     UInt63,
     optional_fields,
@@ -66,7 +66,7 @@ class StragglerView(NamedTuple):
 
     factor: Seconds
     """The straggler's compute time divided by the median compute time of the job's replicas."""
-    cost: Share
+    cost: Fraction
     """The fraction of each step that the other replicas spend waiting for the straggler."""
 
 
@@ -176,7 +176,7 @@ class CostView(NamedTuple):
     seconds_lost: Seconds
     observed_s: Seconds
     """Time since the job's first quorum. The clock pauses while the job is finished or gracefully stopped."""
-    training_ratio: Share | None
+    training_ratio: Fraction | None
     """The effective training time ratio, ``1 - seconds_lost / observed_s``; None before the first quorum."""
     seconds_settled: Seconds | None = None
     """The settled (final) part of ``seconds_lost``. It excludes any ongoing outage, and never decreases."""
@@ -254,7 +254,7 @@ class HealthView(NamedTuple):
     """The job counts as stalled after this long without a commit, excluding time in ``PAUSED``."""
     failed_steps: UInt63 = 0
     """Attempted steps that did not commit. Never decreases."""
-    goodput: Share | None = None
+    goodput: Fraction | None = None
     """The fraction of the job's total replica time that went into committed steps.
 
     Stalls, failed steps and missing replicas all count as lost time. None before the first commit.

@@ -103,6 +103,12 @@ def test_old_import_path_resolves_to_the_same_object_as_the_new_one(old, new, na
     )
 
 
+def test_old_module_paths_keep_the_old_names_of_renamed_classes_and_functions():
+    ctrl_c, schema = import_module("procguard.ctrl_c"), import_module("procguard.config.schema")
+    assert (ctrl_c.as_ever, ctrl_c.Working) == (ctrl_c.restore_default, ctrl_c.Interruptible)
+    assert schema.Broken is schema.Violation
+
+
 def test_old_module_paths_can_be_imported_in_a_new_interpreter():
     code = "from procguard import status; import " + ", ".join(f"procguard.{name}" for name in ALIASES)
     subprocess.run(

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 import pytest
 
 from procguard.errors import GuardUnreachable, ProcGuardError, UsageError
-from procguard.launcher.guard_link import GuardLink, ManagerUrl
+from procguard.launcher.guard_link import GuardLink, GuardUrl
 from procguard.process.remote_messages import LogEnd
 
 
 @contextmanager
-def server_responding_with(response: bytes) -> Iterator[ManagerUrl]:
+def server_responding_with(response: bytes) -> Iterator[GuardUrl]:
     """Serve one request with ``answer``, then close the connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -28,7 +28,7 @@ def server_responding_with(response: bytes) -> Iterator[ManagerUrl]:
 
         thread = threading.Thread(target=serve)
         thread.start()
-        yield ManagerUrl("http", *listener.getsockname())
+        yield GuardUrl("http", *listener.getsockname())
         thread.join()
 
 

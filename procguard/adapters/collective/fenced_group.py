@@ -324,7 +324,7 @@ class BufferPool(Generic[M]):
                 return free.pop()
         return self._allocate(kind, size)
 
-    def give_back(self, kind: Hashable, size: int, memory: M) -> None:
+    def release(self, kind: Hashable, size: int, memory: M) -> None:
         """Return an array to the pool. It must no longer be read or written."""
         with self._lock:
             self._free.setdefault((kind, size), []).append(memory)

@@ -85,7 +85,7 @@ class Payload:
             np.copyto(buffer, view)
         for flat in self.parts:
             if flat.size:
-                self._pool.give_back(flat.dtype, flat.size, flat)
+                self._pool.release(flat.dtype, flat.size, flat)
         return self.buffers
 
 

@@ -160,8 +160,11 @@ class BatchSchedule:
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 
-    def give_back(self) -> None:
+    def rewind_step(self) -> None:
+        """Serve the current step's batches again from the start."""
         self._num_fetched = 0
+
+    give_back = rewind_step  # alias for backward compatibility
 
     def begin(self) -> None:
         """Start a step if none is in progress, and assign its batches.

@@ -153,7 +153,7 @@ class DistributedDataParallel(nn.Module):
         self._finite: FiniteCheck | None = None
         description = describe(module)
         if getattr(manager, "on_nonfinite", "ignore") != "ignore":
-            self._finite = FiniteCheck(manager, spans_replica=self._spans_replica)
+            self._finite = FiniteCheck(manager, ranks_finish_together=self._spans_replica)
             description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         ready = weakref.WeakMethod(self._on_gradient)  # the hooks must not keep this wrapper alive
@@ -231,18 +231,22 @@ class DistributedDataParallel(nn.Module):
         """Return whether this step's gradients have been averaged."""
         return self._reduction_finished_step == self._manager.steps_begun()
 
-    def trained(self) -> bytes:
+    def requires_grad_flags(self) -> bytes:
         """Return which parameters are being trained, as one ``requires_grad`` flag per byte."""
         known = [reference() for reference in self._all_parameters]
         return bytes(parameter is not None and parameter.requires_grad for parameter in known)
 
-    def train_those(self, trained: bytes) -> None:
-        """Choose the parameters to train from a peer's flags. Freeze the others and clear their ``grad``."""
+    def set_requires_grad_flags(self, trained: bytes) -> None:
+        """Apply a peer's ``requires_grad`` flags, and clear the gradients of frozen parameters."""
         for reference, is_trained in zip(self._all_parameters, trained, strict=True):
             if (parameter := reference()) is not None:
                 parameter.requires_grad_(bool(is_trained))
                 if not is_trained:
                     parameter.grad = None
+
+    # Aliases for backward compatibility
+    trained = requires_grad_flags
+    train_those = set_requires_grad_flags
 
     def averages(self, parameter: torch.Tensor) -> bool:
         """Return whether the last reduction included this parameter."""

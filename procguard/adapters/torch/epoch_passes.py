@@ -188,15 +188,15 @@ class EpochPasses:
         peek, self._possible_peek = self._possible_peek, None
         if peek is None or peek[0] != manager.steps_begun() or not schedule.is_serving_step():
             return
-        if self._loop.has_updates() or not (schedule.has_all_batches or (is_loop and peek[2])):
+        if self._loop.is_between_optimizer_steps() or not (schedule.has_all_batches or (is_loop and peek[2])):
             return
-        schedule.give_back()
+        schedule.rewind_step()
         if not manager.has_voted():
             self._abandon()  # the script may have changed the training state since it inspected the batch
 
     def _abandon(self) -> None:
         self._manager.abandon_step()
-        self._schedule.give_back()
+        self._schedule.rewind_step()
         self._schedule.is_abandoned = True
 
     def _has_stopped(self) -> bool:

@@ -86,14 +86,12 @@ def _parameters(optimizer: Any) -> set[int]:
 class WrappedModel(Protocol):
     """The methods that ``Loop`` calls on ProcGuard's ``DistributedDataParallel`` wrapper.
 
-    - ``trained`` returns which parameters are being trained, as one ``requires_grad`` flag per byte.
-    - ``train_those`` sets ``requires_grad`` on each parameter from such flags.
-    - ``step_counted`` notifies the wrapper that the current step has committed and so counts as progress.
+    The flags have one byte per parameter. ``step_counted`` is called after a step has committed.
     """
 
-    def trained(self) -> bytes: ...
+    def requires_grad_flags(self) -> bytes: ...
 
-    def train_those(self, trained: bytes) -> None: ...
+    def set_requires_grad_flags(self, flags: bytes) -> None: ...
 
     def check_before_commit(self) -> None: ...
 
@@ -148,7 +146,7 @@ class Loop:
         for model in self.models.values():
             model.step_counted()
 
-    def has_updates(self) -> bool:
+    def is_between_optimizer_steps(self) -> bool:
         """Return whether there are multiple optimizers and one has already stepped in this iteration."""
         return (step := self.prepared_step()) is not None and step.has_updates
 
@@ -162,11 +160,11 @@ class Loop:
             model.check_before_commit()
 
     def _requires_grad_flags(self) -> list[bytes]:
-        return [model.trained() for model in self.models.values()]
+        return [model.requires_grad_flags() for model in self.models.values()]
 
-    def _load_requires_grad_flags(self, trained: list[bytes]) -> None:
-        for model, flags in zip(self.models.values(), trained, strict=False):
-            model.train_those(flags)
+    def _load_requires_grad_flags(self, flags_per_model: list[bytes]) -> None:
+        for model, flags in zip(self.models.values(), flags_per_model, strict=False):
+            model.set_requires_grad_flags(flags)
 
 
 def loop_of(manager: Any) -> Loop:

@@ -33,8 +33,8 @@ class MicroBatches:
 
     def __iter__(self) -> Iterator[Any]:
         self._check_step()
-        if self._schedule.has_all_batches and loop_of(self._manager).has_updates():
-            self._schedule.give_back()  # serve the same batches again, for the next optimizer
+        if self._schedule.has_all_batches and loop_of(self._manager).is_between_optimizer_steps():
+            self._schedule.rewind_step()  # serve the same batches again, for the next optimizer
         if self._schedule.has_all_batches:
             raise UsageError("this step's batches were already taken; use peek() to inspect them beforehand")
         while self._schedule.batches_left:

@@ -178,7 +178,7 @@ class NcclBackend:
                 self._check_open()
                 for flat in payload.flats:
                     works.append(self._nccl.allreduce([flat], allreduce_options(payload.op)))
-                    _retire_for_graph_capture()
+                    _decrement_pending_collective_count()
             with torch.cuda.stream(self._completion_stream):
                 for work in works:
                     work.get_future().wait()  # blocks the stream only; work.wait() would block this thread
@@ -250,7 +250,7 @@ def _kernels_finished(flats: Sequence[torch.Tensor], event: torch.cuda.Event) ->
     return bool(event.query())
 
 
-def _retire_for_graph_capture() -> None:
+def _decrement_pending_collective_count() -> None:
     """Decrement PyTorch's count of pending collectives, which is normally the watchdog's job.
 
     In PyTorch 2.6, CUDA graph capture blocks until this count reaches zero.

@@ -49,11 +49,11 @@ class FiniteCheck:
             with pipeline stages, they cannot agree on an exclusion, and non-finite gradients fail the step.
     """
 
-    def __init__(self, manager: Any, *, spans_replica: bool) -> None:
+    def __init__(self, manager: Any, *, ranks_finish_together: bool) -> None:
         self._manager = manager
         self.exclusion_enabled = manager.on_nonfinite == "exclude"
         ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
-        self._can_defer = self.exclusion_enabled and (spans_replica or ranks == 1)
+        self._can_defer = self.exclusion_enabled and (ranks_finish_together or ranks == 1)
         self.defers_allreduce = False
         """Whether this step's all-reduce is deferred until the backward pass ends."""
         self.expects_exclusion = False

@@ -103,7 +103,7 @@ class Payload:
         if not self.is_in_place:
             finish_writes(self._buffers)
         for kind, _, flat in self._copied:
-            self._pool.give_back(kind, flat.numel(), flat)
+            self._pool.release(kind, flat.numel(), flat)
         return self._buffers
 
     def _divide(self, flat: torch.Tensor) -> None:

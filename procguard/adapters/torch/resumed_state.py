@@ -56,13 +56,13 @@ class ResumedState:
         self._weights = self._fingerprint_weights()
         self._resumed_groups = self._copy_groups()
         self._groups: list[dict[str, Any]] = []
-        self._parts: dict[str, Any] | None = None
+        self._registered_state: dict[str, Any] | None = None
 
     def epoch_begins(self) -> None:
         """Take the snapshot. Call after the script's setup, just before ``loader.epochs`` yields an epoch."""
-        if self._parts is None:
+        if self._registered_state is None:
             self._restore_weights()
-            self._parts = self._copy_parts() if self._is_mid_epoch else {}
+            self._registered_state = self._copy_registered_state() if self._is_mid_epoch else {}
             if self._is_mid_epoch:
                 self._groups = self._copy_groups()
             else:
@@ -74,8 +74,8 @@ class ResumedState:
         For example, ``for epoch in range(n)`` starts at 0 again after a resume. The loader yields no batches
         for completed epochs, but a ``scheduler.step()`` in the loop body still runs.
         """
-        if self._parts is None:
-            self._parts = self._copy_parts()
+        if self._registered_state is None:
+            self._registered_state = self._copy_registered_state()
         self._restore_groups(self._resumed_groups)
         self._groups = self._resumed_groups if self._is_mid_epoch else []
 
@@ -89,7 +89,7 @@ class ResumedState:
         self._restore_weights()
         self._restore_groups(self._groups)
         parts = self._get_registered_state()
-        for key, state in (self._parts or {}).items():
+        for key, state in (self._registered_state or {}).items():
             parts[key].load(transform(state, lambda path, value: value))
 
     def _fingerprint_weights(self) -> dict[str, tuple[int, bytes]]:
@@ -110,7 +110,7 @@ class ResumedState:
             self._reload_model()
             self._weights = self._fingerprint_weights()
 
-    def _copy_parts(self) -> dict[str, Any]:
+    def _copy_registered_state(self) -> dict[str, Any]:
         return {key: transform(each.save(), _host_copy) for key, each in self._get_registered_state().items()}
 
     def _copy_groups(self) -> list[dict[str, Any]]:

@@ -36,7 +36,7 @@ def main(argv: list[str]) -> None:
         install()
     except ProcGuardError as error:
         sys.exit(f"Error: {error}")
-    ctrl_c.as_ever()
+    ctrl_c.restore_default()
     sys.argv = [target[0], *arguments]
     if as_module:
         runpy.run_module(target[0], run_name="__main__", alter_sys=True)

@@ -37,7 +37,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
     try:
-        with ctrl_c.Working():
+        with ctrl_c.Interruptible():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
             with written_log("procguard-run: %(message)s", _log_level(os.environ)):
                 program, words = command(line, os.environ)

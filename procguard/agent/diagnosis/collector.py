@@ -65,13 +65,13 @@ class Collector:
     def publish_states(self) -> None:
         self._exchange()
 
-    def capture(self, pids: Mapping[int, int], *, may_signal_running: bool) -> dict[int, RankState]:
+    def capture(self, pids: Mapping[int, int], *, dump_busy_stacks: bool) -> dict[int, RankState]:
         """Query the running workers during a stall, and return all states by local rank.
 
         A blocked process may be sent a signal that makes it dump its stack. If ``dump_busy_stacks`` is True,
         busy processes are signaled too, at the risk of crashing them.
         """
-        states = self._query(pids, may_signal_running)
+        states = self._query(pids, dump_busy_stacks)
         for local_rank in self._empty_states.keys() - pids.keys():
             state = probe.final_state(self._hook, local_rank, self._empty_states[local_rank])
             states[local_rank] = msgspec.structs.replace(state, has_succeeded=True)
@@ -161,7 +161,7 @@ class Collector:
             and state.is_waiting
         )
 
-    def _query(self, pids: Mapping[int, int], may_signal_running: bool) -> dict[int, RankState]:
+    def _query(self, pids: Mapping[int, int], dump_busy_stacks: bool) -> dict[int, RankState]:
         if not (pids and self._hook.diagnosis_enabled):
             return {rank: self._empty_states[rank] for rank in pids}
         with ThreadPoolExecutor(PROBES_MAX, "procguard-probe") as pool:
@@ -171,7 +171,7 @@ class Collector:
                     rank,
                     pids[rank],
                     self._empty_states[rank],
-                    may_signal_running=may_signal_running,
+                    dump_busy_stacks=dump_busy_stacks,
                 ),
                 pids,
             )

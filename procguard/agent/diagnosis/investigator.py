@@ -115,7 +115,7 @@ class Investigator:
         self._thread.close(CLOSE_TIMEOUT_S)
 
     def _diagnose_stall(self, collector: Collector, late: ProgressAlert, pids: Mapping[int, int]) -> None:
-        states = collector.capture(pids, may_signal_running=not (late.is_early or late.no_restart_reason))
+        states = collector.capture(pids, dump_busy_stacks=not (late.is_early or late.no_restart_reason))
         collector.publish_states()
         if late.is_early and late.expects_progress and self._steps.is_enforced:
             for local_rank, pid in pids.items():

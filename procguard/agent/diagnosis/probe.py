@@ -45,7 +45,7 @@ _FROM_DATA_LOADER = re.compile(r"\A\w+: Caught \w+ in DataLoader worker process 
 
 
 def live_state(
-    hook: WorkerHook, local_rank: int, root_pid: int, empty_state: RankState, *, may_signal_running: bool
+    hook: WorkerHook, local_rank: int, root_pid: int, empty_state: RankState, *, dump_busy_stacks: bool
 ) -> RankState:
     """Query the state of a running worker.
 
@@ -59,7 +59,7 @@ def live_state(
     """
     found = []
     for pid, path in hook.sockets_by_pid(local_rank).items():
-        state = _examine(pid, path, empty_state, may_signal_running)
+        state = _examine(pid, path, empty_state, dump_busy_stacks)
         if state is None and pid == root_pid:
             state = _load_saved_state(path, empty_state)
         if state and state.error:
@@ -134,7 +134,7 @@ def _load_saved_state(path: Path, base_state: RankState) -> RankState | None:
     return None
 
 
-def _examine(pid: int, path: Path, empty_state: RankState, may_signal_running: bool) -> RankState | None:
+def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: bool) -> RankState | None:
     """Return the state of one process, or None if it has exited."""
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
@@ -145,7 +145,7 @@ def _examine(pid: int, path: Path, empty_state: RankState, may_signal_running: b
             is_stuck = (
                 not state.error and time.time() > path.with_suffix(".json").stat().st_mtime + EXIT_GRACE_S
             )
-            if is_stuck and (may_signal_running or stat.state_code == "S"):
+            if is_stuck and (dump_busy_stacks or stat.state_code == "S"):
                 return replace(state, stack=_main_stack(_dump(pid, file)))
         return state
     with suppress(OSError, ValueError):
@@ -156,7 +156,7 @@ def _examine(pid: int, path: Path, empty_state: RankState, may_signal_running: b
     except (TimeoutError, BlockingIOError):
         holder = gil.holder(pid, threads.get("gil"))
         state = replace(empty_state, condition=_PROC_STATE_TEXT.get(stat.state_code, "is unresponsive"))
-        if stat.state_code in "Tt" or not (may_signal_running or (holder and holder == before)):
+        if stat.state_code in "Tt" or not (dump_busy_stacks or (holder and holder == before)):
             return state
         dumped = _dump(threads.get("monitor_task", pid), file)
         dumped.pop(threads.get("monitor", 0), None)
@@ -164,7 +164,7 @@ def _examine(pid: int, path: Path, empty_state: RankState, may_signal_running: b
     except OSError:
         return None
     if any(_WAITS_FOR_CHILD.search(frame.file) for frame in library_frames(state.stack)):
-        return replace(state, helpers=(*_busy_children(pid, file, may_signal_running), *state.helpers))
+        return replace(state, helpers=(*_busy_children(pid, file, dump_busy_stacks), *state.helpers))
     return state
 
 
@@ -183,7 +183,7 @@ def _with_dump(state: RankState, dumped: dict[int, Stack], gil_holder: int) -> R
     return replace(state, stack=_main_stack(dumped), helpers=helpers, condition=condition)
 
 
-def _busy_children(pid: int, file: Path, may_signal_running: bool) -> Iterator[Helper]:
+def _busy_children(pid: int, file: Path, dump_busy_stacks: bool) -> Iterator[Helper]:
     """Yield the child processes that are not idle, such as a DataLoader worker that is fetching a batch.
 
     All children dump their stacks to the same file, so they are signaled one at a time.
@@ -193,7 +193,7 @@ def _busy_children(pid: int, file: Path, may_signal_running: bool) -> Iterator[H
         stat = proc.find_stat(child)
         if time.monotonic() > deadline or stat is None or not proc.signal_in_mask(child, stacks.HOOK_SIGNAL):
             continue
-        if stat.state_code in _PROC_STATE_TEXT or not (may_signal_running or stat.state_code == "S"):
+        if stat.state_code in _PROC_STATE_TEXT or not (dump_busy_stacks or stat.state_code == "S"):
             yield Helper(
                 f"child process {child} {_PROC_STATE_TEXT.get(stat.state_code, 'is running')}", (), True
             )

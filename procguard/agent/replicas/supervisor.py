@@ -160,7 +160,7 @@ class Supervisor:
                     if isinstance(effect, core.Exit):
                         return effect.code
                     self._perform(effect)
-                self._update_restart_marker()
+                self._update_no_restart_marker()
                 self._check_join_timeout(reporter)
                 with suppress(Empty):
                     self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
@@ -206,7 +206,7 @@ class Supervisor:
             # The job has ended, so no checkpoint is needed. Use SIGHUP, because SIGTERM could trigger one.
             self._manager.kill_worker(effect.group, signal.SIGHUP)
 
-    def _update_restart_marker(self) -> None:
+    def _update_no_restart_marker(self) -> None:
         with suppress(OSError):
             self._directory.mkdir(mode=0o700, exist_ok=True)  # a /tmp cleaner may have removed the directory
             if self._core.forbids_restarts:

@@ -92,7 +92,7 @@ class Member(Protocol):
     @property
     def peer_step(self) -> int | None: ...
 
-    def begin_round(self, number: int) -> None: ...
+    def set_request_count(self, number: int) -> None: ...
 
     def request_eviction(self, incarnation: Incarnation, text: str) -> None: ...
 
@@ -188,7 +188,7 @@ class GroupClient:
         with self._lock:
             self._waiting, self._step = None, participant.step
             if self._member is not None:
-                self._member.begin_round(participant.round)
+                self._member.set_request_count(participant.round)
             known = self._last_quorum if can_reuse else None
             stands = StandingId(known.quorum.quorum_id, known.quorum.formation) if known else None
 

@@ -68,7 +68,7 @@ def become_member(
         open_server=partial(ZmqRankServer, keys=keys),
         start_process=start_process if proactive else None,
         observer=observer,
-        run_promptly=request_short_time_slice,
+        reduce_scheduling_latency=request_short_time_slice,
         connect_timeout_s=connect_timeout_s,
         notice_port=port + 1,
     )

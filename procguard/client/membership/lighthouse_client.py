@@ -118,7 +118,7 @@ class LighthouseClient:
         """
         return self._requests.peer_step
 
-    def begin_round(self, number: int) -> None:
+    def set_request_count(self, number: int) -> None:
         """Record how many quorum requests this rank has made. The count is reported on each rejoin.
 
         In a multi-rank group, quorum requests go through rank 0, so this client cannot count them itself.

@@ -66,7 +66,7 @@ class FailureObserver(Protocol):
     def excluded(self, quorum_id: QuorumId) -> None:
         """Called when a newer quorum does not include this replica."""
 
-    def regroup(self, regroup: Regroup) -> None:
+    def on_quorum_invalidated(self, regroup: Regroup) -> None:
         """Called when the lighthouse invalidates the cached quorum, so that a new one must be requested."""
 
 
@@ -126,10 +126,10 @@ class ListenerSupervisor:
         observer: FailureObserver,
         worker: JobRunner,
         clock: Callable[[], float] = time.monotonic,
-        run_promptly: Callable[[], object] = lambda: None,
+        reduce_scheduling_latency: Callable[[], object] = lambda: None,
         selector: selectors.BaseSelector | None = None,
     ) -> None:
-        self._run_promptly = run_promptly
+        self._reduce_scheduling_latency = reduce_scheduling_latency
         self._thread_slot = ListenerSlot("heartbeat thread", start_thread)
         self._process_slot = ListenerSlot("listener process", start_process) if start_process else None
         self._slots = [slot for slot in (self._thread_slot, self._process_slot) if slot]
@@ -253,7 +253,7 @@ class ListenerSupervisor:
     # --- the failure-handling thread ---
 
     def _run(self) -> None:
-        self._run_promptly()
+        self._reduce_scheduling_latency()
         while not self._closing:
             self.run_once()
         self._finish()
@@ -363,7 +363,7 @@ class ListenerSupervisor:
         elif isinstance(message, ExcludedFromQuorum):
             self._observer.excluded(message.quorum_id)
         elif isinstance(message, NewQuorumRequired):
-            self._observer.regroup(message.regroup)
+            self._observer.on_quorum_invalidated(message.regroup)
         elif isinstance(message, Abort):
             self.abort(message)
         elif isinstance(message, Diagnose):

@@ -115,7 +115,7 @@ class Membership:
         observer: FailureObserver,
         connect_timeout_s: float,
         notice_port: int,
-        run_promptly: Callable[[], object] = lambda: None,
+        reduce_scheduling_latency: Callable[[], object] = lambda: None,
     ) -> None:
         self.replica_id = identity.replica_id
         self.group_rank = identity.group_rank
@@ -150,7 +150,11 @@ class Membership:
         with ExitStack() as on_failure:
             on_failure.callback(self._watched.close)
             self._supervisor = ListenerSupervisor(
-                self._start_thread, start, self, JobThread("procguard-listeners"), run_promptly=run_promptly
+                self._start_thread,
+                start,
+                self,
+                JobThread("procguard-listeners"),
+                reduce_scheduling_latency=reduce_scheduling_latency,
             )
             on_failure.callback(self._supervisor.close)
             self._client = LighthouseClient(
@@ -348,8 +352,8 @@ class Membership:
     def excluded(self, quorum_id: QuorumId) -> None:
         self._observer.excluded(quorum_id)
 
-    def regroup(self, regroup: Regroup) -> None:
-        self._observer.regroup(regroup)
+    def on_quorum_invalidated(self, regroup: Regroup) -> None:
+        self._observer.on_quorum_invalidated(regroup)
 
     def _get_stop_scope(self) -> StopScope:
         return StopScope(self.status.read().stop_scope)

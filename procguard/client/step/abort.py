@@ -168,7 +168,7 @@ class FencedAbort:
             _log.warning("The lighthouse aborted quorum %s: %s", abort.quorum_id, abort.reason)
         self.abort_quorum(abort.quorum_id, abort.reason)
 
-    def regroup(self, regroup: Regroup) -> None:
+    def on_quorum_invalidated(self, regroup: Regroup) -> None:
         """Handle the invalidation of a standing quorum.
 
         This replica may already be blocked in a collective that its peers will never enter. If so, abort the

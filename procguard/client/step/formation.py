@@ -40,7 +40,7 @@ from procguard.errors import (
 )
 from procguard.wire.divergence import append_checksum
 from procguard.wire.messages import (
-    BROKEN_QUORUM,
+    BROKEN_QUORUM_MULTIPLIER,
     Divergence,
     Failure,
     Participant,
@@ -253,7 +253,7 @@ class Formation:
             world_size=self._membership.group_world_size,
             address=self._host,
             shrink_only=current.terms.shrink_only,
-            commit_failures=progress.commit_failures + current.broken_quorums * BROKEN_QUORUM,
+            commit_failures=progress.commit_failures + current.broken_quorums * BROKEN_QUORUM_MULTIPLIER,
             data=append_checksum(
                 self.description(current.terms.settings, abstains=current.terms.abstains), current.state_sum
             ),

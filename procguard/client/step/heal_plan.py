@@ -22,7 +22,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from procguard.wire.divergence import divergence_among
-from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quorum
+from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Divergence, Participant, Quorum
 
 DESTINATIONS_MAX, DESTINATIONS_MIN = 64, 4
 """Bounds on the number of multi-rank replicas that may heal from one source in a step.
@@ -122,7 +122,9 @@ def _can_heal(participant: Participant) -> bool:
 
 def _admitted_destinations(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
     participants = quorum.participants
-    failures = max([participants[rank].commit_failures % BROKEN_QUORUM for rank in behind], default=0)
+    failures = max(
+        [participants[rank].commit_failures % BROKEN_QUORUM_MULTIPLIER for rank in behind], default=0
+    )
     most = source_count * max(DESTINATIONS_MIN, DESTINATIONS_MAX >> min(failures, DESTINATIONS_MAX))
     if participants[0].world_size == 1 or len(behind) <= most:
         return behind

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from procguard.client.checkpoint.transport import CheckpointTransport, HTTPTransport
 from procguard.client.step.heal_plan import RecoveryPlan
-from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum
+from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Participant, Quorum
 
 SHARING_RANKS_MAX = 16
 """The maximum number of ranks that share downloads. Each of them connects to all the others."""
@@ -35,7 +35,7 @@ def fetch_state(
 
 def sharing_ranks(replica: Participant, rank: int) -> list[int]:
     """Return the ranks that share downloads with ``rank``, including itself."""
-    if (replica.commit_failures % BROKEN_QUORUM + 1) % NO_SHARING_INTERVAL == 0:
+    if (replica.commit_failures % BROKEN_QUORUM_MULTIPLIER + 1) % NO_SHARING_INTERVAL == 0:
         return [rank]
     hosts = [urlsplit(each.checkpoint_metadata).hostname for each in replica.ranks]
     ranks = [each for each, host in enumerate(hosts) if host == hosts[rank]]

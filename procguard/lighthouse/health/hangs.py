@@ -29,7 +29,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         if member.state is not MemberState.ALIVE:  # without recent heartbeats, its progress is unknown
             member.watchdog.skip(inf, now)
     idle_s = [member.watchdog.idle_s(now) for member in members]
-    progress.shared_idle_s = max(progress.shared_idle_s, min(idle_s, default=0.0))
+    progress.longest_job_idle_s = max(progress.longest_job_idle_s, min(idle_s, default=0.0))
     late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= HANG_TIMEOUT_S_MIN]
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
@@ -41,7 +41,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         ]
         waited_s = max((peer.watchdog.waited_s(now) for peer in peers), default=0.0)
         waited_s = min(waited_s, member.watchdog.idle_s(now))
-        limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.shared_idle_s)
+        limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.longest_job_idle_s)
         if is_starting := progress.commits < member.health.commits_at_join + WARMUP_STEPS:
             limit_s = max(limit_s, member.health.warmup_timeout_s)
         # If fewer than ``min_replicas`` would remain, an eviction cannot unblock the peers. In that case,

@@ -84,7 +84,7 @@ class Progress:
         self._gap_start: float | None = None
         self._is_disrupted = False
         self.pace = StepTimeEstimator()
-        self.shared_idle_s = 0.0
+        self.longest_job_idle_s = 0.0
 
     @property
     def has_started(self) -> bool:
@@ -132,7 +132,7 @@ class Progress:
         self._available_s += gap_s * self.full_size
         self.step, self.commits = step, self.commits + steps
         self._gap_start = self.committed_at = now
-        self.shared_idle_s = 0.0
+        self.longest_job_idle_s = 0.0
         self.has_committed, self._is_disrupted, self.failed_in_a_row = True, False, 0
 
     @property

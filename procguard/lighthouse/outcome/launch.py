@@ -92,7 +92,7 @@ class Launch:
             default=0,
         )
 
-    def recoverable_step_bound(self, member: Member) -> int:
+    def first_unrecoverable_step(self, member: Member) -> int:
         """Return the lowest step at which no peer could replace the training state of ``member``.
 
         Any healthy peer that is ahead of ``member`` can supply the state. A peer at the same step might be
@@ -101,7 +101,7 @@ class Launch:
         peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
 
-    def depends_on(self, member: Member) -> bool:
+    def may_lose_state_without(self, member: Member) -> bool:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.
 
         Replicas commit each step together but report it at different times, so a peer that appears to be one

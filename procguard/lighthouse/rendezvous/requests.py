@@ -164,7 +164,7 @@ class RendezvousRequests:
         launch = self._members.launches.latest.get(replica.job_id) if replica else None
         holder = launch.members.get(replica.group) if launch and replica else None
         if silent_s < max(EVICTION_DELAY_S_MAX, replica.quorum_timeout_s if replica else 0.0):
-            if is_outage or (holder and holder.launch and holder.launch.depends_on(holder)):
+            if is_outage or (holder and holder.launch and holder.launch.may_lose_state_without(holder)):
                 return True
             if launch and replica and launch.current_record().awaits_exit_of(replica.group):
                 return True

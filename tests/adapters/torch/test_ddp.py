@@ -715,7 +715,7 @@ def test_the_ddp_wrapper_does_not_keep_a_frozen_layer_alive_after_it_is_removed_
     model[0] = torch.nn.Identity()
     gc.collect()
     assert removed() is None
-    assert parallel.trained() == bytes([0, 0, 1, 1, 1, 1])
+    assert parallel.requires_grad_flags() == bytes([0, 0, 1, 1, 1, 1])
     parallel(images(0)).sum().backward()
 
 

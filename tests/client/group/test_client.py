@@ -259,7 +259,7 @@ class Member:
     def __init__(self, peer_step: int) -> None:
         self.peer_step, self.blocked = peer_step, []
 
-    def begin_round(self, number: int) -> None:
+    def set_request_count(self, number: int) -> None:
         pass
 
     def request_eviction(self, incarnation: Any, text: str) -> None:

@@ -104,7 +104,7 @@ class RecordingObserver:
     def excluded(self, quorum_id: QuorumId) -> None:
         self._note(quorum_id)
 
-    def regroup(self, regroup: Regroup) -> None:
+    def on_quorum_invalidated(self, regroup: Regroup) -> None:
         self._note(regroup)
 
     def _note(self, what: object) -> None:

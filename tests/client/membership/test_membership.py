@@ -71,7 +71,7 @@ class NullObserver:
     def excluded(self, quorum_id: QuorumId) -> None:
         pass
 
-    def regroup(self, regroup: Regroup) -> None:
+    def on_quorum_invalidated(self, regroup: Regroup) -> None:
         pass
 
 

@@ -26,7 +26,7 @@ from procguard.errors import (
     UnsupportedState,
     UsageError,
 )
-from procguard.wire.messages import BROKEN_QUORUM, Participant, Phase, Quorum, Rank
+from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Participant, Phase, Quorum, Rank
 from tests.client.fakes import (
     EPOCH,
     STOPPED,
@@ -141,7 +141,9 @@ def test_a_quorum_with_a_failed_member_is_replaced_before_the_process_group_is_c
     assert round_.error is None
     assert harness.rounds() == [1, 2]
     asked = harness.membership.asked
-    assert [one.commit_failures for one in asked] == [0, BROKEN_QUORUM], "this forces a new quorum ID"
+    assert [one.commit_failures for one in asked] == [0, BROKEN_QUORUM_MULTIPLIER], (
+        "this forces a new quorum ID"
+    )
     assert not any(one.gave_up_step for one in asked)
 
 

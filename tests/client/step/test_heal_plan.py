@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.client.step.heal_plan import DESTINATIONS_MAX, RecoveryPlan, recovery_plan
-from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum, QuorumId
+from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Participant, Quorum, QuorumId
 from tests.client.fakes import participant, quorum
 
 State = tuple[int, int]
@@ -142,7 +142,7 @@ def test_the_limit_on_concurrent_heals_per_source_applies_only_to_multi_rank_rep
     assert plans(quorum_of(*states))[0].waiting == ()
     crowd = in_groups(quorum_of(*states), QuorumId(1, 1))
     assert {len(plan.waiting) for plan in plans(crowd)} == {80 - 1 - DESTINATIONS_MAX}
-    few = in_groups(quorum_of(*states[:40], failures=(BROKEN_QUORUM,) * 40), QuorumId(1, 1))
+    few = in_groups(quorum_of(*states[:40], failures=(BROKEN_QUORUM_MULTIPLIER,) * 40), QuorumId(1, 1))
     assert plans(few)[0].waiting == ()
 
 

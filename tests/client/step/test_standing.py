@@ -16,7 +16,7 @@ import pytest
 from procguard.client.step.fence import DEPARTURE_GRACE_S
 from procguard.client.step.state_check import StateCheck
 from procguard.errors import ProcGuardError
-from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum, QuorumId, Regroup
+from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Participant, Quorum, QuorumId, Regroup
 from tests.client.fakes import EPOCH, LEFT, STOPPED, incarnation_id, notice, quorum
 from tests.client.step import test_replica
 from tests.client.step.test_replica import Harness, packed, synced_peers
@@ -162,7 +162,7 @@ def test_every_step_requests_a_quorum_if_the_lighthouse_does_not_grant_a_standin
 def test_a_regroup_triggers_a_new_quorum_request_at_the_specified_step_and_not_earlier(
     harness: Harness,
 ) -> None:
-    harness.observer.regroup(regroup(at_step=7))
+    harness.observer.on_quorum_invalidated(regroup(at_step=7))
     harness.replica.start_quorum()
     take_step(harness)
     assert request_count(harness) == 1
@@ -171,10 +171,10 @@ def test_a_regroup_triggers_a_new_quorum_request_at_the_specified_step_and_not_e
 
 
 def test_a_repeated_regroup_is_ignored_once_the_replica_has_received_a_new_quorum(harness: Harness) -> None:
-    harness.observer.regroup(regroup(at_step=6, is_over=True))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6, is_over=True))
     harness.start(standing(1, *synced_peers("b", step=6), formation=2))
     take_step(harness)
-    harness.observer.regroup(regroup(at_step=6, is_over=True))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6, is_over=True))
     harness.replica.start_quorum()
     take_step(harness)
     assert request_count(harness) == 2
@@ -185,7 +185,7 @@ def test_an_urgent_regroup_before_the_first_collective_replaces_the_quorum_and_t
 ) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(standing(1, *synced_peers("b", step=6), formation=2))
-    harness.observer.regroup(regroup(at_step=6, is_over=True))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6, is_over=True))
     take_step(harness)
     assert request_count(harness) == 2
     assert harness.pg.aborted == []
@@ -194,7 +194,7 @@ def test_an_urgent_regroup_before_the_first_collective_replaces_the_quorum_and_t
 def test_an_urgent_regroup_aborts_a_running_collective_after_a_grace_period(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
-    harness.observer.regroup(regroup(at_step=6, is_over=True))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6, is_over=True))
     ((delay_s, end),) = harness.membership.later
     assert delay_s == DEPARTURE_GRACE_S
     end()
@@ -207,7 +207,7 @@ def test_a_step_commits_if_its_collective_completes_within_the_grace_period_of_a
 ) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
-    harness.observer.regroup(regroup(at_step=6, is_over=True))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6, is_over=True))
     harness.pg.complete()
     assert harness.replica.should_commit()
     ((_, end),) = harness.membership.later
@@ -218,7 +218,7 @@ def test_a_step_commits_if_its_collective_completes_within_the_grace_period_of_a
 def test_a_non_urgent_regroup_during_a_collective_takes_effect_at_the_next_step(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
-    harness.observer.regroup(regroup(at_step=6))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6))
     assert harness.membership.later == []
     harness.pg.complete()
     assert harness.replica.should_commit()
@@ -254,7 +254,7 @@ def test_a_peer_failure_between_steps_triggers_a_quorum_request_that_forces_a_ne
     harness.hear(notice("b", 2))
     harness.start(standing(2))
     failures = harness.membership.asked[-1].commit_failures
-    assert failures == BROKEN_QUORUM, "the aborted process group needs a new quorum ID"
+    assert failures == BROKEN_QUORUM_MULTIPLIER, "the aborted process group needs a new quorum ID"
 
 
 def test_a_graceful_peer_exit_triggers_a_new_quorum_request_at_the_next_step(harness: Harness) -> None:
@@ -282,7 +282,7 @@ def test_a_replica_evicted_mid_step_requests_no_quorum_even_after_a_regroup_or_p
 ) -> None:
     harness.replica.start_quorum()
     harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)
-    harness.observer.regroup(regroup(at_step=6, is_over=True, formation=2))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6, is_over=True, formation=2))
     harness.hear(notice("b", 2))
     assert request_count(harness) == 1
 
@@ -308,7 +308,7 @@ def test_wait_quorum_raises_the_error_of_a_quorum_request_triggered_by_an_urgent
 ) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(ProcGuardError("no more"))
-    harness.observer.regroup(regroup(at_step=6, is_over=True))
+    harness.observer.on_quorum_invalidated(regroup(at_step=6, is_over=True))
     with pytest.raises(ProcGuardError, match="no more"):
         harness.replica.wait_quorum()
 

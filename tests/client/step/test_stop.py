@@ -37,7 +37,7 @@ def step_in_new_quorum(harness: Harness, *peers: Participant, own: StopScope | N
         return formed._replace(participants=tuple(whole))
 
     if harness.membership.asked:  # the lighthouse invalidates the previous quorum
-        harness.observer.regroup(regroup(at_step=0, formation=len(harness.membership.asked)))
+        harness.observer.on_quorum_invalidated(regroup(at_step=0, formation=len(harness.membership.asked)))
     harness.start(answer)
     take_step(harness)
     return harness.membership.asked[-1]
@@ -118,7 +118,7 @@ def test_a_peers_stop_request_stops_this_replica_only_with_job_scope(scope: Stop
 def test_a_replica_stops_even_if_its_last_step_does_not_commit() -> None:
     harness = standing_harness()
     harness.replica.request_stop("job")
-    harness.observer.regroup(regroup(at_step=0))
+    harness.observer.on_quorum_invalidated(regroup(at_step=0))
     harness.start(standing(1, *synced_peers("b", step=6), formation=2))
     harness.replica.report_error(RuntimeError("injected"))
     assert not harness.replica.should_commit()
@@ -129,7 +129,7 @@ def test_a_job_stop_announced_in_an_abandoned_step_takes_effect_after_the_next_s
     """The replica abandons the step by calling ``start_quorum()`` again without ``should_commit()``."""
     harness = standing_harness()
     (other,) = synced_peers("b", step=6)
-    harness.observer.regroup(regroup(at_step=0))
+    harness.observer.on_quorum_invalidated(regroup(at_step=0))
     harness.start(standing(1, other._replace(stops=StopScope.JOB), formation=2))
     harness.start(standing(2))  # the next quorum no longer contains the peer that requested the stop
     assert harness.replica.should_commit()
@@ -148,7 +148,7 @@ def stopped_while_waiting(harness: Harness, scope: Literal["group", "job"] = "gr
 
 def test_an_operators_stop_command_during_the_wait_for_a_quorum_fails_the_step_and_stops() -> None:
     harness = standing_harness()
-    harness.observer.regroup(regroup(at_step=0))
+    harness.observer.on_quorum_invalidated(regroup(at_step=0))
     harness.start(QuorumForgone("too few replicas", StopScope.GROUP))
     assert not harness.replica.should_commit()
     assert harness.replica.should_stop()

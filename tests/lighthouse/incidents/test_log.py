@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from procguard.lighthouse.incidents.log import INCIDENTS_MAX
-from procguard.wire.messages import BROKEN_QUORUM, CauseKind
+from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, CauseKind
 from procguard.wire.snapshot_messages import CostView, IncidentView
 from tests.lighthouse.scenario import SETTINGS, Scenario
 
@@ -159,7 +159,7 @@ def test_a_step_lost_to_a_second_failure_counts_for_both_incidents_but_once_in_t
 def test_a_failure_that_invalidates_a_quorum_before_its_step_begins_costs_no_step() -> None:
     scenario = training("a", "b")
     scenario.kill("b")
-    scenario.request_quorum("a", commit_failures=BROKEN_QUORUM)
+    scenario.request_quorum("a", commit_failures=BROKEN_QUORUM_MULTIPLIER)
     scenario.advance(STEP_S)
     scenario.request_quorum("a", step=4)
     assert incident(scenario).steps_lost == 0
