@@ -16,10 +16,11 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore"),  # raised by the frameworks on import
-    pytest.mark.parametrize("framework", ["lightning", "transformers", "accelerate"]),
-]
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
+
+FRAMEWORKS = ["lightning", "transformers", "accelerate"]
+WITH_INTERNALS = ["lightning", "transformers"]
+"""The frameworks whose adapters use private names. The Accelerate adapter must use none."""
 
 
 @pytest.fixture
@@ -58,6 +59,7 @@ def private_names(tree, inherited):
             yield name
 
 
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_only_the_adapters_internals_module_uses_private_names_of_the_framework(framework, modules):
     users = {}
     for module, tree in modules.items():
@@ -66,9 +68,10 @@ def test_only_the_adapters_internals_module_uses_private_names_of_the_framework(
         source = "".join(Path(file).read_text("utf-8") for file in files)
         if names := set(private_names(tree, set(re.findall(r"(?:def |self\.)(_\w+)", source)))):
             users[module.__name__.rpartition(".")[2]] = names
-    assert set(users) <= {"internals"}, users
+    assert set(users) == ({"internals"} if framework in WITH_INTERNALS else set()), users
 
 
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_methods_that_the_adapter_overrides_exist_in_the_installed_framework(framework, modules):
     """A subclass method counts as an override if it calls ``super()`` or if no adapter code calls it."""
     overrides = []
@@ -89,6 +92,7 @@ def test_methods_that_the_adapter_overrides_exist_in_the_installed_framework(fra
     assert missing <= {"parallel_devices", "get_resumed_dataloader", "is_distributed", "count_work"}
 
 
+@pytest.mark.parametrize("framework", WITH_INTERNALS)
 def test_private_attributes_that_the_adapter_uses_exist_in_the_installed_framework(framework, modules):
     """Each underscore-prefixed attribute that the adapter uses must appear in the framework's source."""
     root = Path(import_module(framework).__file__).parent
@@ -105,5 +109,5 @@ def test_private_attributes_that_the_adapter_uses_exist_in_the_installed_framewo
         for owner, name in attributes(tree)
         if re.match("_[a-z]", name) and not (owner == "self" and name in own)
     }
-    assert used or framework == "accelerate"
+    assert used
     assert used - upstream == set()

@@ -173,8 +173,11 @@ class BreakableAdapter:
         self.adapter.initialize()
         for worker_id in ("a", "b"):
             self.adapter.register_worker(worker_id)
+        self.connect("a")
+
+    def connect(self, worker_id: str) -> None:
         with connect_to(self.adapter) as connection:
-            connection.send(GUARD.encode(hello("a", job_id="guard")))
+            connection.send(GUARD.encode(hello(worker_id, job_id="guard", token=worker_id.encode() * 16)))
             receive_from(connection)
 
     def _open(self, host: str, port: int) -> BreakableTransport:
@@ -225,11 +228,25 @@ def test_after_the_transport_fails_the_adapter_generates_heartbeats_for_workers_
     before = len(breakable.beats)
     assert eventually(lambda: len(breakable.beats) >= before + 5)
     assert set(breakable.beats) == {"a"}
-    breakable.adapter.register_worker("a")  # the supervisor registers a worker again on restart
     breakable.adapter.close()
     last = len(breakable.beats)
     assert breakable.adapter.send_heartbeat("a") is False
     assert len(breakable.beats) == last
+
+
+def test_after_the_transport_fails_a_worker_that_is_registered_again_gets_no_more_generated_heartbeats(
+    breakable: BreakableAdapter,
+) -> None:
+    """The supervisor registers a worker again on restart. The heartbeats of worker b serve as the clock."""
+    breakable.connect("b")
+    breakable.break_transport()
+    breakable.beats.clear()
+    assert eventually(lambda: breakable.beats.count("a") >= 2)
+    breakable.adapter.register_worker("a")
+    breakable.beats.clear()
+    assert eventually(lambda: breakable.beats.count("b") >= 3)
+    # The round of heartbeats that was in progress may still include a, and ends with b.
+    assert "a" not in breakable.beats[breakable.beats.index("b") :]
 
 
 def test_after_the_transport_fails_requests_return_an_error_and_initialize_restores_connections(

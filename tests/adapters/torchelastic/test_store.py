@@ -35,6 +35,7 @@ class FakeRendezvous:
         self.is_over = False
         self.finishes: list[bool] = []
         self.waited_s: list[float] = []
+        self.request_timeouts_s: set[float] = set()
 
     def request_store(
         self,
@@ -45,6 +46,7 @@ class FakeRendezvous:
         *,
         timeout_s: float,
     ) -> tuple[tuple[bytes, ...], int]:
+        self.request_timeouts_s.add(timeout_s)
         if self.is_over:
             raise RoundCanceledError("b is gone")
         if operation is StoreOperation.ADD:
@@ -77,11 +79,13 @@ def store(rendezvous: Any) -> RoundStore:
     return RoundStore(rendezvous, world_size=3)
 
 
-def test_torchelastics_synchronize_helper_writes_and_reads_back_data_through_the_store(
-    store: RoundStore,
+def test_torchelastics_synchronize_exchanges_data_with_its_own_timeout_and_restores_the_stores_timeout(
+    store: RoundStore, rendezvous: FakeRendezvous
 ) -> None:
-    assert torch_store.synchronize(store, b"mine", 0, 1, "key/") == [b"mine"]
-    assert store.timeout == timedelta(seconds=300)
+    store.set_timeout(timedelta(seconds=11))
+    assert torch_store.synchronize(store, b"mine", 0, 1, "key/", 7) == [b"mine"]
+    assert rendezvous.request_timeouts_s == {7}
+    assert store.timeout == timedelta(seconds=11)
 
 
 def test_waiting_for_a_missing_key_times_out_with_dist_store_error(store: RoundStore) -> None:

@@ -254,7 +254,12 @@ def test_abort_unblocks_reconfigure_while_the_backend_is_connecting_and_leaves_n
     abortable.abort(2)
     with pytest.raises(QuorumBroken):
         configuring.result(DEADLINE_S)
+    connecting = [each for each in threading.enumerate() if each.name == "procguard-torchft-connect"]
+    assert connecting
     group.connects.set()
+    for thread in connecting:  # the abandoned attempt now creates its backend
+        thread.join(DEADLINE_S)
+        assert not thread.is_alive()
     assert group._pg is None
 
 

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -19,6 +20,11 @@ import pytest
 
 from procguard.adapters.torchft import LighthouseClient, LighthouseServer, Quorum, QuorumMember, Timestamp
 from procguard.adapters.torchft import lighthouse_server as server_module
+from procguard.admin.query import Observer
+from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.wire.codec import decode
+from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
+from tests.guard.programs import until
 from tests.lighthouse.running import closed_port
 
 SHORT = timedelta(milliseconds=50)
@@ -127,13 +133,28 @@ def test_a_pending_quorum_call_does_not_block_a_heartbeat(pool: ThreadPoolExecut
         server.shutdown()
 
 
-def test_a_quorum_requested_with_shrink_only_does_not_admit_a_new_replica(
-    client: LighthouseClient, pool: ThreadPoolExecutor
+def waiting_replicas(server: LighthouseServer) -> list[str]:
+    """Return the replicas whose quorum requests are pending on the lighthouse."""
+    port = int(server.address().rpartition(":")[2])
+    with closing(Observer(ZmqMemberTransport("127.0.0.1", port))) as observer:
+        snapshot = observer.request(SnapshotRequest(""), decode, LONG.total_seconds())
+    assert isinstance(snapshot, Snapshot)
+    return [member.replica_id for job in snapshot.jobs for member in job.members if member.waiting]
+
+
+def test_a_quorum_requested_with_shrink_only_does_not_admit_a_waiting_replica_and_the_next_one_does(
+    pool: ThreadPoolExecutor,
 ) -> None:
-    client.quorum("a", LONG)
-    joining = pool.submit(client.quorum, "b", LONG)
-    assert names(client.quorum("a", LONG, shrink_only=True)) == ["a"]
-    assert names(repeat_until_answered(lambda: client.quorum("a", LONG), joining)) == ["a", "b"]
+    server = LighthouseServer("127.0.0.1:0", 1, heartbeat_timeout_ms=60_000)
+    try:
+        client = LighthouseClient(server.address(), LONG)
+        client.quorum("a", LONG)
+        joining = pool.submit(client.quorum, "b", LONG)
+        until(lambda: waiting_replicas(server) == ["b"], "the quorum request of b")
+        assert names(client.quorum("a", LONG, shrink_only=True)) == ["a"]
+        assert names(client.quorum("a", LONG)) == names(joining.result(60)) == ["a", "b"]
+    finally:
+        server.shutdown()
 
 
 def repeat_until_answered(again: Callable[[], Quorum], waiting: Future[Quorum]) -> Quorum:
