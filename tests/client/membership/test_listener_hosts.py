@@ -29,6 +29,7 @@ from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
 from procguard.wire.listener_messages import LinkMessage, LogLine, Ready, UncaughtError
 from procguard.wire.messages import Heartbeat, Phase
 from tests.client.fakes import DEADLINE_S, Clock, FakeTransport, joined, no_server, welcome
+from tests.guard.programs import until
 
 PROGRAM = """
 import os, signal, socket, sys
@@ -143,13 +144,15 @@ Link(socket.socket(fileno=link), 30.0).send(LogLine(20, f"{found} {found in ' '.
     watched.close()
 
 
-def test_a_listener_process_exits_when_the_trainer_closes_it(start_listener_process: Start) -> None:
+def test_a_listener_process_exits_and_is_reaped_when_the_trainer_closes_it(
+    start_listener_process: Start,
+) -> None:
     host = start_listener_process()
     receive(host.link)
     process = psutil.Process(host.pid)
     host.close()
-    process.wait(DEADLINE_S)
-    assert not process.is_running()
+    # A zombie counts as running. Waiting for the process here would reap it.
+    until(lambda: not process.is_running(), "reaping the listener")
 
 
 def test_a_listener_process_survives_job_wide_signals_that_arrive_during_its_startup(

@@ -64,13 +64,15 @@ def test_keyboard_interrupt_reaches_the_previous_excepthook_but_is_not_reported_
 def test_a_membership_that_left_the_job_or_was_garbage_collected_reports_nothing(
     hook_calls: HookCalls,
 ) -> None:
-    left = FakeMembership()
+    left, collected = FakeMembership(), FakeMembership()
     register(left)
-    register(FakeMembership())
+    register(collected)
+    reported_by_collected = collected.reported
+    del collected
     module._memberships.discard(left)  # type: ignore[arg-type]
     gc.collect()
     uncaught()
-    assert left.reported == []
+    assert left.reported == reported_by_collected == []
     assert len(hook_calls) == 1
 
 

@@ -127,7 +127,7 @@ def test_a_waiter_still_wakes_on_the_holders_exit_after_earlier_waiters_were_kil
     assert_woken(thread)
 
 
-def test_a_waiter_wakes_when_the_holding_thread_exits(memfd: int) -> None:
+def test_a_waiter_blocks_while_the_holding_thread_runs_and_wakes_when_it_exits(memfd: int) -> None:
     mutex = RobustMutex.create(map_shared(memfd, mmap.PAGESIZE))
     held, end = threading.Event(), threading.Event()
 
@@ -138,10 +138,16 @@ def test_a_waiter_wakes_when_the_holding_thread_exits(memfd: int) -> None:
 
     threading.Thread(target=hold, daemon=True).start()
     assert held.wait(DEADLINE_S)
-    waiter = waiting_thread(mutex)
-    assert waiter.is_alive()
+    woken = threading.Event()
+
+    def wait() -> None:
+        mutex.wait_for_owner_exit()
+        woken.set()
+
+    threading.Thread(target=wait, daemon=True).start()
+    assert not woken.wait(0.02)
     end.set()
-    assert_woken(waiter)
+    assert woken.wait(DEADLINE_S)
 
 
 def test_waiting_for_an_unheld_mutex_raises_einval(memfd: int) -> None:

@@ -313,15 +313,20 @@ def test_an_allreduce_of_an_unsupported_dtype_raises_usage_error_and_fails_the_s
     assert not replica.should_commit()
 
 
-def test_a_healing_replicas_allreduce_of_a_read_only_buffer_fails_the_step_without_raising(
-    harness: Harness,
+@pytest.mark.parametrize("is_writable", [True, False], ids=["writable", "read-only"])
+def test_a_healing_replicas_allreduce_fails_the_step_without_raising_only_if_the_buffer_is_read_only(
+    harness: Harness, is_writable: bool
 ) -> None:
     """A healing replica must zero its buffers in place, which is impossible for a read-only array."""
-    replica = harness.start(quorum_with(1, peer("b", 2, 7, 7)))
-    read_only = np.ones(1)
-    read_only.flags.writeable = False
-    assert replica.allreduce(read_only).wait()
-    assert not replica.should_commit()
+    harness.serve("b", 8)
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
+    gradient = np.ones(1)
+    gradient.flags.writeable = is_writable
+    work = replica.allreduce(gradient)
+    assert len(harness.pg.works) == int(is_writable)
+    harness.pg.complete()
+    assert work.wait()
+    assert replica.should_commit() is is_writable
 
 
 @pytest.mark.parametrize("timeout", [5, timedelta(0), timedelta(-1)])
@@ -923,9 +928,9 @@ def test_allreduce_averages_integer_buffers_and_rounds_down(harness: Harness) ->
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     counts = np.array([3, 4])
     work = replica.allreduce(counts)
-    harness.pg.complete(add=4)
+    harness.pg.complete(add=12)
     assert work.wait()
-    assert counts.tolist() == [3, 4]
+    assert counts.tolist() == [7, 8], "the sums are 15 and 16"
     assert replica.should_commit()
 
 
