@@ -372,9 +372,12 @@ def test_guard_exits_with_0_when_every_worker_has_finished(tmp_path: Path) -> No
 def test_a_worker_that_finished_before_a_guard_crash_still_counts_as_finished_afterward(
     tmp_path: Path,
 ) -> None:
-    """The restarted guard exits with 0 once the remaining worker finishes."""
+    """The restarted guard does not rerun it, and exits with 0 once the remaining worker finishes."""
     waits = "import os, time\nwhile not os.path.exists('go'): time.sleep(0.01)"
-    workers = [worker("short", "true"), worker("long", python(waits), working_dir=str(tmp_path))]
+    workers = [
+        worker("short", ["sh", "-c", "echo ran >> runs"], working_dir=str(tmp_path)),
+        worker("long", python(waits), working_dir=str(tmp_path)),
+    ]
     with Guard(tmp_path, workers, recovery=NO_STOP_ALL) as guard:
         guard.start()
         guard.until_running("long")
@@ -385,6 +388,7 @@ def test_a_worker_that_finished_before_a_guard_crash_still_counts_as_finished_af
         (tmp_path / "go").touch()
         assert guard.wait() == 0
         assert "every worker has finished" in guard.printed
+    assert (tmp_path / "runs").read_text() == "ran\n"
 
 
 @pytest.mark.parametrize("auto_recovery", [True, False])

@@ -320,7 +320,8 @@ def test_failure_handler_recovers_from_a_killed_worker_with_default_or_partial_s
         manager.start_worker(name)
     handler = FailureHandler(state, manager, recovery_config)
     before = {name: status.pid for name, status in manager.statuses().items()}
-    os.kill(before["w0"] or 0, 9)
+    assert before["w0"]
+    os.kill(before["w0"], 9)
     until(lambda: manager.get_worker_status("w0")["pid"] is None, "it is dead")
     assert handler.handle_failure(["w0"])
     after = {name: status.pid for name, status in manager.statuses().items()}
@@ -370,13 +371,16 @@ def test_the_health_status_enum_has_all_of_its_documented_members() -> None:
 # --- adapters
 
 
-def test_mock_adapter_accepts_commands_and_delivers_heartbeats_only_from_registered_workers() -> None:
+def test_mock_adapter_accepts_commands_and_heartbeats_only_for_registered_workers() -> None:
     heartbeats: list[str] = []
-    adapter: CommunicationAdapter = MockCommunicationAdapter()
+    adapter = MockCommunicationAdapter()
+    assert isinstance(adapter, CommunicationAdapter)
     with adapter:
         adapter.register_worker("w0")
         adapter.set_heartbeat_callback(heartbeats.append)
-        assert isinstance(adapter.send_command("w0", "save", step=3), bool)
+        assert adapter.send_command("w0", "save", step=3) is True
+        assert adapter.send_command("nobody", "save") is False
+        assert list(adapter.sent) == [("w0", "save", {"step": 3})]
         assert adapter.send_heartbeat("w0") is True
         assert adapter.send_heartbeat("nobody") is False
     until(lambda: heartbeats == ["w0"], "the heartbeat callback is called")

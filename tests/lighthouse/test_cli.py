@@ -18,7 +18,9 @@ from click.testing import CliRunner
 
 from procguard.config.loader import LighthouseConfig
 from procguard.lighthouse.cli import main
+from procguard.wire.messages import Welcome
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
+from tests.client.fakes import hello
 from tests.lighthouse.running import DEADLINE_S, Lighthouse, Running, free_ports
 
 CLI = "procguard.lighthouse.cli"
@@ -102,7 +104,10 @@ def test_torchft_flags_with_underscores_are_applied_and_tick_flags_are_logged_as
     with Lighthouse("--port=0", *flags, "--failure_tick_ms", "50").listening() as lighthouse:
         (remark,) = [line for line in lighthouse.seen if "tick_ms" in line]
         assert "--quorum_tick_ms and --failure_tick_ms ignored" in json.loads(remark)["event"]
-        assert snapshot_of(lighthouse).settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
+        assert isinstance(lighthouse.answer(hello(min_replicas=0)), Welcome)  # creates a job
+        snapshot = snapshot_of(lighthouse)
+        assert snapshot.settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
+        assert [job.min_replicas for job in snapshot.jobs] == [2]
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 

@@ -29,7 +29,6 @@ from procguard.wire.messages import (
 )
 from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.scenario import Scenario
-from tests.lighthouse.trainer import participant
 
 ALIVE, SUSPECT, FAILED, LEFT = MemberState
 RUN: dict[str, Any] = {"group_world_size": 2, "group_run": "run 1"}
@@ -351,6 +350,8 @@ class TestRestart:
         scenario.kill("a/1")
         scenario.expect_notice("a", CauseKind.PROCESS_EXIT)
 
-    def test_a_quorum_participant_has_the_world_size_of_its_group(self) -> None:
+    def test_a_quorum_participant_has_the_world_size_and_the_ranks_of_its_group(self) -> None:
         scenario = self.two_groups_in_quorum()
-        assert participant(scenario.trainer("a")).world_size == 2
+        scenario.request_quorum("a", "b")
+        participants = scenario.expect_quorum("a", "b").participants
+        assert [(each.world_size, len(each.ranks)) for each in participants] == [(2, 2), (2, 2)]

@@ -123,10 +123,12 @@ def test_error_for_an_unknown_worker_lists_the_known_workers_if_none_has_a_simil
     assert dispatch_request(commands, Request("stop", {"ids": None})) == {}
 
 
-def test_every_command_raises_a_usage_error_when_given_only_an_unknown_argument() -> None:
-    for command in VERBS:
-        with pytest.raises(UsageError, match=r"unknown argument 'what'|must be"):
-            dispatch(command, what=1)
+@pytest.mark.parametrize("command", VERBS)
+def test_every_command_rejects_an_unknown_argument_in_an_otherwise_valid_request(command: str) -> None:
+    required = {"id": "w0", "ids": ["w0"], "failure_id": "f0"}
+    args = {name: required[name] for name in VERBS[command] if name in required}
+    with pytest.raises(UsageError, match=f"{command}: unknown argument 'what'"):
+        dispatch(command, **args, what=1)
 
 
 ANYTHING = st.recursive(

@@ -78,8 +78,10 @@ def test_exit_status_of_a_reaped_process_is_unknown_without_a_pidfd() -> None:
         os.close(pidfd)
 
 
-def test_exit_status_is_unknown_when_out_of_descriptors() -> None:
-    with process("import sys; sys.exit(3)") as ended:
-        ended.wait()
+def test_exit_status_of_a_non_child_zombie_is_unknown_while_out_of_descriptors() -> None:
+    with process("import os, sys\nif not os.fork(): os._exit(3)\nsys.stdin.read()") as parent:
+        until(lambda: descendants(parent.pid) and state_letter_of(descendants(parent.pid)[0]) == "Z")
+        (zombie,) = descendants(parent.pid)
         with no_descriptor_left():
-            assert from_pid(ended.pid).event == Ended(True, "exited with unknown status", False)
+            assert from_pid(zombie).event == Ended(True, "exited with unknown status", defunct=False)
+        assert from_pid(zombie).event == Ended(True, "exit code 3", defunct=True)
