@@ -237,12 +237,9 @@ def test_procguard_modules_and_imports_shown_in_the_docs_exist(page: Path) -> No
             assert all(hasattr(import_module(module), name.strip()) for name in names.split(",")), module
     for name in set(NAMED.findall(text)):
         inside = name.partition(".")[2]
-        assert {inside, inside.rpartition(".")[0], f"{inside}.__init__"} & {
-            *MODULES,
-            *ALIASES,
-            *MOVED,
-            "sim",
-        }, f"{name} does not exist"
+        if not {inside, f"{inside}.__init__"} & {*MODULES, *ALIASES, *MOVED}:
+            module, _, attribute = name.rpartition(".")
+            assert hasattr(import_module(module), attribute), f"{name} does not exist"
 
 
 # --- Import cost ---

@@ -137,15 +137,13 @@ def _has_tag(process: psutil.Process, mark: str) -> bool:
 def test_survivors_train_to_the_last_step_after_replica_0_fails_or_leaves(
     jobs: dict[tuple[str, bool], Job], fault: str, is_proactive: bool
 ) -> None:
-    """Their loss must decrease. In the jobs that have two survivors, both must end with equal weights."""
+    """Their loss must decrease."""
     job = jobs[fault, is_proactive]
     (ending,) = job.victim.events("ending")
     assert ending["step"] == AT_STEP and ending["how"] == fault
-    weights = set()
     for survivor in job.survivors:
         assert survivor.code == 0, job.tail()
-        (end,) = survivor.events("end")
-        weights.add(end["weights"])
+        assert len(survivor.events("end")) == 1
         steps = survivor.events("step")
         committed = [step["step"] for step in steps if step["committed"]]
         assert committed == sorted(set(committed)) and committed[-1] == STEPS
@@ -156,7 +154,15 @@ def test_survivors_train_to_the_last_step_after_replica_0_fails_or_leaves(
         )
         losses = [step["loss"] for step in steps if step["committed"]]
         assert sum(losses[-5:]) / 5 < losses[0] - 0.2, losses
-    assert len(weights) == 1, job.tail()
+
+
+@pytest.mark.parametrize(("fault", "is_proactive"), sorted(WITH_TWO_SURVIVORS))
+def test_two_survivors_finish_with_equal_weights(
+    jobs: dict[tuple[str, bool], Job], fault: str, is_proactive: bool
+) -> None:
+    job = jobs[fault, is_proactive]
+    (first,), (second,) = (survivor.events("end") for survivor in job.survivors)
+    assert first["weights"] == second["weights"], job.tail()
 
 
 CAUSES = {"leave": "left", "kill": "SIGKILL", "stop": "stopped", "wedge": "no progress"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -45,12 +46,21 @@ def test_a_failing_ddp_script_gives_the_same_output_and_error_file_as_under_torc
             launcher, tmp_path, "--nproc-per-node=2", "train_ddp.py", "1", TORCHELASTIC_ERROR_FILE=str(path)
         )
         assert finished.returncode == 1
-        assert "rank 1 of 2: sum 3" in finished.stdout
+        results = re.findall(
+            r"^rank (\d) of 2: sum 3, weights (\S+), \['1'\]$", finished.stdout, re.MULTILINE
+        )
+        (first, first_weights), (second, second_weights) = sorted(results)
+        assert (first, second) == ("0", "1")
+        assert first_weights == second_weights
         assert "ValueError: rank 1 failed on request" in finished.stderr
         message = json.loads(path.read_text())["message"]
         error = message["message"], message["errorCode"], message["extraInfo"]["py_callstack"]
+        assert error[:2] == ("ValueError: rank 1 failed on request", 1)
+        assert re.search(r'train_ddp\.py", line \d+, in main', error[2])
         found.append((sorted(finished.stdout.splitlines()), error))
-    assert found[0] == found[-1]
+    if launchers == LAUNCHERS:
+        under_torchrun, under_procguard = found
+        assert under_procguard == under_torchrun
 
 
 def test_a_worker_is_killed_and_reported_as_hung_when_its_torchelastic_file_timer_expires(

@@ -77,23 +77,21 @@ def test_a_symlinked_lock_is_rejected_and_its_target_is_untouched(tmp_path: Path
 
 
 def test_directory_lock_waits_until_the_holder_releases_it_or_the_timeout_expires(tmp_path: Path) -> None:
-    inside, release = threading.Event(), threading.Event()
+    entered = threading.Event()
 
-    def hold_lock() -> None:
+    def wait_for_lock() -> None:
         with locked_folder(tmp_path):
-            inside.set()
-            assert release.wait(DEADLINE_S)
+            entered.set()
 
-    holder = threading.Thread(target=hold_lock)
-    holder.start()
-    assert inside.wait(DEADLINE_S)
-    began_at = time.monotonic()
-    with locked_folder(tmp_path, timeout_s=0.05):
-        assert time.monotonic() - began_at >= 0.05
-    release.set()
+    waiter = threading.Thread(target=wait_for_lock, daemon=True)
     with locked_folder(tmp_path):
-        assert release.is_set()
-    holder.join()
+        waiter.start()
+        began_at = time.monotonic()
+        with locked_folder(tmp_path, timeout_s=0.05):
+            assert time.monotonic() - began_at >= 0.05
+        assert not entered.is_set()
+    assert entered.wait(DEADLINE_S)
+    waiter.join()
 
 
 @pytest.mark.parametrize(

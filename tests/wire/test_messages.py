@@ -119,8 +119,10 @@ def test_str_of_a_failure_cause_includes_any_exit_code_signal_core_dump_and_erro
 
 
 @pytest.mark.parametrize("cause_kind", CauseKind)
-def test_str_of_every_type_of_failure_cause_contains_only_printable_characters(cause_kind):
-    assert str(Cause(cause_kind)).isprintable()
+def test_every_type_of_failure_cause_has_a_printable_description_of_its_own(cause_kind):
+    description = str(Cause(cause_kind))
+    assert description.strip() and description.isprintable()
+    assert description not in [str(Cause(other)) for other in CauseKind if other is not cause_kind]
 
 
 def test_str_of_a_notice_gives_the_replica_id_failure_cause_and_training_step():

@@ -50,15 +50,19 @@ def test_each_update_of_a_progress_bar_is_shown_on_its_own_line(tee: Tee, tmp_pa
     assert console_output(tee, tmp_path / "a", b"10%\r20%\r\n") == b"[w0]:10%\n[w0]:20%\n"
 
 
-def test_a_line_longer_than_the_line_length_limit_is_copied_without_losing_bytes(
+def test_a_line_longer_than_the_line_length_limit_is_split_without_losing_bytes(
     tee: Tee, tmp_path: Path
 ) -> None:
     text = b"x" * (3 * LINE_BYTES_MAX)
-    assert console_output(tee, tmp_path / "a", text).replace(b"[w0]:", b"").replace(b"\n", b"") == text
+    lines = [line.removeprefix(b"[w0]:") for line in console_output(tee, tmp_path / "a", text).splitlines()]
+    assert max(map(len, lines)) < 2 * LINE_BYTES_MAX, "the limit can be exceeded by less than one read"
+    assert b"".join(lines) == text
 
 
-def test_only_lines_that_match_a_filter_are_copied(tee: Tee, tmp_path: Path) -> None:
-    found = console_output(tee, tmp_path / "a", b"loss 1\nw0\nstep\n", filters=(b"loss", b"step"))
+def test_only_lines_that_match_a_filter_are_copied_and_the_prefix_is_not_searched(
+    tee: Tee, tmp_path: Path
+) -> None:
+    found = console_output(tee, tmp_path / "a", b"loss 1\nw0\nstep\n", filters=(b"loss", b"step", b"[w0]"))
     assert found == b"[w0]:loss 1\n[w0]:step\n"
 
 

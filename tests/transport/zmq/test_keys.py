@@ -273,7 +273,7 @@ def test_explain_diagnoses_a_missing_unneeded_or_revoked_key_and_a_key_for_anoth
     revoke_key(keys.directory, "b")
     lighthouse._authenticator.refresh()
     with served(lighthouse, lighthouse_without_auth):
-        assert "set PROCGUARD_KEYS" in explanation(lighthouse, None)
+        assert " set PROCGUARD_KEYS" in explanation(lighthouse, None)
         assert "unset PROCGUARD_KEYS" in explanation(lighthouse_without_auth, keys.member())
         assert "different lighthouse" in explanation(lighthouse, other.member())
         assert "procguard keys list" in (revoked := explanation(lighthouse, b))
