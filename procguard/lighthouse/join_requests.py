@@ -286,8 +286,7 @@ class JoinRequests:
     ) -> None:
         """Add a member of a restored quorum as suspect, unless it has already reconnected.
 
-        If a newer incarnation is using its replica ID, publish a failure notification for the old one
-        instead.
+        If the group has since restarted, only publish a failure notification for ``incarnation``.
         """
         holder = job.members.get(replica_id)
         superseded = Cause(CauseKind.SUPERSEDED)

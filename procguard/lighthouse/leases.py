@@ -171,10 +171,10 @@ class Leases:
         self._members.mark_changed(job.job_id)
 
     def _extend_quorum_leases(self, job: Job, now: float) -> None:
-        """Give the ranks of a standing quorum extra time to reconnect once the first of them is back.
+        """Extend the leases of all ranks in a standing quorum when the first rank returns from an outage.
 
-        Their retries have backed off during the outage, so each lease is extended by the duration of the
-        rank's silence, up to ``RECONNECT_EXTRA_S_MAX``.
+        The other ranks may be slow to reconnect, because their retries have backed off. Each lease is
+        extended by the duration of the rank's silence, up to ``RECONNECT_EXTRA_S_MAX``.
         """
         assert job.standing is not None
         job.standing.is_unreachable = False

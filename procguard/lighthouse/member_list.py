@@ -114,7 +114,7 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                # Always give a cause: peers interpret a departure without one as the end of training.
+                # The text must not be empty, or peers would conclude that this member finished training.
                 text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # the member was evicted before its Leave arrived
@@ -145,8 +145,8 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            # An evicted member may keep training in its old quorum, so the lighthouse delays the next quorum.
-            # Now that this member has exited, the old quorum cannot complete a step, and the delay can end.
+            # The next quorum may be on hold in case this evicted member is still training in the previous
+            # one. The member's exit rules that out.
             elif (standing := self.jobs[member.job_id].standing) is not None:
                 standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:

@@ -116,7 +116,7 @@ class ListenerInfo(NamedTuple):
     topic: bytes
     peer: bytes
     group_address: str
-    """The address of the server that this listener runs for the group's ranks, or empty if it runs none."""
+    """The address of the server that coordinates the group's ranks, or empty if it runs elsewhere."""
 
 
 class Slot:
@@ -242,6 +242,7 @@ class Member:
         self.slots: dict[int, Slot] = {}
         """Ranks by group rank. Empty after a lighthouse restart, until the member reconnects."""
         self.group_run = ""
+        """An ID shared by the ranks that were launched together. Empty for a group with one rank."""
         self.group_world_size = 1
         self.group_address = ""
         """The address at which the group's other ranks connect to rank 0, or empty if not yet known."""
@@ -256,9 +257,8 @@ class Member:
         self.request_peer = b""
         """The connection on which to answer the latest quorum request."""
         self.has_requested = False
-        """Whether the member has ever requested a quorum."""
         self.idle_since = now
-        """When the member last had a pending request or took a step. Valid only while ``request`` is None."""
+        """When the member's last quorum request ended or its step last changed, whichever is later."""
         self.longest_step_s = 0.0
         """The member's longest step time, excluding the time that it spent waiting for a quorum."""
         self.answered_round = 0
@@ -298,7 +298,7 @@ class Member:
 
     @property
     def is_rejoining(self) -> bool:
-        """Whether the group is rejoining after an eviction or lighthouse restart, and lacks some ranks."""
+        """Whether only some of the ranks have rejoined after an eviction or a lighthouse restart."""
         return self.prior_requests > 0 and not self.has_requested and not self.complete
 
     @property

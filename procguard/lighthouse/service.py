@@ -70,6 +70,7 @@ BATCH_COUNT_MAX = 250
 NOISY_BATCH_COUNT_MAX = 50
 """Replaces ``BATCH_COUNT_MAX`` after an invalid frame, because invalid frames are slow to handle."""
 MAX_WAIT_INTERVAL_FRACTION = 0.5
+"""The longest wait for a message in one turn, as a fraction of the heartbeat interval."""
 MAX_READ_INTERVAL_FRACTION = 0.5
 BURST_HEARTBEATS_PER_S = 2_000
 BURST_POLL_INTERVAL_S = 0.001
@@ -143,7 +144,6 @@ class Service:
         self._write_log()
 
     def run_once(self) -> None:
-        """Run one turn. Waits for a message or a timer for at most half a heartbeat interval."""
         deadline = self._core.next_deadline()
         wait_s = min(max(deadline - self._clock(), 0.0), MAX_WAIT_INTERVAL_FRACTION * self._interval_s)
         if self._burst.is_active:

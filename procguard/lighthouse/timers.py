@@ -43,11 +43,11 @@ class Timer(IntEnum):
     JOIN = auto()
     """Waits for a job's remaining members, once enough have requested a quorum."""
     RESTORED_QUORUM = auto()
-    """After a lighthouse restart, waits for the rest of the previous quorum to request a new one."""
+    """After a lighthouse restart, waits for all members of the previous quorum to request a new one."""
     NODES_AWAITED = auto()
     """Waits for more nodes, once an elastic rendezvous has the minimum number."""
     RESTART_LIMIT = auto()
-    """Waits to see if a worker failure came from a lost node and so is exempt from the restart limit."""
+    """Delays failing a job at its restart limit, because a failure caused by a lost node does not count."""
     NODES_RECONNECT = auto()
     """Waits for the nodes of the last elastic rendezvous to reconnect after a lighthouse restart."""
     SETTLE = auto()

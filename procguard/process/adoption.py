@@ -28,8 +28,8 @@ class Survivors:
     """Finds the worker processes that have outlived the previous supervisor.
 
     If that supervisor was killed while starting a worker, the record has no PID. The process is then
-    identified by a unique token in its environment. The token appears only after exec, so the constructor may
-    block for up to ``PID_SEARCH_TIMEOUT_S``.
+    identified by a unique token in its environment. A newly forked process has no token until it calls
+    ``exec``, so the constructor keeps searching for up to ``PID_SEARCH_TIMEOUT_S``.
     """
 
     def __init__(self, book: RecordBook, workers: Mapping[str, Worker]) -> None:

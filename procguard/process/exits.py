@@ -67,7 +67,7 @@ class ExitKind(str, Enum):
     WATCHDOG = "watchdog"
     """Stopped by ProcGuard because the worker was hung."""
     OPERATOR = "operator"
-    """Stopped on request: by an operator, recovery, a reload, or guard shutdown."""
+    """Stopped on request, not necessarily an operator's. Covers recovery, reloads and shutdown too."""
     UNKILLABLE = "unkillable"
     UNKNOWN = "unknown"
     """The exit status is unavailable.

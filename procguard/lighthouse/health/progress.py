@@ -150,7 +150,7 @@ class Progress:
         return self.pace.timeout_s(STALL_FLOOR_S if self.pace.steps >= WARMUP_STEPS else WARM_UP_FLOOR_S)
 
     def gap_s(self, now: float) -> float:
-        """Return the time since the last commit (or the first quorum, if there is none), excluding pauses."""
+        """Return the time since the first quorum or the last commit, whichever is later, excluding pauses."""
         return 0.0 if self._gap_start is None else now - self._gap_start
 
     def goodput(self, now: float) -> float | None:

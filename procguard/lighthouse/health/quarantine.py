@@ -1,7 +1,8 @@
 """Keeps faulty replicas (*members*) out of a job's quorums, and readmits them once they have recovered.
 
-A quarantine takes effect only when a new quorum forms, so it cannot split the job into two quorums. It lasts
-only while the remaining members satisfy ``min_replicas`` and one of them has the latest training state.
+A quarantine takes effect only when a new quorum forms, so it cannot split the job into two quorums. The
+quarantine lasts only while the remaining members satisfy ``min_replicas`` and one of them has the latest
+training state.
 
 A quarantined member runs *trial steps* on its own, which never commit. It is checked for readmission with
 exponential backoff. To pass a check, its trial steps must succeed, and then a network *probe* must show that
@@ -67,8 +68,8 @@ def can_continue(job: Job, members: Sequence[Member]) -> bool:
 def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now: float) -> bool:
     """Return whether ``member`` may be forced to heal from one of ``sources``.
 
-    A heal replaces the member's state, so it can fix only errors and non-finite gradients. Forced heals are
-    rate-limited.
+    A heal helps only if the training state is corrupt. The signs of corruption are non-finite gradients and
+    errors reported by the training loop. Forced heals are rate-limited.
     """
     is_due = now - member.health.forced_heal_at >= FORCED_HEAL_INTERVAL_S
     is_own = blame.fault in (Fault.ERROR, Fault.NONFINITE)
@@ -76,7 +77,6 @@ def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now:
 
 
 def in_quarantine(job: Job) -> list[Member]:
-    """Return the live members that are in quarantine."""
     if not job.health.in_quarantine:
         return []
     members = [m for m in job.members.values() if m.live and m.health.quarantine is not None]
@@ -85,10 +85,10 @@ def in_quarantine(job: Job) -> list[Member]:
 
 
 def quarantined_because_of(job: Job, name: str) -> list[Member]:
-    """Return the quarantined members whose only fault is a bad link to the replica ``name``.
+    """Return the members that were quarantined only because they could not reach the given replica.
 
-    A bad link between A and B can be blamed on either end. If A is quarantined and B then fails to reach C
-    too, B was the faulty one, and A should be readmitted.
+    If A and B cannot exchange data (a *bad link*), either one may be at fault. If A is quarantined and B then
+    fails to reach C too, B was the faulty one, and A should be readmitted.
     """
     return [
         member
@@ -101,8 +101,8 @@ def quarantined_because_of(job: Job, name: str) -> list[Member]:
 def assign_blame(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return the members to blame for a failed step, based on their reports and on known bad links."""
     cleared = {member.replica_id: quarantined_because_of(job, member.replica_id) for member in members}
-    # A bad link between two members can be blamed on either one. Prefer to blame the member whose bad links
-    # have already put more peers in quarantine.
+    # If either end of a bad link could be at fault, suspect the member that more of the quarantined replicas
+    # failed to reach.
     names = sorted(cleared, key=lambda name: len(cleared[name]))
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(
@@ -246,8 +246,8 @@ class Quarantines:
         - A member that was quarantined for non-finite gradients may heal at every check until it has too many
           strikes. Readmitting it is harmless, because such gradients are excluded from the average.
         - A member that was quarantined for reporting errors may heal only once, because each error costs the
-          whole quorum a step. This heal is normally saved for the member's last check. It happens sooner if
-          there is a sign of corrupt state, namely a NaN or infinity in the member's gradients.
+          whole quorum a step. The member heals just before it would be told to exit, or sooner if its
+          gradients contain a NaN or infinity, which suggests corrupt state.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None

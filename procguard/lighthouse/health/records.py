@@ -103,7 +103,7 @@ class MemberHealth:
     errors: int = 0
     """The number of errors that the member has reported since its last commit."""
     extra_errors: int = 0
-    """How far the member's error limit has been raised because it recovered from earlier errors."""
+    """How many errors the member may report beyond ``quarantine_after``. Grows after transient errors."""
     is_at_fault: bool = False
     """Whether the member's errors are blamed on the member itself rather than on bad training data."""
     missed_quorum: tuple[int, StepReport] | None = None
@@ -113,7 +113,7 @@ class MemberHealth:
     """
     strikes: int = 0
     has_error_strikes: bool = False
-    """Whether the last quarantine was due to ``errors``. If so, the next commit resets ``strikes``."""
+    """Whether the member's last quarantine was for errors. If so, its next commit resets ``strikes``."""
     has_tried_healing: bool = False
     """Whether a heal was already tried to fix the member's errors. Reset when the member commits a step."""
     must_heal: bool = False
@@ -134,7 +134,8 @@ class MemberHealth:
     warmup_timeout_s: float = WARMUP_TIMEOUT_S
     """How long the member may keep its peers waiting during its first steps without being treated as hung.
 
-    The value doubles on each eviction during those steps. It is kept if the member rejoins without a restart.
+    The value doubles whenever the member is removed from the job as hung during those steps. The new value
+    applies if the same process rejoins.
     """
 
 
@@ -154,7 +155,6 @@ class JobHealth:
     progress: Progress = field(default_factory=Progress)
     history: History = field(default_factory=History)
     batches: Batches = field(default_factory=Batches)
-    """Tracks which batches have failed in the current step."""
     state: HealthState = HealthState.STARTING
     state_since: float | None = None
     checked_at: float | None = None

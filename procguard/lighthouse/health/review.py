@@ -5,8 +5,8 @@ previous step. Either of two counters can trigger a quarantine:
 
 - The *blame score* rises by 1 for each failed step that is attributed to the replica, for example because it
   made its peers time out. Each commit lowers the score by ``CREDIT_PER_COMMIT``.
-- The *error count* is the number of errors that the replica itself has reported since its last commit. A
-  training loop can therefore report an occasional error to skip a batch without being quarantined.
+- The *error count* is the number of errors that the replica itself has reported since its last commit.
+  Occasional errors, such as those reported on purpose to skip a batch, do not cause a quarantine.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER_FAILURES = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_MAX_S = 1.0
-"""Caps the backoff after repeated step failures. A 2 s backoff would make the clients reconnect."""
+"""Caps the backoff after repeated step failures. Clients reconnect if they get no reply within 2 s."""
 _NO_STEP = StepReport()
 
 
@@ -92,8 +92,8 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
-            # Loading a peer's state can bring a member up to the quorum's first step without a commit. Only a
-            # later step proves that the member has committed.
+            # A member can reach ``quorum_start_step`` just by loading a peer's state. Only a later step
+            # proves that the member has committed.
             has_committed = record.request is not None and record.request.step > quorum_start_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
@@ -136,15 +136,16 @@ class Review:
         assert last is not None
         excused = self._review_batches(job, reports, can_rotate=len(reports) == len(survivors), now=now)
         blamed = assign_blame(job, survivors, reports)
-        # If a member dropped out, its peers are bound to fail, so blame them only for local errors.
+        # If a member dropped out, the step was bound to fail. Blame a survivor only if its own training loop
+        # reported an error.
         if len(survivors) < len(last.participants):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed_quorum = last.quorum_id.packed, waiter
-        # To *heal*, a lagging member loads the state of an up-to-date replica. If some members healed and
-        # others did not, the up-to-date replica may have been overloaded, so assign no blame for healing.
+        # Do not blame a member for failing to load a peer's state if another member loaded it successfully.
+        # The peer may simply have been overloaded.
         if _any_member_has_healed(job, survivors):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._record_failure_cause(job, reports, blamed, now)

@@ -40,7 +40,7 @@ def find_stragglers(
 def worth_evicting(
     compute_s: Mapping[str, float], stragglers: Collection[str], step_s: float, max_evictions: int
 ) -> list[str]:
-    """Return the stragglers to evict to maximize throughput, or none if the gain is below ``SPEEDUP_MIN``."""
+    """Return the stragglers whose eviction maximizes throughput, if the speedup reaches ``SPEEDUP_MIN``."""
     slowest_first = sorted(compute_s, key=compute_s.__getitem__, reverse=True)
     longest_s = compute_s[slowest_first[0]]
     overhead_s = max(0.0, step_s - longest_s)

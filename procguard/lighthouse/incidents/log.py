@@ -59,7 +59,7 @@ class Incident:
     seconds_lost: float = 0.0
     healed_at: float | None = None
     healed_steps: int | None = None
-    """How long the replica took to come back and heal, measured in training steps of the job."""
+    """The number of steps that the job ran between the incident and the end of the replica's heal."""
 
     def view(self, now: float, pending_s: float) -> IncidentView:
         """Return the incident's status. ``pending_s`` is the time lost so far waiting for a new quorum."""

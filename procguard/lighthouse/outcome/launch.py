@@ -35,7 +35,7 @@ class Launch:
     Attributes:
         members: the most recent member for each replica group name.
         holders: the members of the last quorum, which hold the training state, by replica ID.
-        synced: the members that caught up with the job and have not missed a quorum since.
+        synced: the ``holders`` that were up to date when they entered a quorum and have missed none since.
         synced_at_finish: a copy of ``synced``, taken when a replica finished training. Members in this set
             are allowed to run their remaining steps, even though the job already counts as finished.
         nodes: the last report of each launcher, by node rank.
@@ -93,10 +93,10 @@ class Launch:
         )
 
     def first_unrecoverable_step(self, member: Member) -> int:
-        """Return the lowest step at which no peer could replace the training state of ``member``.
+        """Return the step at which the training state of ``member`` becomes irreplaceable.
 
-        Any healthy peer that is ahead of ``member`` can supply the state. A peer at the same step might be
-        hung, so it qualifies only if it has shown that it is responsive by requesting a quorum.
+        The state is replaceable while a healthy peer is ahead of ``member``. A peer at the same step might be
+        hung, so it counts only if it has requested a quorum.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
@@ -105,8 +105,8 @@ class Launch:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.
 
         Replicas commit each step together but report it at different times, so a peer that appears to be one
-        step behind counts as up to date. If all peers have failed, ``member`` may have the only copy even if
-        it was not in the last quorum.
+        step behind counts as up to date. If all peers have failed, even a member that missed the last quorum
+        may have the only copy.
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False

@@ -103,12 +103,12 @@ class Launchers:
         if not launch.record.has_members:
             return is_idle_restart(view, group)
         member = launch.members.get(group.group)
-        # A group that has not joined may still be starting. When it joins, it learns that the job is over.
+        # If the group has never joined, it may just be slow to start. Give it time to join and exit on its
+        # own, unless it has already been restarted.
         if member is None:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        # Stop a replica that was not in the last quorum. The exception is a launch that resumes from the
-        # final checkpoint: with no steps left to train, it might not form any quorum, so its up-to-date
-        # replicas are left to exit on their own.
+        # A group that joined but missed the last quorum can be stopped. However, if the launch never formed a
+        # quorum because no steps were left to train, let the up-to-date groups exit on their own.
         if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > UNRESPONSIVE_GRACE_S:
@@ -116,8 +116,8 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # The replica with the newest state was wrongly presumed dead, and ``group`` resumed from an older
-            # state. That replica has since finished the job, so ``group`` is only repeating work.
+            # Stop a group that is only repeating the work of a replica that has finished the job. This
+            # happens if that replica was wrongly presumed dead and the group resumed from an older state.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 

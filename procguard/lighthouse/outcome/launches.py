@@ -4,9 +4,9 @@ A *launch* is one run of a job, including all replica restarts. A *member* is a 
 lighthouse (the quorum server).
 
 The *launcher*, ``procguard-run``, gives each replica a launch ID to send when it joins. If the job has
-finished or was stopped, a new ID begins a new launch. In all other cases, a new ID is just another name for
-the latest launch. Nodes therefore need not agree on an ID, and a job that is resubmitted after a failure
-keeps its progress record.
+finished or was stopped, a new ID begins a new launch. If the job is running or has failed, the replica joins
+the latest launch, whatever its ID. Nodes therefore need not agree on an ID, and a job that is resubmitted
+after a failure continues the same launch.
 
 Without a launch ID, a replica that arrives after the job has finished is ambiguous. It may have started late,
 or the user may be running the job again. The lighthouse waits for more replicas, which would indicate a new
@@ -114,7 +114,8 @@ class Launches:
                 member.provenance or _NO_PROVENANCE,
                 launch.record.departures.get(member.group),
             )
-            # Only a launcher can tell a crash from a deliberate exit. Without one, assume a deliberate exit.
+            # A group still counts as finished if its previous process crashed after training, but not if that
+            # process chose to exit with an error. Without a launcher to report crashes, assume the latter.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
         self._assign(member, launch)
@@ -155,8 +156,8 @@ class Launches:
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
-                # A replica may commit one more step than its peers and then crash. Remove that step from the
-                # job's record, so that the job can still finish when the peers leave gracefully.
+                # A graceful exit ends the job only at the highest recorded step. If every replica that
+                # reached that step has crashed, discard the step so that the survivors can end the job.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
@@ -285,9 +286,8 @@ def _is_phase_behind(launch: Launch, last: Departure) -> bool:
     """Return whether a restarted script is entering a training phase that the job has already finished.
 
     A *phase* is one of a script's training loops, such as pretraining or fine-tuning. If a replica crashes in
-    phase 2, its script restarts in the first loop. There it rejoins its peers, which are still in phase 2,
-    and finishes phase 2 with them. The script then enters its second loop, which must not begin a new launch,
-    because phase 2 is already done.
+    phase 2, its script restarts from the top. Its first loop then loads the peers' state and trains with them
+    until they finish phase 2. Its second loop must not begin a new launch, because phase 2 is already done.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [

@@ -93,7 +93,7 @@ class JobRecord:
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
             last = stated
         elif stated is None and last.reason is LeaveReason.FINISHED and report.exit_code == STOPPED:
-            # The script reported that it finished, but its exit code shows that it was stopped.
+            # The exit code shows that the script was stopped, which overrides its claim to have finished.
             last = last._replace(reason=LeaveReason.STOPPED)
         reason = (
             LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason
@@ -105,8 +105,8 @@ class JobRecord:
     def resumed(self, step: int, lost: int = 0, why: str = "") -> None:
         """Record that a quorum starts at ``step``, and has to repeat ``lost`` committed steps."""
         if self.is_final and step < self.step and not lost:
-            return  # not a rollback: slower replicas are running the last steps of a finished job
-        # A rollback invalidates any finish or stop at or after the step that training resumes from.
+            return  # not a rollback: one replica has finished, and others are catching up
+        # After a rollback, a departure at ``step`` or later no longer counts as graceful.
         if step < self.step:
             self._stopped_at = -1
             self.departures = {

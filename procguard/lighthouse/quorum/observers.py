@@ -104,7 +104,8 @@ class Observers:
         """Send a transfer quorum to the observers whose sources are ready, and return those sources.
 
         Args:
-            can_form_quorum: whether a regular quorum could form now. If so, do not wait for more sources.
+            can_form_quorum: whether a regular quorum could form now. If so, use only the sources that are
+                ready, because waiting for the others would delay training.
         """
         record = self._records.get(job)
         if record is None or not record.waiting:

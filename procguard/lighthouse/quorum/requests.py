@@ -144,7 +144,7 @@ class QuorumRequests:
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Cancel a member's quorum request, and acknowledge it so that the member can leave the job."""
         participant = request.participant
-        # Keep the stop request with the wider scope: stopping the whole job overrides stopping one replica.
+        # A request to stop the whole job overrides a request to stop one replica.
         if participant.stops:
             stops, reason = max(
                 (member.stop_scope, member.stop_reason), (participant.stops, participant.stop_reason)
@@ -242,7 +242,7 @@ class QuorumRequests:
             self._set_waiting(job, admitted if isinstance(admitted, Waiting) else None, now)
 
     def answer_quarantined(self, job: Job, now: float) -> None:
-        """Tell replicas that are quarantined as unhealthy to run a test step on their own, or to exit."""
+        """Tell each quarantined (unhealthy) replica either to run a test step on its own or to exit."""
         for member in self._health.due_for_trial(job, now):
             assert member.request is not None
             directive = self._health.trial_directive(member)
@@ -433,10 +433,10 @@ def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
 
 
 def _with_stop_requests(job: Job, requests: Sequence[Participant]) -> tuple[Participant, ...]:
-    """Return ``requests`` with any pending stop requests attached, so that the quorum delivers them.
+    """Return the quorum's participants, marking each one whose member has been asked to stop gracefully.
 
-    Some trainers do not support graceful stops. If a member has kept training after receiving a stop request,
-    the request is not repeated.
+    Some trainers do not support graceful stops. A member that kept training after it was told to stop is not
+    told again.
     """
     participants = []
     for request in requests:

@@ -93,7 +93,8 @@ class StandingQuorum:
     def renew(self, now: float) -> None:
         """Renew the lease, unless the members have been told to abandon this quorum immediately.
 
-        Call this when a member is known to have received all notifications published so far.
+        Call this when the lighthouse confirms that a member has missed no notifications. The confirmation
+        allows the member to keep using the quorum.
         """
         if not self.is_departure_published and (self.regroup is None or self.regroup.at_step):
             self._renewed_at = now
@@ -156,7 +157,6 @@ class StandingQuorum:
         # Measure over at least one heartbeat interval, because two samples can be almost simultaneous.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
         since_last_s = now - last_at + OBSERVATION_DELAY_S
-        # Extrapolating from the last sample overestimates the step count if the members have since paused
-        # training, for example to evaluate. Cap the estimate to limit that error.
+        # Cap the estimate, because the members may have paused training since the last sample.
         at_most = int(self._notify_s / step_s) + 1
         return min(int((since_last_s + self._notify_s) / step_s), at_most)

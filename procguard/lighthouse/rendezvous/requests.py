@@ -36,7 +36,7 @@ from procguard.wire.snapshot_messages import MemberState, RunView
 
 JOB_PREFIX = "rdzv/"
 EVICTION_DELAY_S_MAX = 600.0
-"""How long a silent node's eviction may be postponed. Raised to the workers' quorum timeout if necessary."""
+"""A silent node's eviction may be postponed for this long or for the quorum timeout, if that is longer."""
 
 INITIAL_STATUS = Run("").status(0)
 
@@ -52,7 +52,6 @@ class RendezvousRequests:
         outbox: Outbox,
     ) -> None:
         self.runs: dict[str, Run] = {}
-        """Maps each job ID to its run."""
         self._settings = settings
         self._members = members
         self._leases = leases
@@ -160,7 +159,10 @@ class RendezvousRequests:
     def _should_keep_waiting(
         self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False
     ) -> bool:
-        """Return whether to keep waiting for a silent node. If not, mark the node's replica as restarting."""
+        """Return whether to keep waiting for a silent node. If not, mark ``replica`` as restarting.
+
+        ``replica`` is the data-parallel replica that the node's workers belong to, if any.
+        """
         launch = self._members.launches.latest.get(replica.job_id) if replica else None
         holder = launch.members.get(replica.group) if launch and replica else None
         if silent_s < max(EVICTION_DELAY_S_MAX, replica.quorum_timeout_s if replica else 0.0):
@@ -234,7 +236,7 @@ class RendezvousRequests:
                 self._leases.set_min_timeouts(slot, run.keep_alive_s, grace_s, now)
 
     def _set_timer(self, run: Run, now: float) -> None:
-        """Start or stop the timeout for nodes to join. A new reason for waiting restarts the timeout."""
+        """Start or stop the timeout for nodes to join. Restart it if ``run.waiting.reason`` has changed."""
         length_s = wait_timeout_s(run.waiting, run.limits) if run.limits else None
         if run.last_status is None or run.waiting.reason is not run.last_status.waiting.reason:
             self._timers.stop(Timer.NODES_AWAITED, run)

@@ -1,8 +1,8 @@
 """The state machine that the lighthouse (the rendezvous server) keeps for each elastic run.
 
 A *run* consists of the nodes that share a run ID. A *round* is one attempt to run their workers on a fixed
-set of nodes. It is canceled when a node is lost, a worker fails, or a new node can be added. The nodes then
-stop their workers. To join the next round, each node sends an *offer*.
+set of nodes. A round is canceled when a node is lost, when a worker fails, or in order to admit a new node.
+The nodes then stop their workers. To join the next round, each node sends an *offer*.
 
 The run succeeds when all workers of one round succeed. It also ends if a node aborts it or the restart limit
 is reached.
@@ -34,6 +34,7 @@ from procguard.wire.rendezvous_messages import (
 
 NO_ROUND = RoundId(0, 0)
 NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
+"""No node is waiting for a new round. ``GOES_ON`` means that the current round, if any, continues."""
 
 
 class LiveNode(NamedTuple):
@@ -75,8 +76,8 @@ class Run:
         self.failure = ""
         """A description of the worker failure that canceled the current round, or empty.
 
-        The failure is not counted toward the restart limit until the next round forms, because its real cause
-        may be a lost node, which takes slightly longer to detect.
+        The failure counts toward the restart limit when the next round forms. If a node turns out to be lost
+        before then, the lost node is taken to be the cause, and the failure does not count.
         """
         self.is_failure_confirmed = False
         """Whether enough time has passed since ``failure`` to rule out a lost node as its cause."""

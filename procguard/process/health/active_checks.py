@@ -20,12 +20,11 @@ class IdleCheck:
         self._last_root_sample: tuple[float, Usage] | None = None
         self._tree_sample_at_idle_start: tuple[float, Usage] | None = None
         self._next_tree_sample_at = -math.inf
-        """Throttles tree sampling while the tree uses too much memory to count as idle."""
+        """When the tree may next be sampled, if its memory usage was above the idle threshold last time."""
         self.busy = False
         """Whether the last sample of the root showed activity."""
 
     def restart(self) -> None:
-        """Reset the idle period."""
         self._last_root_sample = self._tree_sample_at_idle_start = None
 
     def sample_root(self, usage: Usage | None, now: float) -> bool:

@@ -271,8 +271,8 @@ class ProcessMonitor:
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
         """Measure the CPU and memory usage of a worker's process tree. Returns None if unavailable.
 
-        CPU usage is averaged since an earlier call, or since monitoring of the process began. The averaging
-        window is at least one second, so CPU usage is None during the first second.
+        CPU usage is averaged since the last stored sample that is at least one second old. Samples are stored
+        when monitoring begins and by calls to this method. CPU usage is None during the first second.
         """
         return self._workers.usage(worker_id)
 

@@ -118,7 +118,7 @@ class MonitoredWorkers:
         self._workers: dict[str, WatchedWorker] = {}
         self._worker_of_pid: dict[int, str] = {}
         self._early_messages: dict[str, tuple[float, Message]] = {}
-        """Each unregistered worker's latest start or exit message, replayed when the worker is registered."""
+        """The latest start or exit message of each worker that has yet to be registered, kept for replay."""
         self._unmatched_datagrams = UnmatchedDatagrams()
         self._reporters: dict[int, str] = {}
         self._failed: list[FailureDetails] = []
