@@ -3,11 +3,10 @@
 Reports go to the lighthouse (the quorum server), by way of a Manager, and to the local supervisor. There are
 two kinds of supervisor. Each has a hang timeout, which stays inactive until this process arms it:
 
-- The *agent* is ``procguard-run``, a torchrun replacement. ``report_step`` and ``report_progress`` arm its
-  timeout.
-- A *guard* is a general-purpose process supervisor. ``beat`` arms its timeout, and so does
-  ``report_progress`` if there is no agent. ``report_step`` does not, because a training step may take longer
-  than a guard's timeout.
+- The *agent* is ``procguard-run``, a torchrun replacement. Its timeout is armed by ``report_step`` or
+  ``report_progress``.
+- A *guard* is a general-purpose process supervisor. Its timeout may be shorter than a training step, and is
+  armed by ``beat``. If there is no agent, ``report_progress`` also arms the guard's timeout.
 
 All three functions reset any timeout that is already armed.
 
@@ -225,9 +224,9 @@ class ManagerProgress:
     def __init__(self, phases: Phases) -> None:
         self.phases, self.phase = phases, Phase.COMPUTE
         self.restart_after_s = 0.0
-        """Seconds without progress before ``procguard-run`` restarts this replica. 0 means unset.
+        """A fallback hang timeout for ``procguard-run``, in seconds. 0 means unset.
 
-        Applies only after the other replicas have continued training without this one.
+        Applies once the peers have continued training without this replica, which is evidence of a hang.
         """
         reporter = self._reporter = _reporter(os.getpid())
         self._key = weakref.ref(self, reporter.managers.discard)

@@ -1,8 +1,8 @@
 """Runs a listener either in a separate process or in a thread of the trainer, behind one interface.
 
 A *listener* monitors a trainer, sends its heartbeats, and forwards the lighthouse's failure notifications to
-it over a socket pair (the *link*). Each listener subscribes to a private ZeroMQ *topic*. If a listener
-disconnects, the lighthouse receives an unsubscribe event for that topic.
+the trainer over a socket pair (the *link*). Each listener subscribes to a private ZeroMQ *topic*. The
+subscription ends with the connection, which lets the lighthouse detect that the listener has disconnected.
 
 Starting a listener may block briefly.
 """

@@ -105,8 +105,8 @@ class ListenerLoop:
         wait_s = self.next_deadline() - self._clock()
         ready = self._transport.wait(max(0.0, min(wait_s, 3600.0)), fds)
         now = self._clock()
-        # Read the trainer's messages before checking for its exit. The exit report to the lighthouse needs
-        # the trainer's identity and any uncaught exception from these messages.
+        # Read the trainer's messages before checking for its exit. The messages carry the trainer's identity
+        # and any uncaught exception, and the exit report needs both.
         if self._link_open and self._link.fileno() in ready:
             self._receive_from_trainer(now)
         if any(fd in ready for fd in watched):

@@ -147,10 +147,7 @@ class ListenerSupervisor:
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
         """Called on the failure-handling thread when the lighthouse requests diagnostics."""
         self.abort: Callable[[Abort], None] = lambda abort: None
-        """Called on the failure-handling thread when the lighthouse tells this rank to abort its step.
-
-        ``Diagnose`` and ``Abort`` are sent only to trainers that report the outcome of each step.
-        """
+        """Called on the failure-handling thread when the lighthouse tells this rank to abort its step."""
         self._closing = False
         self._startup_finished = threading.Event()
         """Set once the listener process is ready or known to be unavailable."""

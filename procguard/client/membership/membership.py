@@ -209,7 +209,7 @@ class Membership:
 
         Raises:
             QuorumTimeout, LighthouseRejected: no quorum formed. The message gives the reason.
-            QuorumForgone: the request was canceled ("forgone"), because this replica was asked to stop.
+            QuorumForgone: this replica was asked to stop training while it was waiting for the quorum.
             ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()
@@ -249,7 +249,7 @@ class Membership:
         return self._client.welcome.settings.observer_wait_s > 0
 
     def is_lease_valid(self) -> bool:
-        """Return whether the lease on the cached quorum is unexpired, so that the quorum may be reused."""
+        """Return whether the lighthouse's time-limited permission to reuse the last quorum still holds."""
         return self._supervisor.is_lease_valid()
 
     @property

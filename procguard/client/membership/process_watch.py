@@ -4,18 +4,18 @@ The usual signs of an exit (a pidfd, a pipe's EOF, a TCP FIN) appear only after 
 process's memory, which takes 150 ms for 2 GiB. An EOF or FIN is further delayed by any forked data loader
 worker that holds the descriptor.
 
-Instead, the trainer (``WatchedProcess``) holds a robust mutex in a page of memory that it shares with the
-listener (``ProcessWatcher``). The kernel releases the mutex within 0.2 ms of the start of the exit, and the
-listener confirms the exit in /proc. Special cases:
+To avoid these delays, one thread of the trainer (``WatchedProcess``) holds a robust mutex in a memory page
+that is shared with the listener (``ProcessWatcher``). The kernel releases the mutex within 0.2 ms of the
+start of the exit, and the listener confirms the exit in /proc. Special cases:
 
 - During a core dump, the mutex stays locked. The listener detects the dump because it also polls /proc at
   every heartbeat.
-- If the main thread's mutex is released but the process is alive, the trainer has called ``exec``.
-- If another thread's mutex is released but the process is alive, only that thread has exited. The listener
-  falls back to the pidfd and polling.
+- The mutex can be released while the trainer is still alive. If the main thread held the mutex, the trainer
+  has called ``exec``. If a background thread held the mutex, that thread has exited, and the listener falls
+  back to the pidfd and polling.
 
-The shared page also holds the trainer's ``Status``, so the listener can read its progress even while the
-trainer holds the GIL.
+The shared page also holds the trainer's ``Status``, so the listener can read the trainer's progress even
+while the trainer holds the GIL.
 
 This module runs in both processes and uses no third-party packages.
 """
@@ -343,7 +343,8 @@ class ProcessWatcher:
             _await_main_thread_exit(entry)
         self._released = True
         os.eventfd_write(wake_fd, 1)
-        # Thread teardown holds the GIL for 0.1 ms. Sleep first, so that the event loop can report the crash.
+        # A Python thread holds the GIL for 0.1 ms when it exits. Delay the exit of this watcher thread until
+        # the listener's event loop has had time to report the trainer's crash.
         time.sleep(THREAD_EXIT_DELAY_S)
 
 

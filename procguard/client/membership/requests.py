@@ -112,7 +112,7 @@ class Requests:
         self.group_address = ""
         """The address of this replica group's rank 0. Set by ``lookup``."""
         self.peer_step: int | None = None
-        """This replica can recover from a peer if its own step is below this value. Set by ``lookup``."""
+        """The step of the most advanced healthy peer, or None if unknown. Set by ``lookup``."""
         self.group_loss_cause: Cause | None = None
         """Set if a rank has exited or left, in which case the replica group cannot rejoin."""
         self.rejection: Rejected | None = None
@@ -166,9 +166,9 @@ class Requests:
     def join(self, now: float, topic: bytes = b"") -> tuple[Effect, ...]:
         """Register with the lighthouse. May be called again after joining.
 
-        ``topic`` names the listener's pub/sub subscription, which the lighthouse uses to detect the exit of
-        this process. If a ``Hello`` has a topic, the lighthouse replies only after the subscription arrives.
-        The subscription might never arrive, so retries omit the topic.
+        ``topic`` is the pub/sub topic that the listener subscribes to. The lighthouse watches that
+        subscription to detect the exit of this process, and delays its ``Welcome`` until the listener has
+        subscribed. Retries omit the topic, so that the join succeeds even if the listener never subscribes.
         """
         self.pending = RequestKind.JOIN
         self._topic = topic
@@ -329,8 +329,8 @@ class Requests:
             return
         if known is not None and welcome.incarnation < known.incarnation:
             if welcome.epoch > max(known.epoch, self._ended_in_epoch):
-                # The lighthouse has restarted and then accepted an outdated ``Hello``, so it has the wrong
-                # incarnation for this replica. Send it the current incarnation.
+                # A restarted lighthouse has registered an old incarnation of this replica. Send the current
+                # incarnation to correct the registration.
                 self._send_hello(force_resume=True)
             return
         is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation

@@ -82,9 +82,9 @@ class RobustMutex:
     def wait_for_owner_exit(self) -> None:
         """Block, without the GIL, until the thread that holds the mutex exits. Call once per thread.
 
-        On return, the calling thread owns the mutex. If several threads are waiting, the kernel wakes only
-        one of them per exit, so the calling thread must exit soon to wake the next one. It must not unlock
-        the mutex: the next waiter would get an error, and any further waiters would never wake.
+        On return, the calling thread owns the mutex, and any other waiters stay blocked. To wake the next
+        waiter, the calling thread must exit while it still holds the mutex. If it unlocked the mutex, the
+        next waiter would get an error, and any further waiters would never wake.
 
         Raises ``OSError`` if the mutex was not held.
         """

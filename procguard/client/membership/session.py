@@ -75,10 +75,10 @@ SILENCE_TIMEOUT_MAX_S = 10.0
 BEACON_TIMEOUT_S = 1.0
 """How long to wait for a beacon before sending a resync, which also checks that the lighthouse is alive."""
 ALIGNED_INTERVAL_S_MAX = 0.25
-"""The longest heartbeat interval at which the listener also sends a heartbeat on every beacon.
+"""If the heartbeat interval is at most this long, each beacon also triggers a heartbeat.
 
 All listeners receive a beacon at the same time, so their heartbeats arrive together and wake the lighthouse
-only once. With a longer interval, a heartbeat on every beacon would add too much traffic.
+only once. If the interval is longer, the extra heartbeats would add too much traffic.
 """
 RENEWALS_PER_LEASE = 8
 """How many times the listener renews the quorum lease within one lease period.
@@ -371,8 +371,8 @@ class Session:
         if not isinstance(message, Beacon | NoticeBatch):
             return
         if message.epoch < notices.epoch:
-            # The epoch can go backward if the lighthouse loses its saved epoch and its clock is set back.
-            # Send a ``Hello``, which makes the lighthouse raise its epoch above this listener's.
+            # A lighthouse that has lost its saved epoch may restart with a lower one. Send a ``Hello``, which
+            # makes the lighthouse advance its epoch past this listener's epoch.
             if self.state is SessionState.ACTIVE:
                 yield self._register(now)
             return
@@ -402,7 +402,8 @@ class Session:
                 if message.exit_code is not None and self.state is not SessionState.REPORTING_EXIT:
                     cause = Cause(CauseKind.PROCESS_EXIT, message.exit_code)
                     yield from self.trainer_died(cause, self._step, now)
-                    # The trainer is still alive and would respawn a listener that exits, so keep running.
+                    # A listener normally exits after it has reported a crash. Here the trainer is still
+                    # shutting down and would respawn the listener, so keep running.
                     self._exit_report_deadline = inf
             case Diagnosis():
                 yield ToLighthouse(message)

@@ -165,7 +165,11 @@ class LighthouseRendezvous:
             return self._session.end is RunEnd.OPEN
 
     def finished(self, *, is_final: bool = False) -> None:
-        """Report that this node's workers succeeded. With ``is_final``, they cannot be restarted."""
+        """Report that this node's workers succeeded.
+
+        By default, the workers are still restarted if another node cancels the round. ``is_final`` prevents
+        such a restart.
+        """
         with self._changed:
             self._session.finished(Finish.FINAL if is_final else Finish.PROVISIONAL, time.monotonic())
             self._session.last_received_at = time.monotonic()
@@ -233,9 +237,8 @@ class LighthouseRendezvous:
         session = self._session
         with self._exchange_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # Some lighthouse releases do not support this request. If such a lighthouse has restarted since
-            # the round began, it reacts to the request by canceling the round. So after a lighthouse restart,
-            # send the request only if an earlier reply has shown that the request is supported.
+            # This request can make an older lighthouse release cancel the round if the lighthouse has
+            # restarted. After a restart, send the request only if the lighthouse is known to support it.
             if (
                 self._has_left
                 or self._supports_exchange is False

@@ -31,7 +31,7 @@ from procguard.wire.rendezvous_messages import (
 )
 
 RETRY_DELAY_MAX_S = 1.0
-"""The cap on the retry backoff. Also the interval at which an acknowledged report is resent."""
+"""The longest interval between two reports. It is also the cap on the retry backoff."""
 SILENCE_TIMEOUT_S = 2.5
 """Reconnect if the lighthouse sends nothing for this long."""
 SILENCE_TIMEOUT_MAX_S = 10.0

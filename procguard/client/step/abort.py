@@ -122,11 +122,11 @@ class FencedAbort:
 
         The order matters:
 
-        1. If the step has not started to communicate in its standing quorum, request a new quorum and skip
-           the abort. This comes first, so that the step cannot start a collective in the stale quorum.
+        1. Try to replace the standing quorum with a new quorum. Replacement is possible only until the
+           training step starts to communicate, so it comes first.
         2. Run the ``on_failure`` callbacks.
-        3. Abort the quorum. This comes last, because the abort wakes the threads that are blocked in
-           collectives, and the callbacks would have to compete with those threads.
+        3. If the quorum was not replaced, abort it. The abort comes last because it wakes the threads that
+           are blocked in collectives, and those threads would delay the callbacks.
         """
         for notice in notices:
             kind = "Peer departure" if notice.left else "Peer failure"

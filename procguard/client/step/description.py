@@ -3,8 +3,8 @@
 The lighthouse server forwards the metadata as opaque bytes: ``Description.lines``, then the optional fields.
 
 Older releases compare two replicas' metadata line by line, and skip any line that is empty or missing on
-either side. To hide a new field from that comparison, append it after 32 newlines. The field then lies past
-the end of the peer's ``lines``, provided that the two replicas' line counts differ by less than 32.
+either side. To hide a new field from those releases, put 32 newlines before it. The padding moves the field
+past the last line of the peer's metadata, provided that the peer has fewer than 32 extra lines.
 """
 
 from __future__ import annotations

@@ -104,9 +104,9 @@ class StepDriver:
         """Whether to exclude this replica's gradients, provided that enough other replicas contribute."""
         self._heal_check: HealCheck | None = None
         self._catch_up_quorum: Quorum | None = None
-        """The quorum from which ``catch_up`` fetched the state. Cleared when training begins."""
+        """The quorum in which ``catch_up`` ran. Cleared when training begins."""
         self._rehearsal_quorum: Quorum | None = None
-        """If set, the next step is a local warm-up, which takes its world size and rank from this quorum."""
+        """If set, the next step is a rehearsal (a local warm-up) with this quorum's world size and rank."""
         self._commit_checks: list[Callable[[], None]] = []
         self._required_settings: list[str] = []  # must match on all replicas, e.g. parameter shapes
         self._closed = self._has_voted = False
@@ -149,12 +149,12 @@ class StepDriver:
     def catch_up(self) -> bool:
         """Load a running job's state from a peer before the first step. Return whether a state was loaded.
 
-        Call this method once, on all ranks. ``prepare`` calls it automatically.
+        Call this method once, on all ranks. ``prepare`` calls it automatically. Any changes that the script
+        makes to the loaded state before the first real step are discarded.
 
         The peers pause only for the state transfer. They then keep training while this replica runs a
         *rehearsal*: a local step that absorbs startup costs such as compilation, and does not commit. If the
-        peers are too few to train on their own, this replica skips the rehearsal. Any changes to the loaded
-        state before the first real step are discarded.
+        peers are too few to train on their own, this replica skips the rehearsal.
         """
         self._check_owner()
         machine, member = self._machine, self._membership
@@ -221,9 +221,9 @@ class StepDriver:
     def _begin(self, terms: QuorumTerms, limit: timedelta, *, is_early: bool = False) -> None:
         """Begin a round.
 
-        When a joining replica finishes its warm-up step, ``should_commit`` calls this method with
-        ``is_early`` to begin the first real round. The method then blocks until the replica has healed, and
-        the training loop's next ``start_quorum`` call continues that round.
+        With ``is_early``, block until this replica has healed, and leave the round for the next
+        ``start_quorum`` call to continue. ``should_commit`` uses this option at the end of a rehearsal (a
+        local warm-up step).
         """
         self._catch_up_quorum = None
         self._reload(None)
@@ -584,7 +584,7 @@ class StepDriver:
     def _request_stop(self, scope: StopScope, reason: str) -> None:
         stop = self._machine.stop
         # This method may run in a signal handler, which must not take locks. ``_call_later`` takes a lock, so
-        # the quorum thread makes that call.
+        # delegate it to the quorum thread.
         if not stop.requested[0]:
             self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
         stop.request(scope, reason)

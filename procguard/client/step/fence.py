@@ -10,10 +10,10 @@ An *incarnation* is the increasing ID that a replica gets each time it joins. Wh
 leaves, its incarnation is said to have *ended*. A *standing quorum* is reused across steps until it loses a
 member or the lighthouse invalidates it with a ``Regroup`` message.
 
-The *epoch* increases each time the lighthouse restarts, and a notification never applies to a later epoch. A
-restarted lighthouse has forgotten earlier failures and may put an ended incarnation into a new quorum. Peers
-that missed the old notification would accept that quorum. If this replica rejected the quorum, those peers
-would wait for this replica in their collectives.
+The *epoch* increases each time the lighthouse restarts. A restarted lighthouse has forgotten earlier
+failures, and may put an ended incarnation into a new quorum. All members must agree on whether to use that
+quorum, but some may have missed the old notification. Every replica therefore ignores notifications from
+earlier epochs when it checks a quorum.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ class Fence:
         """If set, the current quorum may finish its step but must not be reused."""
         self._last_regroup: Regroup | None = None
         self._scheduled_to_end: tuple[int, int] | None = None
-        """The ``(epoch, sequence number)`` of the last standing quorum that was given an expiry step."""
+        """The ``(epoch, sequence number)`` of the last standing quorum that was scheduled to end."""
         self._last_ended: dict[str, EndedIncarnation] = {}
         self._seen_notices: dict[tuple[str, Incarnation], None] = {}
 
     def receive(self, notice: Notice, epoch: int, own_step: int) -> Outcome:
         """Record a notification that the lighthouse sent during ``epoch``, and return its effect.
 
-        ``own_step`` is the number of steps that this replica has committed. A peer may commit the current
-        step first and then leave gracefully. That peer has done its part of the step, so nothing is aborted.
+        ``own_step`` is the number of steps that this replica has committed. If a peer committed more steps
+        and then left gracefully, it has done its part of the current step, so nothing is aborted.
         """
         news = (notice.replica_id, notice.incarnation) not in self._seen_notices
         _lru_put(self._seen_notices, (notice.replica_id, notice.incarnation), None)

@@ -3,8 +3,8 @@
 - A *round* is one attempt at a step.
 - A *standing quorum* is a quorum that is reused across steps.
 - To *heal* is to load the training state from an up-to-date replica.
-- An *observer* is a starting replica that fetches the training state before it begins to train. It does so in
-  a special *transfer quorum* (see ``catch_up``).
+- An *observer* is a new replica that does not train yet. It fetches the training state during its startup, in
+  a *transfer quorum*, which runs no training step (see ``catch_up``).
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Formation:
     def run(self, current: Round) -> None:
         """Form the quorum of this round. Raises if the request times out or the job is misconfigured."""
         if self._abort.was_aborted(self._configured_quorum_id) and not self._state.progress.commit_failures:
-            current.broken_quorums = 1  # an aborted process group needs a new quorum ID
+            current.broken_quorums = 1  # after an abort, make the lighthouse assign a new quorum ID
         while True:
             try:
                 quorum = self._request_for_step(current)
@@ -240,9 +240,9 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # After a heal, the replicas compare checksums of their states. If the checksums differ, a replica
-        # must heal again, which requires a new quorum. So do not request a standing quorum during that
-        # comparison. Older lighthouse releases do not enforce this rule.
+        # After a heal, the replicas compare checksums of their states. A mismatch requires another heal,
+        # which cannot happen in a standing quorum. Do not request a standing quorum during the comparison,
+        # because an older lighthouse release would grant the request.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,

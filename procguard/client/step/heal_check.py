@@ -61,7 +61,7 @@ class HealCheck:
         return None
 
     def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
-        """Update the schedule for a new quorum. If this replica heals in that quorum, call this afterward."""
+        """Update the schedule for a new quorum. A replica that heals must finish healing before the call."""
         self._has_loaded_checkpoint = False
         digests = [split_checksum(each.data)[1] for each in quorum.participants]
         if plan.step and (

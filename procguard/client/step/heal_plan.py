@@ -12,9 +12,9 @@ Healing replicas are spread evenly over the sources. A replica moves to the next
 step, in case the network path to the previous one is broken.
 
 Healing is throttled for multi-rank replicas. Such a replica recovers only if the transfers to all of its
-ranks succeed. If an overloaded source drops some transfers, it is possible that no replica recovers.
-Single-rank replicas need no throttling: some transfers succeed, and those replicas become sources in the next
-step.
+ranks succeed. An overloaded source could drop one transfer to each replica, and then no replica would
+recover. Single-rank replicas need no throttling: some transfers succeed, and those replicas become sources in
+the next step.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ The limit starts at ``DESTINATIONS_MAX``, the number of connections that a sourc
 halves the limit, down to ``DESTINATIONS_MIN``, the number of transfers that a source runs concurrently.
 """
 DEFERRED = "procguard:deferred"
-"""Sent in place of checkpoint metadata by a rank that can neither send nor load state in this step.
+"""Sent in place of checkpoint metadata by a rank that takes no part in healing during this step.
 
-With an asynchronous quorum, healing overlaps with training, so a rank must snapshot its state before the step
-begins. A rank that did not expect any healing has no snapshot.
+With an asynchronous quorum, healing overlaps with training. To send or receive state, a rank needs a snapshot
+of its state from before the step. A rank that did not expect any healing has no snapshot.
 """
 
 

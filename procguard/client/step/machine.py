@@ -104,7 +104,7 @@ class Round:
     began_at: float = 0.0
     is_rehearsal: bool = False
     is_prestarted: bool = False
-    """Whether the round was started early. The next ``start_quorum`` call continues it."""
+    """Whether the round began at the end of a rehearsal, ahead of the loop's ``start_quorum`` call."""
     queued_cuda_work: Any = None
     """The CUDA work that was queued when the round began. It must finish before the state is read."""
 
@@ -147,7 +147,7 @@ class Round:
 
     @property
     def defers_healing(self) -> bool:
-        """Whether this rank can neither send nor load the training state until the next step."""
+        """Whether this rank must postpone healing, because it cannot read its state safely in this step."""
         return self.terms.allow_heal and self.snapshot is None and not self.may_read_state
 
     @property
@@ -323,15 +323,13 @@ class StepMachine:
     ) -> None:
         """Make this the final round, because a stop was requested and no quorum formed in time.
 
-        The first member of the final quorum saves the final checkpoint. This method builds a placeholder
-        quorum that determines which replica saves:
+        The first member of the final quorum saves the final checkpoint, so this method builds a placeholder
+        quorum. By default, the placeholder lists only this replica. Several replicas may then save, but a
+        duplicate checkpoint is better than none.
 
-        - If the replicas are stopping individually and none is still training, the placeholder lists the
-          survivors of the last step. They all have the same state and build the same list, so just one saves.
-        - In every other case, the placeholder lists only this replica, which therefore saves. A duplicate
-          checkpoint is better than none.
-
-        A job-wide stop falls under the second case, because the peers may not know that they should save.
+        If the stop request is for this replica rather than the whole job, and no peer is still training, the
+        placeholder lists all survivors of the last step. Any peer that also stops builds the same list, so
+        only one replica saves.
 
         Args:
             own_entry: this replica's entry in the placeholder quorum.
@@ -352,9 +350,9 @@ class StepMachine:
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
         """Run the round as a trial, because this replica is in quarantine.
 
-        A quarantined replica has outdated state and must not save the final checkpoint when it stops. Only an
-        up-to-date replica saves, so this method makes a stopping replica appear to be behind. It adds a fake
-        entry to the quorum for each former peer, with a step that is one greater than this replica's.
+        If the replica is also stopping, it must not save its outdated state as the final checkpoint. A
+        replica that is behind never saves, so this method adds the former peers to the quorum as fake members
+        that are one step ahead.
         """
         (ours,) = members = trial.participants
         if ours.stops and self._last_adopted is not None:
@@ -413,8 +411,8 @@ class StepMachine:
         """Conclude the round and return whether it can commit on this rank."""
         error, plan = current.conclude(), current.plan
         assert plan is not None
-        # ``min_replica_size`` normally counts the replicas that contribute gradients. If the first step
-        # copies one replica's state to the others, there is just one contributor, so count all members.
+        # ``min_replica_size`` normally counts the replicas that contribute gradients. During the initial
+        # sync, one replica contributes and all the others load its state, so count all members in that case.
         present = plan.replica_world_size if plan.is_initial_sync else len(self.contributors(current))
         return error is None and not current.behind and present >= self.options.min_replica_size
 
@@ -458,5 +456,5 @@ class StepMachine:
 
 
 def is_same_standing_quorum(one: Quorum, other: Quorum) -> bool:
-    """Compare ``formation`` as well as the ID, because a quorum that forms again may keep its ID."""
+    """Compare the IDs and the sequence numbers (``formation``), because two quorums can share an ID."""
     return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)

@@ -50,7 +50,7 @@ class ProcessGroup(ABC):
     accepts_probes = False
     """Whether peers may open and close TCP connections to ``handle()`` to test the network."""
     checks_steps = False
-    """Whether ``allreduce`` compares each rank's ``step`` argument (see ``CollectiveMismatch``)."""
+    """Whether ``allreduce`` accepts an extra ``step`` keyword and checks that all ranks agree on it."""
     confirms_steps = False
     """Whether the Manager runs a barrier (``confirm``) before each commit. Must be equal on all replicas."""
 
@@ -122,7 +122,7 @@ class ProcessGroup(ABC):
         return future
 
     def track_waits(self, waiting: Callable[[], AbstractContextManager[None]]) -> None:  # noqa: B027
-        """Register a context manager to enter whenever this group blocks on peers outside ``Work.wait``."""
+        """Register a context manager to enter while this group waits for peers, except in ``Work.wait``."""
 
 
 def as_process_group(pg: Any) -> ProcessGroup:

@@ -95,7 +95,7 @@ class StepRecorder:
         """Finish the step's report. Call ``enter_phase`` first, so that the timings are up to date.
 
         Args:
-            quorum: the step's quorum ID, packed into one integer.
+            quorum: the ID of the step's quorum.
             batch: the index of this rank's batch, or None if the step committed.
             update_stats: whether to include this step in ``compute_us`` and ``nonfinite_steps``.
         """

@@ -176,10 +176,10 @@ class Replica(StepDriver):
         self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:
-        """Run the next iteration of the training loop locally, without communicating or committing.
+        """Run the next iteration of the training loop locally, while the peers wait for this replica.
 
-        The peers do not train in the meantime. They wait until this replica has finished the local iteration
-        and called ``start_quorum`` again.
+        The iteration neither communicates nor commits. Training resumes when this replica has finished the
+        iteration and called ``start_quorum`` again.
         """
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:
@@ -229,8 +229,8 @@ class Replica(StepDriver):
         """Record the dataset indices of this step's batch.
 
         If the step fails with ``report_error``, another replica retries the batch to find out whether the
-        data is at fault (see ``bad_batches``). The retry works by reassigning batch numbers, so the script
-        must choose its batches with ``batch_number()``.
+        data is at fault (see ``bad_batches``). For the retry to work, the script must train on the batch that
+        ``batch_number()`` assigns to this replica in each step.
         """
         self._recorder.add_samples(indices)
 
@@ -387,7 +387,7 @@ class Replica(StepDriver):
         return self._abort.failures()
 
     def hears_of_peers(self) -> bool:
-        """Return whether this replica currently receives ("hears") notifications of peer failures.
+        """Return whether this replica currently receives notifications of peer failures.
 
         This requires ``proactive_recovery`` and a reachable lighthouse.
         """

@@ -97,9 +97,8 @@ class TrainState:
         The shuffle seed is optional, so it cannot have its own key. It shares the key ``committed_in``:
 
         - Without a seed, the value is the ID of the quorum that committed the last step.
-        - With a seed, the value is ``~seed``, which is negative. The quorum ID is lost. A replica counts as
-          up to date only if both its step and this ID match its peers', so a restored replica heals even if
-          the steps are equal.
+        - With a seed, the value is ``~seed``, which is negative. The quorum ID is then restored as 0, so the
+          restored replica counts as behind any running peer at the same step.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved

@@ -20,7 +20,7 @@ from procguard.client.step.process_group import Work
 from procguard.errors import UsageError, without_frames
 
 ConvertFuture = Callable[[Future[Any], Any], Any]
-"""Converts a future to the backend's own type, given tensors on the same devices as its eventual result."""
+"""Converts a future to the backend's future type. See ``ProcessGroup.foreign_future``."""
 
 
 def no_conversion(future: Future[Any], value: Any) -> Any:
@@ -149,8 +149,8 @@ class ManagedWork(AwaitedFuture):
 
     Args:
         finish: post-processing on success, such as dividing a sum. Runs before the future resolves.
-        on_lost: allocates new buffers after a failure, because a failed in-place collective may keep writing
-            to the old ones. Called once, on the waiting thread, before ``wait`` returns.
+        replace_buffers: allocates new buffers after a failure, because a failed in-place collective may keep
+            writing to the old ones. Called once, on the waiting thread, before ``wait`` returns.
     """
 
     def __init__(

@@ -59,8 +59,8 @@ def keep_alive(*, allow_first: bool) -> bool:
     """Send a heartbeat without running commands. Returns whether this process has a guard.
 
     Args:
-        allow_first: if False, do nothing unless this process has already sent a heartbeat. The first
-            heartbeat makes the guard expect regular ones.
+        allow_first: whether this call may send the process's first heartbeat. After the first heartbeat, the
+            guard expects regular ones.
     """
     for heart in _hearts[-1:]:
         if heart._pid == os.getpid():
@@ -213,8 +213,8 @@ class Heart:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
             if isinstance(reply, HelloWanted) and not self._guard_has_replied:
-                # A guard with a different protocol version ignores ``Hello`` and answers only the version
-                # probe. If the guard's first reply is that answer (``HelloWanted``), the versions differ.
+                # A compatible guard accepts or rejects this worker's ``Hello`` in its first reply. If the
+                # first reply requests a ``Hello``, the guard could not read the one that was sent.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
             if isinstance(reply, Command):
