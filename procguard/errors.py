@@ -50,10 +50,10 @@ class QuorumTimeout(LighthouseError, TimeoutError):
 
 
 class QuorumForgone(LighthouseError):
-    """This replica stopped waiting for a quorum, because it was asked to stop training.
+    """This replica has forgone (stopped waiting for) a quorum, because it was asked to stop training.
 
     Attributes:
-        stops: What the request stops, as a ``StopScope`` value: this replica or the whole job.
+        stops: The ``StopScope`` value that specifies what must stop: this replica or the whole job.
         reason: The operator's reason for the stop, if any.
         all_wait: Whether all other live replicas were also waiting for the quorum.
     """

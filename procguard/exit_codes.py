@@ -1,8 +1,8 @@
 """The exit codes of ProcGuard programs.
 
-As with Kubeflow's ``restartPolicy: ExitCode``, codes below 128 are permanent failures, and codes of 128 or
-higher are retryable. As in a shell, 128 + N means termination by signal N. Linux has 64 signals, which leaves
-the codes above 192 for other retryable failures.
+The codes are chosen for Kubeflow's ``restartPolicy: ExitCode``, which restarts a pod only if its exit code is
+128 or higher. As in a shell, 128 + N means termination by signal N. Linux has 64 signals, so codes above 192
+are free for other failures that should trigger a restart.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ FAILED = 1
 USAGE = 2
 """An error in the command line, an environment variable, or a file."""
 DO_NOT_RETRY = 93
-"""The worker would fail again on any node."""
+"""A retry would fail too, even on another node."""
 UNFIT_NODE = 94
-"""A worker or a health check reported that this node is faulty. A retry on another node may succeed."""
+"""A worker or a health check reported that this node is faulty. Replace the node before retrying."""
 SIGNAL_BASE = 128
 STOPPED = SIGNAL_BASE + 15
 """The job stopped on request before it finished. A process terminated by SIGTERM has the same code."""

@@ -61,8 +61,8 @@ class ConfigLoader:
     Args:
         path: Path of the YAML file.
         environ: Environment variables used to expand ``${VAR}``.
-        look_at_machine: Whether to check this machine's file system for the configured executables and
-            directories. Pass False to validate a file that is meant for another machine.
+        look_at_machine: Whether to look for the configured executables and directories on this machine. Pass
+            False to validate a file that is meant for another machine.
         replaces: The running configuration, if the file is being reloaded. The new file is then rejected if
             it is empty or no longer has a ``workers`` list.
 

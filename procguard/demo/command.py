@@ -89,8 +89,9 @@ def demo(
 
     Starts a lighthouse and several replicas of examples/train_digits.py on this machine. One replica is
     killed with SIGKILL, and its replacement heals from a peer. Another is suspended with SIGSTOP, evicted,
-    resumed, and healed. With --ranks 2, a nonzero rank and then a rank 0 are killed. Each kill restarts the
-    affected replica group. With --lighthouse-outage, training also continues while the lighthouse is down.
+    resumed, and healed. With --ranks 2, the demo kills rank 1 of one replica and then rank 0 of another.
+    After each kill, all ranks of that replica restart. With --lighthouse-outage, training also continues
+    while the lighthouse is down.
 
     Exits with code 0 if all survivors were notified, none was restarted, and the final weights are identical.
     """

@@ -1,8 +1,7 @@
 """Manages the child processes of ``procguard demo``: a lighthouse (the quorum server) and the replicas.
 
-The children exit even if the demo is killed with SIGKILL. Each training process spawns a monitor process,
-which normally outlives its parent by a few seconds. To clean up immediately, ``close`` kills all descendants.
-It finds them by an inherited environment variable.
+``Processes.close`` kills all descendants of the demo, and finds them by an inherited environment variable.
+Each child also exits automatically if the demo process dies.
 """
 
 from __future__ import annotations

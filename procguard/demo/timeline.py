@@ -66,7 +66,7 @@ class Incident:
 
     @property
     def healed_ms(self) -> float | None:
-        """The time until the victim healed, measured from SIGKILL, or from SIGCONT if it was suspended."""
+        """The time to heal, counted from the kill, or from the moment a suspended victim could run again."""
         since = self.at if self.fault.kind is Kind.KILL else self.returned_at
         return None if self.healed_at is None or since is None else (self.healed_at - since) * 1000
 

@@ -120,7 +120,7 @@ class EventRouter:
         """Return whether the reported failure is really an intentional stop.
 
         If the guard crashes between stopping a worker and restarting it, the next guard finds the worker dead
-        for an unknown reason. The saved state still has a pending start for such a worker.
+        for an unknown reason. This method recognizes such a worker by the pending start in its saved state.
         """
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)

@@ -201,9 +201,9 @@ class _Failure:
     hang_reason: str = ""
     """Empty unless the worker is hung, in which case it must be stopped before it is restarted."""
     stopped_by_guard: bool = False
-    """The guard stopped the worker as the first half of a restart.
+    """Whether the guard stopped the worker in order to restart it, for example at an operator's request.
 
-    The guard will follow up with a start command, even if it has recovery disabled.
+    If so, the launcher expects a start command, even from a guard that has automatic recovery disabled.
     """
 
 
@@ -251,8 +251,7 @@ class LauncherCore:
                 self._on_command_done(event)
             case ShuttingDown():
                 self._shutting_down, self._failure = True, None
-                # ``finished`` keeps a completed worker from running again after a launcher crash. Clear the
-                # flag here, so that a deliberate restart of the launcher does rerun the worker.
+                # After a graceful shutdown, the next launcher should rerun even a finished worker.
                 self._update_record(finished=False)
         self._recover_if_needed(now)
         effects, self._effects = self._effects, []

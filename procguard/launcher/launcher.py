@@ -86,7 +86,7 @@ class Launcher:
         config: the worker's settings.
         directory: the state directory. A restarted launcher uses it to find and adopt its running worker.
         autostart: start the worker immediately, unless it was stopped earlier.
-        zombie_detection: treat a worker that is idle for too long as failed.
+        zombie_detection: treat a worker as failed if it is a "zombie": still running, but idle for too long.
         exit_reporter: reports the worker's exits to the lighthouse.
 
     Raises:

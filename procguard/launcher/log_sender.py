@@ -35,7 +35,7 @@ class LogSender:
     def resume_from(self, ends: Mapping[str, int]) -> None:
         """Resume each stream's upload at ``ends[stream]``, the byte offset that the guard has reached.
 
-        A local log that is shorter than this must have been recreated, so all of it is appended to the
+        If a local log ends before that offset, assume that the log was recreated, and append all of it to the
         guard's copy.
         """
         for stream, end in ends.items():

@@ -4,9 +4,8 @@ Each rank sends a ``Hello`` to join a job or to reconnect. A *member* is a repli
 gets a new generation ID, its *incarnation*, every time it joins. The *holder* is the member that is already
 registered under the sender's replica ID.
 
-A reconnecting rank includes its incarnation in the ``Hello``, and is never assigned a new one in reply. This
-matters because the rank's heartbeat helper reconnects automatically, even if the rank is hung. A new
-incarnation would make the hung rank count as alive again.
+A reconnecting rank includes its incarnation in the ``Hello``. The reply never assigns a new incarnation,
+because even a hung rank reconnects automatically and must not be readmitted that way.
 """
 
 from __future__ import annotations
@@ -46,8 +45,8 @@ class Admission(Enum):
     SUPERSEDE_AND_ADOPT = auto()
     """Mark the holder as failed, and accept the sender's newer incarnation as in ``ADOPT``.
 
-    A restarted lighthouse rebuilds its member list from what the replicas report. If a report is out of date,
-    the holder can be an older incarnation of the sender.
+    A restarted lighthouse rebuilds its member list from the replicas that reconnect. If an old incarnation of
+    a replica reconnects before the current one, the old incarnation becomes the holder.
     """
     REJOIN = auto()
     """Tell the sender to join from scratch, because its incarnation is no longer valid."""

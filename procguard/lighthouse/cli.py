@@ -181,7 +181,9 @@ def _open_state(config: LighthouseConfig) -> EpochFile | None:
     """Open the state directory. Failure is fatal for an explicit ``--state-dir``, but not for the default."""
     if config.state_dir is not None:
         return _open_epoch_file(config.state_dir)
-    if config.port == 0:  # port 0 picks a new port on each start, so replicas cannot reconnect anyway
+    # Saved state is useful only if replicas can reconnect after a restart. They cannot with port 0, which
+    # picks a new port on each start.
+    if config.port == 0:
         return None
     directory = default_directory(config.port, os.environ)
     if directory is None:

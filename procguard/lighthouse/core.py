@@ -190,9 +190,8 @@ class Core:
             return
         member = slot.member
         job = self.members.jobs[member.job_id]
-        # A replica sends ``Resync`` to fetch the failure notifications that it has missed. The replica
-        # considers itself up to date only if the reply echoes the request's timestamp, ``asked_at``. If a
-        # failure has not been published yet, the reply is incomplete, so send 0 in place of the timestamp.
+        # A reply that echoes the request's timestamp tells the replica that it has received every failure
+        # notification. Echo the timestamp only if all failures have been published.
         is_complete = job.job_id not in self.members.changed_jobs
         asked_at = resync.asked_at if is_complete else 0.0
         self._outbox.send(

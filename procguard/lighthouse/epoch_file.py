@@ -99,7 +99,6 @@ class EpochFile:
     def _read(self, wall_clock_ms: int) -> int | None:
         with self._as_state_error():
             try:
-                # ``opened`` uses O_NONBLOCK, so it does not hang if the path is a FIFO.
                 with opened(self.path, os.O_RDONLY) as file:
                     content = os.read(file, FILE_BYTES_MAX + 1)
             except FileNotFoundError:

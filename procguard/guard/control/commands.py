@@ -126,7 +126,7 @@ class GuardCommands:
         )
 
     def _last_exit(self, status: WorkerStatus, record: WorkerRecord) -> LastExit | None:
-        """Return the worker's last exit, using its failure report if it failed before this guard started."""
+        """Return the worker's last exit, from memory or else from its latest failure report."""
         if (last := status.last_exit) is not None:
             return LastExit(last.kind, last.text, self._ended_at.get(status.worker_id))
         if status.pid is not None or record.left_out in ("", LEFT_OUT_FINISHED):

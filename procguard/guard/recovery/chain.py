@@ -7,9 +7,9 @@ Failed steps are retried, up to ``max_recovery_attempts`` attempts in total. If 
 affected worker stays stopped. With ``stop_all_on_failure``, the whole job stays stopped.
 
 A worker cannot restart until the workers in its ``depends_on`` are ready. Recoveries and operator commands
-run one at a time, so a recovery that waits for a dependency can block the others. In that case, the recovery
-*defers* the worker and finishes without it. A follow-up recovery later runs the worker's remaining steps.
-Workers are never deferred with ``stop_all_on_failure``.
+run one at a time. If a command or a new failure arrives while a worker is waiting for a dependency, the
+current recovery *defers* that worker and finishes without it. A follow-up recovery later runs the worker's
+remaining steps. Workers are never deferred with ``stop_all_on_failure``.
 
 A failed worker's *tasks* (units of work) can be reassigned, but only if the reassignment can be saved.
 Otherwise a guard crash could leave a task on two workers. The rest of a recovery works even on a full disk.

@@ -224,9 +224,9 @@ class DesiredState:
     def close(self) -> None:
         """Prepare for a graceful shutdown, before the workers are stopped.
 
-        If any worker is running, record a pending start for every wanted worker, so that the next guard does
-        not mistake their exits for crashes. Also forget which workers have finished: after a graceful
-        shutdown, the next guard runs the whole job again.
+        If the job is still running, mark every wanted worker as due to start. The next guard starts marked
+        workers normally, whereas it may treat an unmarked dead worker as crashed. Also forget which workers
+        have finished, so that the next guard runs the whole job again.
         """
         now = self._clock.now()
         has_live_workers = any(view.is_alive for view in self._workers.views().values())

@@ -34,7 +34,7 @@ class OutcomeKind(str, Enum):
     """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """The failure was added to the queue, and the outcome of its recovery is not known yet.
+    """The report has joined the queue, and the outcome of its recovery is not known yet.
 
     Reporting a failure normally blocks until the recovery ends. A callback that runs inside a recovery would
     deadlock if it waited, so it receives this result immediately.
@@ -147,7 +147,7 @@ class FailureQueue:
             report.outcome = outcome
 
     def _workers_to_recover(self, reports: Collection[FailureReport]) -> dict[str, Stop]:
-        """A report is stale, and is ignored, if its worker has since been stopped or restarted."""
+        """Return the stop reason for each reported worker that still needs a recovery."""
         if not reports:
             return {}
         views, now_pids = self._workers.views(), self._workers.pids()

@@ -396,9 +396,8 @@ class FailureHandler:
     ) -> None:
         """Stop workers and then start their replacements, for a restart or a configuration reload.
 
-        This method releases the recovery lock while the old workers exit. Meanwhile, a recovery may take the
-        lock and wait for the replacements. If this method needed the lock to start them, the two would
-        deadlock. It therefore queues the ``start`` callback, which runs on whichever thread holds the lock.
+        The recovery lock is released while the old workers exit, so a recovery may take the lock and wait for
+        the replacements. To avoid a deadlock, ``start`` runs on whichever thread holds the lock.
 
         Args:
             prepare: Returns the workers to stop. Called with the recovery lock held.
@@ -440,8 +439,8 @@ class FailureHandler:
     # --- nonblocking handlers for process manager events
 
     def worker_started(self, worker_id: str) -> None:
-        # If the previous guard was killed during shutdown, this event is for an adopted worker that is about
-        # to be stopped. That worker must start again later, so do not clear its pending start.
+        # The previous guard may have been killed while shutting down. This guard then completes the shutdown
+        # and starts the workers again, so their pending starts must be kept.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)

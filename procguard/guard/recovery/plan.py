@@ -4,8 +4,7 @@ The *guard* is ProcGuard's process supervisor, and a *task* is a unit of work th
 recovery is a sequence of *steps*, such as stopping the workers. They are unrelated to training steps.
 
 The guard saves each recovery's progress in a *journal*. After a crash, the next guard repeats the unfinished
-step. This is safe because stops and starts are idempotent, and tasks are reassigned in the same atomic write
-that completes the stop step.
+step, so every step must be safe to repeat.
 
 A task never runs on two workers: its old and new owners both exit before it is reassigned, and neither
 restarts until the reassignment is saved.
@@ -51,7 +50,7 @@ class Step(str, Enum):
     READY = "ready"
     """Wait until the workers are ready."""
     RESUME = "resume"
-    """Call the checkpoint adapter's hook for restarted workers."""
+    """Call the user's ``after_restart`` checkpoint hook with the IDs of the restarted workers."""
 
 
 class RecoveryPolicy(NamedTuple):
@@ -132,10 +131,10 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """True if the workers in ``failed`` actually finished (exited cleanly) and did not crash.
+    """True if ``failed`` lists workers that exited cleanly and are configured with ``restart: always``.
 
-    Workers with ``restart: always`` are restarted by a recovery even after a clean exit. Such a recovery does
-    not handle crashes, which are left to the next recovery.
+    Such a recovery restarts only these workers. If another worker crashes meanwhile, the next recovery
+    handles the crash.
     """
 
     @property

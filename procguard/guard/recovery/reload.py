@@ -217,8 +217,8 @@ def forget_removed_workers(
 
     Args:
         state_dir: the ``ProcessManager``'s state directory, used to find the workers' processes.
-        new_owners: maps a task ID to the worker that the new configuration assigns it to. These tasks bypass
-            the task queue, so that no other worker takes them first.
+        new_owners: maps each task ID to its worker in the new configuration. A removed worker's tasks move
+            directly to these workers.
 
     Raises:
         StateError: the change was applied in memory but could not be saved.

@@ -3,9 +3,8 @@
 The queue never blocks on a dependency, so a slow one delays only its dependents. Instead, callers poll
 ``advance`` while holding the *recovery lock*, which serializes failure recovery and operator commands.
 
-If a dependency fails permanently while a worker is waiting for it, the worker is skipped. But if the
-dependency had already failed when the worker was queued, the worker starts anyway. This rule keeps one
-permanent failure from blocking all later restarts of the dependents.
+If a dependency fails permanently, the workers that are waiting for it at that moment are skipped. Workers
+that are queued later start without the dependency, because they could otherwise never be restarted.
 """
 
 from __future__ import annotations
@@ -129,7 +128,7 @@ class StartQueue:
             if not ready:
                 return
             for worker_id in ready:
-                # A worker is no longer queued if its dependency failed to start earlier in this loop.
+                # When a worker fails to start, its dependents are removed from the queue.
                 if worker_id in self._pending:
                     self._start_or_skip(worker_id, views)
 

@@ -7,8 +7,8 @@ By default, each update blocks until it is saved, and concurrent updates are bat
 normally do not wait for the disk.
 
 If writes start to fail, for example on a full disk, only the first failure raises ``StateError``. Updates are
-still applied in memory, and each one retries the write. To discard a change if it cannot be saved, use
-``update_if_kept``.
+still applied in memory, and each one retries the write. Callers can also request that a change be discarded
+if it cannot be saved.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
 """Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
 NESTING_HEADROOM = 16
-"""Custom values must stay this far below the JSON parser's depth limit, because the state file nests them."""
+"""The number of JSON nesting levels to reserve for embedding a caller's value in the state file."""
 
 
 class StateManager:
@@ -180,7 +180,7 @@ class StateManager:
             self.update(change, durable=durable, later=later)
 
     def update_if_kept(self, change: Callable[[Document], Document]) -> Document:
-        """Apply a change only if it can be kept on disk, and return the new state.
+        """Apply a change only if it can be kept, that is, saved to disk. Return the new state.
 
         Raises:
             StateError: The change could not be saved and was discarded.
@@ -336,8 +336,7 @@ class StateManager:
     def _write_up_to(self, change: int, always_raise: bool) -> None:
         """Save the state, unless change number ``change`` is already saved.
 
-        Of several consecutive write failures, only the first raises ``StateError``, unless ``always_raise``
-        is set.
+        A failed write raises ``StateError`` if the previous write succeeded or ``always_raise`` is set.
         """
         if self._file is None:
             return

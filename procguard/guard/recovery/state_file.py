@@ -78,9 +78,9 @@ class Document:
     recovery: Journal | None = None
     gave_up: PermanentFailure | None = None
     chains_count: int = 0
-    """The number of recoveries that have begun."""
+    """The number of recovery chains begun so far. A *chain* is the sequence of steps in one recovery."""
     reloading: bool = False
-    """A reload is in progress. After a crash, the next guard continues it."""
+    """The guard is reloading its configuration. After a crash, the next guard completes the reload."""
     ending: bool = False
     """The guard has begun to stop its workers for shutdown."""
 

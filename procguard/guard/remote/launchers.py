@@ -233,7 +233,7 @@ class Launchers:
             number, effects = session.command(command)
             self._futures[worker_id, number] = future
             self._dispatch(effects)
-            if session.lost:  # the guard may restart before the launcher reconnects, so persist the command
+            if session.lost:  # the command stays queued for the lost launcher, even across a guard restart
                 self._save()
         for callback in self._command_callbacks:
             callback(worker_id)

@@ -126,7 +126,7 @@ class RemoteSession:
         self._commands = {command.number: command for command in commands}
         self._last_number = max(self._commands, default=0)
         self._returned_early = set(self._commands)
-        """Queued commands that already returned a result, because callers do not wait for a lost launcher."""
+        """Commands whose callers were answered early, while the launcher was lost. They remain queued."""
         self._process_announced = False
         """Whether subscribers have been notified of the worker's current process."""
         self._lost_while_isolated = False

@@ -41,8 +41,7 @@ def abort_if_failed(job: Job, members: Sequence[Member], cutoff_time: float, out
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
     """Abort the step on members that are being drained and have waited too long for a busy peer.
 
-    To *drain* a member, an operator asks it to stop gracefully. A member that initiated its own stop needs no
-    abort, because it times out after ``STOP_DEADLINE_S``.
+    To *drain* a member, an operator asks it to stop gracefully.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stop_scope and m.watchdog.waited_s(now) >= limit_s]

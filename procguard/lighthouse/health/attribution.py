@@ -68,8 +68,8 @@ def attribute(
     Args:
         reports: each replica's report on the step. Replicas on older ProcGuard releases send none.
         replicas: all replicas that ran the step. In a tie, those later in this list are blamed.
-        up_to_date: replicas that have the latest training state. A blamed replica may be evicted and lose its
-            state, so at least one of these replicas is never blamed for a network failure.
+        up_to_date: replicas that have the latest training state. A network failure is never blamed on all of
+            them, because evicting them all would lose that state.
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:

@@ -34,7 +34,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
         # Normally, a member is evicted only if an up-to-date peer is waiting, because the job must continue
-        # from that peer's state. Heartbeats lag, so a peer in the same quorum may appear one step behind.
+        # from that peer's state. To allow for heartbeat lag, a peer in the same quorum counts as up to date
+        # even if it appears one step behind.
         lowest = max(member.step - 1, min(member.step, 1))
         peers = [
             peer for peer in live if peer.step >= (lowest if peer.answer is member.answer else member.step)
@@ -51,8 +52,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         first = member.slots[0]
         is_awaited = any(peer.watchdog.is_waiting for peer in live)
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
-            # This member saves in-memory snapshots or checkpoints, from which the job can restore its
-            # training state. As a special case, the waiting peer therefore need not be up to date.
+            # This member's state can be restored from its snapshots or checkpoints, so it is safe to evict
+            # the member even if all waiting peers are out of date.
             waited_s, limit_s = first.progress_timeout_s, 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
             # A member that warms up slowly could be evicted every time it rejoins. After an eviction during

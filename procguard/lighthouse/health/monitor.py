@@ -59,8 +59,8 @@ BLOCKED_S = 0.4
 OVERDUE_S, OVERDUE_MULTIPLIER = 2.0, 3.0
 """A step is overdue after ``max(OVERDUE_S, OVERDUE_MULTIPLIER * usual step time)`` seconds.
 
-An overdue step triggers a probe even if some ranks appear busy, because a rank that is blocked on its GPU
-also appears busy.
+An overdue step triggers a probe even if some ranks report that they are still computing. Such a rank may
+actually be blocked in a collective on its GPU.
 """
 PROBE_ROUNDS_MAX = 8
 """The maximum number of probes per step.
@@ -178,8 +178,8 @@ class HealthMonitor:
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
         """Return the ``Directive`` (instructions for the members) to attach to a new quorum.
 
-        A directive has two purposes. It tells the members which data batches are bad and how to reassign
-        batches. Its presence also tells them that the lighthouse accepts health metrics.
+        A directive lists the data batches that make the step fail, and specifies how to rotate the batches
+        among the members. Its presence also tells the members that the lighthouse accepts health metrics.
 
         Members on older ProcGuard releases do not support directives. If all members are old, return None. If
         old and new members are mixed, return an empty directive, so that the new members still send metrics.
@@ -225,9 +225,11 @@ class HealthMonitor:
     def extends_join_timeout(self, job: Job, now: float) -> bool:
         """Handle an expired join timeout. Return True to keep waiting for the missing members.
 
-        The wait continues as long as a member is healing. The wait is also extended once if a member has
-        reported an error in the current step. The missing members may still be blocked in that step's
-        collectives, so this method tells them to abort the step and gives them time to join.
+        The wait continues as long as a member is healing.
+
+        If a member has reported an error in the current step, the missing members may still be blocked in
+        that step's collectives. This method then tells them to abort the step, and grants one extension so
+        that they can join.
         """
         members = quorum_members(job)
         if healing_replicas(job, members, now):
