@@ -50,9 +50,9 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. In each
-            step, Accelerate advances an LR scheduler once per process. If ``replicas`` is above 1, the
-            processes of the other replicas count too. Pass the scheduler and its optimizer to the same
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. If
+            ``replicas`` is above 1, each step advances an LR scheduler once per process in the whole job,
+            rather than once per process in this replica. Pass the scheduler and its optimizer to the same
             ``prepare`` call.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
@@ -126,9 +126,10 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def replicas_in_step(self) -> int:
-        """The number of replicas that contributed batches to the last step.
+        """The number of replicas to count when advancing the LR scheduler.
 
-        If ``global_batch_size`` is set, this is always the ``replicas`` argument.
+        Normally, these are the replicas that contributed batches to the last step. With
+        ``global_batch_size``, all steps have the same size, so the value is always ``replicas``.
         """
         is_fixed = self._options["global_batch_size"] is not None
         return self._replicas if is_fixed else max(1, self.manager.num_participants())

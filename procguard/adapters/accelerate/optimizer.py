@@ -32,7 +32,7 @@ class CommittingOptimizer(AcceleratedOptimizer):
 class CommittingScheduler(AcceleratedScheduler):
     """A scheduler that does not advance after a failed step, or in an epoch that is already complete.
 
-    A restarted script reaches such epochs if its loop always counts from epoch 0.
+    After a restart, a script that always counts from epoch 0 loops over the completed epochs again.
     """
 
     accelerator: Any

@@ -112,7 +112,7 @@ class TrainLoader:
             if self._move_to_device:
                 batch = send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
             yield batch
-            # If the epoch changed during a failed step, this replica healed, and the script is now behind.
+            # Healing during a failed step can move this replica to a later epoch than the script's loop.
             self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
 
     @property

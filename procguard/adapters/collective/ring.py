@@ -258,8 +258,8 @@ class Ring:
         return f"allreduce {self._sequence} of {self._config}"
 
     def _successor_disconnect_error(self) -> CollectiveError:
-        # Read pending input first. With two ranks, the peer may have disconnected because of a header
-        # mismatch, which is the more useful error to report.
+        # With two ranks, the successor is also the predecessor, and may have disconnected because of a header
+        # mismatch. Read any pending input first, so that the mismatch is reported.
         while self._incoming and self._pull():
             pass
         return self._disconnect_error(self._config.successor)

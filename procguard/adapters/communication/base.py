@@ -4,8 +4,8 @@ An adapter delivers the workers' heartbeats to the guard, and the guard's comman
 ``communication.adapter_type`` setting selects one. A custom adapter subclasses ``CommunicationAdapter`` and
 should pass ``tests/adapters/communication/test_contract.py``, which tests these guarantees:
 
-- While its transport is down, an adapter synthesizes heartbeats for the workers that were last known to be
-  healthy. This keeps the guard from killing those workers as unresponsive.
+- A transport outage does not make the guard kill healthy workers. During an outage, the adapter synthesizes
+  heartbeats for the workers that were last known to be healthy.
 - A misbehaving worker never makes a method raise. A failed call returns False or a ``CommandAnswer`` with
   ``ok=False``. ``UsageError`` is reserved for errors that the caller can fix.
 - No call blocks for longer than the adapter's timeout, or the timeout passed to it.

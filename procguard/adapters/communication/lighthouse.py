@@ -113,7 +113,7 @@ class LighthouseAdapter(CommunicationAdapter):
         self._heartbeat_at: dict[str, float] = {}
         self._last_ended_incarnation: dict[str, Incarnation] = {}
         self._last_alive: dict[str, tuple[Process, ...]] = {}
-        """For each replica that was alive when last seen, maps the replica's ID to its processes."""
+        """Maps each replica ID to its processes. Contains only replicas that were alive when last seen."""
         self._transport_lost = False
         self._has_first_snapshot = False
         self._failure_callback: FailureCallback | None = None

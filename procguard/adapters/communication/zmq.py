@@ -94,7 +94,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._exit_event = threading.Event()
         """Tells the current transport thread to stop synthesizing heartbeats and exit."""
         self._assumed_alive: set[str] = set()
-        """Workers whose heartbeats are synthesized after a transport failure, until they are restarted."""
+        """After a transport failure, each of these workers gets synthesized heartbeats until it restarts."""
         self._address = ""
         self._outbox: deque[_Outgoing] = deque()
         self._pending_commands: dict[int, _PendingCommand] = {}

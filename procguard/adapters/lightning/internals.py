@@ -145,7 +145,7 @@ class TrainingLoops:
                 counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
 
     def rewind_step(self) -> None:
-        """Roll back Lightning's count of ``zero_grad`` calls after a failed step, so that replicas agree."""
+        """Remove a failed step's ``zero_grad`` calls from Lightning's progress counters."""
         optimizer = self._epoch.automatic_optimization.optim_progress.optimizer
         optimizer.zero_grad.load_state_dict(
             self._step_start_counters[OPTIMIZER_PROGRESS_KEY]["optimizer"]["zero_grad"]
@@ -206,7 +206,7 @@ class TrainingLoops:
         self._step_start_counters = peer
 
     def healing_state(self) -> dict[str, Any]:
-        """Return the state that a healing peer loads: checkpoint entries, metrics and counters."""
+        """Return the state to send to a replica that is healing: checkpoint entries, metrics and counters."""
         state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         return {name: part for name, part in state.items() if name not in REPLICA_LOCAL_KEYS} | {
             MANAGER_KEY: self.state_dict(),
@@ -376,7 +376,10 @@ class TrainingLoops:
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()
 
     def accumulate_extra_batch(self, batch: Any, optimizer: Any) -> Any:
-        """Accumulate the gradients of an extra batch without advancing ``batch_idx``, and return its loss."""
+        """Accumulate one more batch toward ``global_batch_size``, at the same ``batch_idx``.
+
+        Return its loss.
+        """
         loop = self._epoch.automatic_optimization
         arguments = self._epoch._build_kwargs({}, batch, self._epoch.batch_idx)
         return Closure(loop._make_step_fn(arguments), loop._make_backward_fn(optimizer))()

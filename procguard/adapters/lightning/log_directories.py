@@ -23,7 +23,7 @@ class LogDirectories:
         self._is_auto_versioned = [not has_version(each) for each in self._loggers]
         self._began_at = time.time()
         self.has_logged = False
-        """False until this process commits a step. Until then, its log files can be deleted safely."""
+        """Whether this process has committed a step. Logs from before the first commit can be discarded."""
 
     def state_dict(self) -> list[int | str]:
         return [each.version for each in self._loggers]

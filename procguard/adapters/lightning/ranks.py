@@ -82,7 +82,8 @@ class ReplicaStrategy(BaseStrategy):
     def is_distributed(self) -> bool:
         """Whether Lightning treats this run as distributed, which enables ``sync_dist``.
 
-        False while Lightning sets up the training data, because ``ElasticLoader`` already shards that data.
+        The value is False while Lightning sets up the training data. Otherwise Lightning would add a
+        ``DistributedSampler`` to data that ``ElasticLoader`` already shards.
         """
         is_logging = self._has_started_training and self.is_in_hook
         return self.world_size > 1 and (is_logging or not self.lightning_module.trainer.training)

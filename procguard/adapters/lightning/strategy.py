@@ -307,10 +307,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _ends_schedule(self) -> bool:
-        """Whether the current step is the last one of the LR schedule, after which training stops.
-
-        If replicas were missing, the steps consumed fewer samples than planned, so some data may stay unused.
-        """
+        """Whether this is the last step of the LR schedule. Training then stops, even if data remains."""
         return bool(self._trainer.global_step + 1 == self._lr_schedule_steps != self._trainer.max_steps)
 
     @property
@@ -380,9 +377,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.model.step_counted()
         self._log_directories.has_logged = True
         self._trainer.should_stop |= self._ends_schedule
-        # Setting ``Trainer.should_stop`` makes Lightning treat the current epoch as finished. A job with
-        # ``checkpoint_dir`` must be able to resume mid-epoch, so leave the flag unset for such a job.
-        # ProcGuard will save a checkpoint and exit during the next step.
+        # Handle a stop request. A job with ``checkpoint_dir`` saves a checkpoint and exits during the next
+        # step. Do not set ``Trainer.should_stop`` for such a job: Lightning would mark the epoch as finished,
+        # and the job could not resume mid-epoch.
         if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
         self._writer.clear()

@@ -35,8 +35,8 @@ def _run_or_defer(callback: Callable[[], None]) -> None:
         callback()
         return
 
-    # A nested backward pass has ended, so defer the callback to the enclosing pass. Hook that pass's next
-    # node, because autograd ignores hooks added to the node that is currently running.
+    # A nested backward pass has ended, so defer the callback to the enclosing pass. Register the hook on the
+    # next node, because autograd ignores hooks added to the currently running node.
     def requeue(gradients: Any) -> None:
         handle.remove()
         after_backward(callback)

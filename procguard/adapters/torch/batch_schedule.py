@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 class Steps(Protocol):
     """The Manager methods that data loading uses.
 
-    ``require_alike`` checks that all replicas are set up alike, by comparing their ``description`` strings.
+    ``require_alike`` makes the Manager check that all replicas pass the same ``description`` of their setup.
     """
 
     def start_quorum(self) -> None: ...
@@ -62,12 +62,15 @@ class Steps(Protocol):
 class BatchSchedule:
     """Tracks this rank's batches in the current step. Between steps, it describes the previous step.
 
+    A batch is identified by its position in the job's data, a ``BatchPosition``. In the names of attributes,
+    methods and arguments, ``place`` means such a position.
+
     Args:
         data_description: extra text that identifies the data. It must be identical on all replicas.
 
     Attributes:
         global_batch: splits a fixed global batch among the replicas. None if the size is not fixed.
-        step_places: the place of each of this rank's batches in the job's data, as a ``BatchPosition``.
+        step_places: the positions of this rank's batches.
         step_shares: the shares that all replicas together train on.
         own_shares: the shares that this replica trains on.
         skips_bad_batches: if a batch causes repeated step failures, skip the batch instead of raising.
@@ -136,7 +139,7 @@ class BatchSchedule:
         return not self.batches_left
 
     def places(self) -> Iterator[BatchPosition]:
-        """Yield the place of each of this rank's batches in the data, until the end of the epoch.
+        """Yield the position of each of this rank's batches, until the end of the epoch.
 
         A replica that heals (loads a peer's state) jumps to that peer's epoch. The iterator may then stop
         early, in which case the next iterator yields the rest of that epoch.

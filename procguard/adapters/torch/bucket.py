@@ -83,7 +83,7 @@ class Bucket:
         part, gradient = self._views[index], local(gradient)
         is_in_place = gradient is not None and gradient.data_ptr() == part.data_ptr()
         with torch.no_grad():
-            # A ``scale`` of 0 excludes the gradient. Multiplying would not work, because NaN * 0 is NaN.
+            # If ``scale`` is 0, zero the gradient rather than multiplying it, because NaN * 0 is NaN.
             if gradient is None or scale == 0:
                 part.zero_()
                 self._unused.append(index)
@@ -180,10 +180,9 @@ class Bucket:
 def keep_freed_memory() -> None:
     """Make glibc cache up to 64 MiB of freed memory instead of returning it to the kernel.
 
-    Every step allocates and frees temporary gradients, and the resulting page faults cost about 10% of the
-    step time. glibc raises its trim threshold when a large block (up to 32 MiB) is freed; see
-    ``M_MMAP_THRESHOLD`` in mallopt(3). This function therefore allocates and frees one such block, without
-    touching its pages.
+    Every step allocates and frees temporary gradients. Without the cache, page faults cost about 10% of the
+    step time. When a large block (up to 32 MiB) is freed, glibc sets its cache limit to twice the size of
+    that block; see ``M_MMAP_THRESHOLD`` in mallopt(3). This function allocates and frees a 32 MiB block.
     """
     torch.empty(LARGEST_BLOCK_BYTES, dtype=torch.uint8)
 

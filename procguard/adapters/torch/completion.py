@@ -31,7 +31,7 @@ BRIEF_WAIT_S = 0.005
 """The timeout of ``wait_briefly``. It limits how long that function can delay an abort."""
 POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
 POLL_GROWTH = 1.2
-"""The backoff factor of the polling interval. Polling adds at most 20% latency, capped at ``POLL_S_MAX``."""
+"""The factor by which the polling interval grows after each poll, up to ``POLL_S_MAX``."""
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0

@@ -75,8 +75,9 @@ class DistributedDataParallel(nn.Module):
     averages batch norm statistics; other buffers stay local and are copied only by healing.
 
     Wrap the model with the same layers frozen on all replicas, including after a resume. You may freeze or
-    unfreeze layers later, if all replicas do so before the same step. Unfreezing a layer that was initially
-    frozen requires ``use_async_quorum=False``. After adding parameters, wrap the model again.
+    unfreeze layers later, if all replicas do so before the same step. To unfreeze a layer that was initially
+    frozen, create the Manager with ``use_async_quorum=False``, so that a healing replica learns of the change
+    before its backward pass. After adding parameters, wrap the model again.
 
     Gradients are views of the communication buckets, so no second copy is kept.
 
@@ -114,8 +115,8 @@ class DistributedDataParallel(nn.Module):
         self._averaged = [parameter for parameter in parameters if parameter.requires_grad]
         """The parameters that were trainable at construction or are trainable now.
 
-        A parameter that was unfrozen only temporarily is left out. A restarted replica would not know about
-        that parameter, and all replicas must build the same buckets.
+        The list must not depend on what was trainable in between, because a restarted replica does not know
+        that history and must build the same buckets as its peers.
         """
         self._register_as_owner()
         loop_of(manager).device = compute_device(self._averaged[0])
@@ -144,9 +145,10 @@ class DistributedDataParallel(nn.Module):
         self._reduction_started_step = 0
         """The value of ``manager.steps_begun()`` when the last reduction started."""
         self._gave_gradients_to_frozen = False
-        """Whether the last reduction also set ``grad`` on frozen parameters, as it does during healing.
+        """Whether the last reduction set ``grad`` on frozen parameters too.
 
-        The peer's state may unfreeze those parameters, and the optimizer then needs their gradients.
+        A healing replica needs those gradients. It may load the peer's state after the backward pass, and
+        that state may unfreeze the parameters before the optimizer step.
         """
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
@@ -409,8 +411,8 @@ class DistributedDataParallel(nn.Module):
         if not self.has_reduced():
             self._stale.drop(self._averaged)
         reduction.finish()
-        # After a discarded step, ``_StaleGradients`` relies on hooks to tell new gradients from leftover
-        # ones. This does not work with PyTorch's DDP, which sets gradients without firing hooks.
+        # Skip stale gradient tracking if the model contains PyTorch's DDP. The tracking relies on gradient
+        # hooks, and PyTorch's DDP sets gradients without firing them.
         if self._spans_replica and not self._torch_wrappers:
             self._stale.on_reduction(self._averaged)
         self._finished_reduction = reduction

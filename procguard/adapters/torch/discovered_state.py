@@ -137,7 +137,7 @@ class DiscoveredState:
                 self._manager.heal_again("its GradScaler had not been restored yet")
 
     def sync_plateau_schedulers(self) -> None:
-        """Broadcast the first replica's ``ReduceLROnPlateau`` state, since metrics differ by replica."""
+        """Keep learning rates equal by broadcasting the first replica's ``ReduceLROnPlateau`` state."""
         for name, each in sorted(self._schedulers.items()):
             if (
                 not isinstance(each, ReduceLROnPlateau)

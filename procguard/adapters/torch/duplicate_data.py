@@ -19,7 +19,7 @@ class DuplicateData:
     """Compares fingerprints of the model's inputs and local gradients in steps 1, 2, 4, 8 and so on.
 
     Gradients alone are not enough: with different dropout seeds, identical batches give different gradients.
-    Inputs alone are not enough: they are not visible if the loop calls the unwrapped model.
+    Inputs alone are not enough: ProcGuard's model wrapper records them, but a loop can bypass the wrapper.
     """
 
     def __init__(self, manager: Any) -> None:

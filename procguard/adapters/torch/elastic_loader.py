@@ -53,8 +53,8 @@ class ElasticLoader:
             global index.
         shuffle_buffer: for a stream (an ``IterableDataset``), the number of samples that are shuffled
             together. If nonzero, the order of the stream's *shards* (such as files) is shuffled too.
-        open_shards: the number of a stream's shards that are open at a time, in the whole job.
-            Default: one shard per batch.
+        open_shards: for a stream, how many shards the whole job reads concurrently. Defaults to the number of
+            batches that all ranks together consume in a step.
         skip_bad_batches: skip a batch that repeatedly makes the step fail, instead of raising ``UsageError``.
 
     Attributes:
@@ -193,9 +193,9 @@ class ElasticLoader:
     def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Like ``enumerate(loader)``, but all replicas get the same index, even after a restart.
 
-        The index is the number of batches that one rank would have needed to reach this point in the epoch,
-        had all expected replicas been training. An index can repeat after a failed step, or while replicas
-        are missing. For a streaming dataset, the index does not reset between epochs.
+        The index measures the job's progress through the epoch, on the same scale as ``len(loader)``. An
+        index can repeat after a failed step, or while replicas are missing. For a streaming dataset, the
+        index counts from the start of the job.
         """
         return self._batches(start)
 
@@ -233,8 +233,8 @@ class ElasticLoader:
                 if not (number or is_next_call):
                     self._source.begin_pass()
                 batch = self._deliver(position)
-                # A script that reads the job's step is assumed to skip completed epochs by itself. Fetching a
-                # batch also reads the step, so restore ``script_tracks_progress`` after a peek.
+                # Fetching a batch calls ``manager.current_step()``, which sets ``script_tracks_progress``. A
+                # peek should not have this side effect, so restore the flag.
                 if is_next_call and not number:
                     self._loop.script_tracks_progress = has_asked
                 yield batch if start is None else (start + self._index(position), batch)

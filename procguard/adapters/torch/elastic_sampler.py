@@ -16,9 +16,9 @@ from procguard.adapters.torch.generator_order import EpochPermutations
 class ElasticSampler(BatchSchedule, Sampler[list[int]]):
     """Yields the sample indices of this rank's batches.
 
-    Use it directly, or as the ``batch_sampler`` of a ``DataLoader`` without workers. With workers, use
-    ``ElasticLoader``. The position in the dataset is part of ``Manager.state_dict()``, so a restarted replica
-    recovers it automatically.
+    Use it directly, or as the ``batch_sampler`` of a ``DataLoader`` with ``num_workers=0``. If you need
+    ``num_workers > 0``, use ``ElasticLoader``. The position in the dataset is part of
+    ``Manager.state_dict()``, so a restarted replica recovers it automatically.
 
     Args:
         manager: this rank's ``Manager``.
@@ -65,8 +65,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
         Args:
             seed: the shuffling seed for a new job. A job that is past step 0 keeps its existing seed.
-            draw: a function that takes the job's seed and returns an object that provides each epoch's
-                permutation of the dataset.
+            draw: ``draw(job_seed)`` must return the random permutations of the dataset, one per epoch.
         """
         manager: Any = self.manager
         self._make_permutations = draw

@@ -160,8 +160,8 @@ class EpochPasses:
             ):
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
             else:
-                # In this case, the script tracks the epoch itself, and the pass has not committed a step yet.
-                # Rather than end the pass with no training done, continue it with data from the job's epoch.
+                # Ending the pass before its first commit would give the script an epoch with no training.
+                # Continue the pass with data from the job's current epoch.
                 self._missed_epochs += epoch - current.epoch
                 current.epoch, current.is_in_later_epoch = epoch, False
         elif self._peers_may_have_finished(current) and manager.peer_has_finished():
@@ -173,9 +173,9 @@ class EpochPasses:
         if current.withholds_gradients and self._loop.commits > current.commits_at_last_batch:
             self._manager.abstains = current.withholds_gradients = False
             if current.is_in_later_epoch:
-                # While joining, this replica healed into a later epoch. Its script is about to run the
-                # end-of-epoch code for the old epoch, but the peers are already past that point. That code
-                # may modify the training state, so force another heal at the start of the next step.
+                # This replica healed into a later epoch, but its script will still run the end-of-epoch code
+                # for the old epoch. That code could make the state diverge from the peers' state, so force
+                # another heal in the next step.
                 self._manager.distrust_state()
 
     def undo_peek(self, *, is_loop: bool) -> None:

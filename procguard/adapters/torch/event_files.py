@@ -21,8 +21,8 @@ def remove_own_events(directory: str, job_directory: str, since: float) -> None:
     Also delete ``directory`` if it is not ``job_directory`` and only ``SETUP_FILES`` remain in it.
 
     Args:
-        since: the Unix time at which this run began. Older files are kept. Files are matched by host name and
-            PID, and a restarted container may reuse both.
+        since: the Unix time at which this run began. Older files are kept, because they may come from an
+            earlier container with the same host name and PID.
     """
     path = Path(directory)
     with suppress(OSError):  # the directory may be remote, or another replica may be removing it

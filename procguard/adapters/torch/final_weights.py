@@ -22,9 +22,9 @@ SNAPSHOT_NUMEL = 8
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
 """Used to detect a replica that loads a checkpoint after training. Such a replica is not compared.
 
-The first ``CALIBRATION_STEPS`` steps measure how much the training loop changes the weights outside
-``optimizer.step()``, for example by clamping. If the change after the last step exceeds that amount by a
-factor of ``USUAL_CHANGE_FACTOR``, the script is assumed to have loaded a checkpoint.
+A training loop may change the weights outside ``optimizer.step()``, for example by clamping. The first
+``CALIBRATION_STEPS`` steps measure this usual change. After the last step, a change of more than
+``LOAD_THRESHOLD_FACTOR`` times the usual change is treated as a checkpoint load.
 """
 NONFINITE_SENTINEL = 1e30
 
@@ -32,9 +32,8 @@ NONFINITE_SENTINEL = 1e30
 class FinalWeights:
     """Compares the parameters of ``optimizers`` across replicas.
 
-    After training, a script may load its best checkpoint on one replica only. Such a replica is excluded from
-    the comparison. To detect the load, a hook takes a snapshot of a few parameter values after each optimizer
-    step.
+    After training, a script may load its best checkpoint on one replica only. That replica is not compared.
+    To detect the load, a hook takes a snapshot of a few parameter values after each optimizer step.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:

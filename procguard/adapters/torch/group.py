@@ -193,7 +193,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         return self._ring.allreduce([], step=step)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
-        """Convert a standard library future to a foreign (third-party) one, a ``torch.futures.Future``."""
+        """Convert a standard library future to the future type of this backend, ``torch.futures.Future``."""
         return torch_future(future, value)
 
     # --- internals ----------------------------------------------------------------------------------
@@ -229,7 +229,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         interpreter_exit.unregister(self._at_exit)
 
     def _rendezvous(self, quorum: TorchQuorum, timeout: timedelta) -> None:
-        """Wait for all ranks, then connect the backend through a store that is replicated over the ring."""
+        """Wait for all ranks, then connect the backend. Ranks exchange ``Store`` entries over the ring."""
         config, store = quorum.config, dist.HashStore()
         # The ring's timeout must exceed the timeouts of ``configure`` and of the collectives, so that the
         # user sees one of those timeout errors rather than an internal error from the ring.

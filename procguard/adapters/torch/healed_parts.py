@@ -30,8 +30,8 @@ def register_parts(
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
 
     Returns:
-        A pair. The first item is the optimizer whose state is indexed by name, or an ``OptimizerList`` if
-        there are several. The second lists the state dict keys of the model and those optimizers.
+        The optimizers whose state is indexed by name (a single optimizer or an ``OptimizerList``), and the
+        registration keys of the model and those optimizers.
     """
     manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()
@@ -53,7 +53,7 @@ def register_parts(
 
 
 def _model_state(model: nn.Module) -> dict[str, Any]:
-    """Return the model's state. Buffers are copied, because a forward pass may change them during a heal."""
+    """Return the model's state. Buffers are cloned, since a forward pass may run while a peer reads them."""
     buffers = {id(buffer) for buffer in model.buffers()}
     state: dict[str, Any] = {"parameters": {}, "buffers": {}}
     for name, value in model.state_dict(keep_vars=True).items():

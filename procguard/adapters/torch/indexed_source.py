@@ -36,9 +36,9 @@ class IndexedSource:
         self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
         self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
         self._iterator_key: tuple[int, int | None] = 0, None
-        """The (epoch, shuffling seed) of the ``DataLoader`` iterator, which is recreated when either changes.
+        """An ``(epoch, shuffling seed)`` key. When it changes, the ``DataLoader`` iterator is recreated.
 
-        If the workers need not restart in each epoch, the epoch stays 0 so that the iterator is reused.
+        With persistent workers or no workers, the first item is always 0, so one iterator serves all epochs.
         """
         self._seeds_batches = seed_batches
         self._ahead = ReadAhead(self._request, self.sampler.after)

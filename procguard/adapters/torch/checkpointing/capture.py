@@ -30,7 +30,7 @@ class ShardSpec(NamedTuple):
     lowest_rank: int
     """The lowest rank that has any shard of the tensor. Together with ``key``, it identifies the tensor.
 
-    For example, all ranks save their own RNG states under one key, but each with a different ``lowest_rank``.
+    The key alone is ambiguous, because ranks can save separate tensors, such as RNG states, under one key.
     """
     dtype: torch.dtype
     offsets: tuple[int, ...]

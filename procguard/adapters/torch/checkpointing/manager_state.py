@@ -31,10 +31,11 @@ class ManagerState:
     """Saves and loads the registered parts and the training progress.
 
     Args:
+        model: saves and loads the model and optimizer state.
         sampler: None if the script loads its own data.
-        overrides: changes how individual parts are saved, by registration key. Map a key to None to skip a
-            part that ``model`` already covers. Map it to ``(name, functions)`` to use a different name and
-            different save and load functions.
+        overrides: changes how individual parts are saved, by registration key. Map a key to None if ``model``
+            already saves that part. Map a key to ``(name, functions)`` to use a different name and different
+            save and load functions.
     """
 
     _state: TrainState

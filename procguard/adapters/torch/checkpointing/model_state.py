@@ -76,10 +76,7 @@ class ModelState:
         return None
 
     def is_distributed_over(self, ranks: int) -> bool:
-        """Return True if replication or sharding spreads the model over exactly ``ranks`` ranks.
-
-        If ``ranks`` is the world size, the result is False for a pipeline stage.
-        """
+        """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
         meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
         return ranks in (len(self.replicated_ranks), *meshes)
 

@@ -61,11 +61,12 @@ class CheckpointOptions:
     def num_buffers(self, survives_restart: bool) -> int:
         """Return how many buffers to allocate for snapshots (in-memory copies of the training state).
 
-        Snapshots are double-buffered by default. Setting ``snapshot_every`` adds a third buffer, so that
-        snapshots stay on schedule while one buffer is being written to disk.
+        If snapshots survive a restart, as they do under ``procguard-run``, the default is two buffers.
+        Setting ``snapshot_every`` adds a third, so that snapshots stay on schedule while one buffer is being
+        written to disk.
 
-        Snapshots survive a restart only under ``procguard-run``. Otherwise, they merely stage data for
-        asynchronous checkpoints, so one buffer is enough.
+        If snapshots do not survive a restart, they only stage data for asynchronous checkpoints, and at most
+        one buffer is allocated.
         """
         default = 2 if self.snapshot_every is None else 3
         wanted = default if self.snapshot_buffers is None else self.snapshot_buffers

@@ -48,7 +48,7 @@ class Reader:
         get_fd: maps a rank to the descriptor of the file that contains its chunks.
 
     Attributes:
-        part: the state saved by this rank. Falls back to another rank's if the world size has grown.
+        part: the state saved by this rank. A rank that was added after the save uses another rank's state.
         skeleton: the state dict of ``part``, with ``TensorNode`` placeholders instead of tensors.
     """
 

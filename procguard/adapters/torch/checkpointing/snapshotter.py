@@ -96,8 +96,8 @@ class Snapshotter:
         read: returns extra state to save, such as a scheduler's. Model, optimizer and RNG state are always
             saved.
         job: identifies a job with several replicas. None for a single-replica job.
-        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. A restart normally stops the
-            process with SIGTERM, so set this option if the process catches that signal.
+        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this option if the
+            process catches SIGTERM, in which case the signal alone would not stop the process.
 
     Attributes:
         files: the open files of the checkpoint that was loaded.
@@ -137,7 +137,7 @@ class Snapshotter:
         self._own_vote = Vote()
         self._num_votes = 0
         self._last_commit_vote = 0
-        """The value of ``_num_votes`` at the last committed step. Used in snapshot IDs."""
+        """The value of ``_num_votes`` at the last successful step. It makes the IDs of snapshots unique."""
         self._cost_s: float | None = None
         """How long the last snapshot delayed training. None if that included allocating the buffer."""
         self._disk = DiskStatus(self.directory, STALL_S)
@@ -394,8 +394,8 @@ class Snapshotter:
             else:
                 now.append((view, data))
         # The background copy overlaps with the next forward pass, so it is unsafe for tensors that the
-        # forward pass modifies. Those tensors are unknown until after the first snapshot, which must
-        # therefore be fully synchronous. ``is_new`` is always true for that snapshot.
+        # forward pass modifies. Those tensors are not yet known at the first snapshot, so a newly allocated
+        # buffer is always filled synchronously.
         if blocking or is_new:
             now, later = now + later, []
         Copy(now).run()

@@ -143,7 +143,7 @@ class DiskStatus:
         self.error = problem
 
     def _await_publication(self, step: int) -> None:
-        # This ``Write`` only waits for the other ranks, so its ``keep`` argument has no effect.
+        # Create a ``Write`` just to call ``await_others``. Nothing is written, and ``keep`` is unused.
         watch = Write(self._directory, step, keep=1)
         with suppress(OSError):
             watch.await_others(self._stall_s)
