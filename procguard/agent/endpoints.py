@@ -119,8 +119,8 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 def lighthouse_ports(port: int) -> tuple[int, ...]:
     """Return the preferred port and the fallback port for a job's embedded lighthouse.
 
-    A lighthouse binds two consecutive ports, so jobs with adjacent values of ``port`` conflict. To separate
-    such jobs, the fallback offset is different for even and odd values of ``port``.
+    A lighthouse binds two consecutive ports, so jobs with adjacent values of ``port`` overlap at their
+    preferred ports. Their fallback ports are far apart, because even and odd values use different ranges.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

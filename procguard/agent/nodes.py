@@ -93,8 +93,8 @@ def join_job(
             found = found._replace(
                 lighthouse=str(Address(plan.host, port)), lighthouse_source=lighthouse_source
             )
-            # On the endpoint's host, advertise the endpoint's hostname rather than an IP address. The name
-            # works from other nodes even if it resolves to loopback here.
+            # If this node is the endpoint's host, advertise the endpoint's hostname. Do not resolve the name
+            # here, because the result may be a loopback address, which other nodes cannot reach.
             if not address and _can_bind(plan.host):
                 address = plan.host
         rendezvous = connect(

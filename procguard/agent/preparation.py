@@ -40,7 +40,7 @@ class Preparation:
         self.hook = hook
         self._spec, self._logs, self.directory, self._run_id = spec, logs, directory, run_id
         self._reified_environments: dict[int, dict[str, str]] = {}
-        """The environments passed to torch's ``LogsSpecs.reify``, which may modify them. By local rank."""
+        """Each local rank's environment, including any changes made by torch's ``LogsSpecs.reify``."""
         self._call: FunctionCall | None = None
         if callable(function := spec.entrypoint):
             private = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_call_")))

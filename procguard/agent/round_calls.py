@@ -94,7 +94,7 @@ class RoundCalls:
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
             self._post(core.Joined(joined))
-            # ``AgentCore`` ignores cancellations that precede ``Joined``, so post ``RoundCanceled`` again.
+            # ``AgentCore`` ignores cancellations until it receives ``Joined``, so repeat any that it missed.
             if why := self._rendezvous.cancel_reason():
                 self._post(core.RoundCanceled(why))
         except RendezvousClosed as error:

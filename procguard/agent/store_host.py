@@ -106,8 +106,8 @@ class StoreHost:
         return self._call({key: request[key] for key in ("path", "port", "use_libuv")}, OPEN_TIMEOUT_S)
 
     def _start(self, python: str, environment: dict[str, str]) -> None:
-        # ``environment`` comes from rank 0. Its ``START_VARIABLE`` tags the processes to terminate along with
-        # that worker. The store must outlive rank 0, so give the subprocess the agent's tag.
+        # When a worker is stopped, so is every process that has the worker's tag in its environment. The
+        # store must outlive rank 0, so replace rank 0's tag with the agent's.
         environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:

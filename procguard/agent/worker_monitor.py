@@ -38,7 +38,7 @@ EXCHANGE_PERIOD = 2
 
 
 class WorkerMonitor:
-    """Monitors one node's workers until ``stack`` closes. Call it only from the agent's main thread.
+    """Monitors one node's workers. Call it only from the agent's main thread.
 
     Args:
         directory: The job's log directory, if there is one.
@@ -136,7 +136,7 @@ class WorkerMonitor:
     def record_exits(self) -> None:
         """Pass the workers' exits to the root cause analysis.
 
-        The agent terminates hung workers, so their exits are evidence only if they also recorded an error.
+        The agent itself kills hung workers, so a hung worker is included only if it recorded an error.
         """
         failures, hung = self._state.failures(), self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}

@@ -111,7 +111,7 @@ class WorkerRunner:
             self.console.show(workers, files)
         except UsageError as error:
             self._post(core.NotStarted(str(error)))
-        # An OSError points to a faulty node, because the log directory was writable earlier.
+        # The log directory was writable earlier, so a failure to open the logs suggests a faulty node.
         except (NodeUnfit, OSError) as error:
             self._post(core.NotStarted(str(error), core.OutcomeKind.NO_RESOURCES))
 

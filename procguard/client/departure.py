@@ -1,8 +1,8 @@
 """Determines why a trainer is leaving its job, and records the reason in a file.
 
 The launcher (``procguard-run --replicas``) forwards the reason to the lighthouse (the quorum server), in case
-the trainer could not reach it. The launcher runs one *agent* per replica group, which starts and stops the
-group's trainers. Each start or restart of a group is an *attempt*.
+the trainer's own message did not arrive. The launcher runs one *agent* per replica group, which starts and
+stops the group's trainers. Each start or restart of a group is an *attempt*.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ class DepartureFile:
     """The file in which one trainer records why it left. Nothing is written if ``path`` is None.
 
     Attributes:
-        provenance: launch metadata, such as this trainer's replica group and attempt. The constructor sets
-            ``exited_attempt`` to the last attempt that exited cleanly. If the attempt that most recently left
-            the job is a different one, the lighthouse concludes that it crashed.
+        provenance: launch metadata, such as this trainer's replica group and attempt. The constructor fills
+            in ``exited_attempt``, the last attempt that exited cleanly. The lighthouse uses that field to
+            distinguish a clean exit from a crash.
     """
 
     def __init__(self, path: Path | None, provenance: Provenance | None) -> None:
@@ -80,7 +80,7 @@ class DepartureFile:
         A trainer cannot tell whether a signal came from its agent or from a scheduler, so the agent writes
         its reason to a file before sending a signal. The agent's reason overrides ``reason`` in two cases:
 
-        - The agent reports ``FAILED``.
+        - The agent wrote ``FAILED``, which means that it is stopping the group after a failure.
         - The script reports ``FINISHED``, although the agent interrupted it.
 
         A trainer that stops gracefully calls this method twice: after its last step, and when it leaves. The

@@ -47,23 +47,23 @@ MINUTE = timedelta(seconds=60)
 class Manager(Replica):
     """Coordinates one rank of a replica with the rest of the job.
 
-    The constructor registers with the lighthouse. Call it from the main thread: fast crash detection relies
-    on a mutex that the calling thread holds, so that thread must stay alive. Once the Manager exists, an
-    uncaught ProcGuard error exits the process with a code from ``procguard.exit_codes``.
+    The constructor registers with the lighthouse. Call it from the main thread, because crash detection
+    becomes slower if the calling thread exits before the process does. Once the Manager exists, an uncaught
+    ProcGuard error exits the process with a code from ``procguard.exit_codes``.
 
     Args:
         pg: the process group that reduces across replicas. It is reconfigured for each quorum.
         load_state_dict: loads a peer's training state when this replica has to catch up (*heal*).
         state_dict: returns the training state, which may contain None, bool, int, float, str, bytes, lists,
             tuples, dicts with str or int keys, arrays, tensors and DTensors. It is called in each of the
-            first two steps, whenever replicas compare their states, and whenever a replica heals or is
-            expected to heal. It must not call collectives.
+            first two steps, whenever replicas compare their states, and in steps in which a replica may need
+            to heal, such as when one joins. It must not call collectives.
         min_replica_size: minimum number of replicas required to commit a step.
         use_async_quorum: form the quorum during the forward pass. A replica then contributes no gradients to
             the step in which it heals.
         timeout: timeout for collectives and process group reconfiguration. A state transfer fails if no data
-            arrives for this long. If data keeps arriving but the whole transfer takes longer than
-            ``timeout``, the transfer completes and the current training step is discarded.
+            arrives for this long. A slow transfer can outlast ``timeout`` and still succeed, but that step's
+            collectives then time out and the step is discarded.
         quorum_timeout: how long to wait for a quorum. The log shows which replicas are missing.
         connect_timeout: how long to wait for the lighthouse's first response.
         rank: rank within the replica. Default: ``RANK``, or 0.

@@ -159,7 +159,7 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
             tensors = f" with {call.tensors}" if call.name in same else ""
             variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
         # Gloo aborts a rank that receives more data than it expects, and that rank's call goes unrecorded. If
-        # the recorded calls differ only in size, assume that the aborted ranks passed the smallest tensor.
+        # the recorded calls differ only in size, count the aborted ranks as having made the smallest call.
         unrecorded = [rank for rank in aborted if rank in group_ranks and rank not in by_rank]
         smallest = min(variants, key=lambda text: by_rank[variants[text][0]].size)
         is_size = len({call.name for call in by_rank.values()}) == 1
@@ -181,9 +181,8 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
                 f"mismatched collectives: {join_truncated([called[t] for t in others])}, but {called[usual]}"
             )
             return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # If a rank sends an oversized tensor, Gloo aborts the receivers, and their calls go unrecorded. To
-        # detect this case, look for a call that only one rank recorded. Blame that rank if none of its
-        # earlier calls had the same type and shape.
+        # The recorded calls all match, but a rank may have aborted its peers by sending an oversized tensor.
+        # Blame a rank if it alone recorded the call, and its earlier calls differed in type or shape.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual

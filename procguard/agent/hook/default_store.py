@@ -82,10 +82,10 @@ class DefaultStore:
             self._has_opened_store = True
 
         def try_serve(store: Any, given: dict[str, Any]) -> bool:
-            """Start the store's server in this process, or return False to connect as a client instead.
+            """Start a server that the agent does not host. Return False if the store should be a client.
 
-            As under torchrun, a script may open a second store on ``MASTER_PORT``. That store reuses the
-            server of the first.
+            As under torchrun, a script may open a second store on ``MASTER_PORT``. The second store connects
+            to the first store's server.
             """
             try:
                 initialize(store, **given)

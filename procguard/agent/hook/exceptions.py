@@ -84,8 +84,8 @@ class ExceptionLog:
         if exception is None and (logged := self._logged):
             (exception, then), now = logged, self._get_progress()
             has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
-            # Do not apply RECENT_S to a rank that hangs during training, because detecting the hang may
-            # itself take longer than RECENT_S.
+            # A hang during training can take a long time to detect, so in that case an exception is still a
+            # possible cause even if it is older than ``RECENT_S``.
             if has_continued or ((is_exiting or not now) and time.time() - exception["at"] > RECENT_S):
                 exception = {**exception, "when": "earlier"}
         return {"exit_call": exit_call, "exception": exception}

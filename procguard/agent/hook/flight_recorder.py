@@ -27,7 +27,7 @@ class FlightRecorder:
         self._compiled_at, self._compile_until = 0.0, float("inf")
 
     def counters(self) -> list[str]:
-        """Return values that change with each collective, send or receive. Empty without a process group."""
+        """Return a list that changes with each collective, send or receive. Empty without a process group."""
         statuses, numbers = self._statuses(), []
         if self._has_failed or not self.is_initialized():
             return []

@@ -20,7 +20,7 @@ SYS_PATH_KEY = "=sys.path"
 SEEDED_KEY = "=random.seed"
 """Pseudo environment variable that is set once the script may have seeded ``random``.
 
-After seeding, an import that draws random numbers would affect the script's results.
+If a module is imported after that point and draws random numbers, the standby must not preload it.
 """
 FRESHLY_SEEDED_STATE = 0x80000000, 624
 """The first word and the position of the Mersenne Twister state right after ``random.seed()``."""

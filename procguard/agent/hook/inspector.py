@@ -215,7 +215,7 @@ class Inspector:
         # Fall back on sys.last_value, because the script may have replaced sys.excepthook.
         error = getattr(sys, "last_value", None)
         trace = getattr(error, "__traceback__", None)
-        # Check that the exception reached the top of the stack, because pytest also sets sys.last_value.
+        # Check that the exception was uncaught, because pytest also stores caught ones in sys.last_value.
         if trace is not None and trace.tb_frame.f_back is None:
             self._record_uncaught(error)
         self._record_exit(is_os_exit=False)

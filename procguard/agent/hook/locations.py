@@ -11,8 +11,8 @@ _PACKAGE = re.compile(r".*?/(?:site|dist)-packages/([^/.]+)")
 _PROCGUARD = __file__.rpartition("/agent/hook/")[0] + "/"
 """ProcGuard's package directory, which counts as installed code even in an editable install.
 
-Warm restarts cannot preload a package that imports user code, and torch imports ProcGuard's rendezvous
-plugin. If an editable install of ProcGuard counted as user code, torch could not be preloaded.
+torch imports a ProcGuard plugin. If that plugin counted as user code, ``--warm-restart`` would refuse to
+preload torch.
 """
 
 

@@ -34,8 +34,8 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # A script can pause the agent's hang detection. After ``os.exec*``, the first report cancels the old
-        # script's pause. Send that report now, before the new script can request a pause of its own.
+        # After ``os.exec*``, the first report resets the agent's hang detection state for this process. Send
+        # it before the script runs, so that the reset cannot undo anything that the script requests.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

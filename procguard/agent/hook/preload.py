@@ -65,7 +65,7 @@ class Preloader:
         self._creators = dict.fromkeys(_resources(), "")
         """Maps each thread and file descriptor to the module whose import created it, if any."""
         self._environ_copy_site: tuple[int, int] | None = None
-        """The last call site of ``os.environ.keys()``. ``dict(os.environ)`` reads all values from there."""
+        """The last call site of ``os.environ.keys()``. Used to recognize a ``dict(os.environ)`` copy."""
         self._is_observing = self._ignore_python_rng = False
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:

@@ -112,7 +112,7 @@ class Standby:
         self._reseed()
 
     def _reseed(self) -> None:
-        """Reseed the RNGs so that workers do not share their state. ``random`` reseeds itself on fork."""
+        """Give this worker its own random seeds. The ``random`` module already reseeds itself on fork."""
         for generator in self._preloader.generators:
             generator.seed()
         if numpy_random := sys.modules.get("numpy.random"):

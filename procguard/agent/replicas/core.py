@@ -7,8 +7,8 @@ The launcher reports the state of its groups to the lighthouse (the quorum serve
 with the *job record*, which holds the job's progress and whether it has ended. If the lighthouse is
 unreachable, the launcher falls back on the last record that it received.
 
-A job with several training phases can appear to be finished between two phases. The launcher therefore keeps
-stopped groups *parked*, and restarts them if training continues.
+A job with several training phases can appear to be finished between two phases. If training then continues,
+the launcher restarts the groups that had stopped. Until then, those groups are *parked*.
 """
 
 from __future__ import annotations
@@ -339,9 +339,9 @@ class Supervision:
         return not is_delivered and now - self._received_at < self._settings.quorum_timeout_s
 
     def _exit_code(self, status: LaunchStatus | None) -> int | None:
-        """Return this node's exit code, or None if it cannot exit yet.
+        """Return this node's exit code, or None if the node cannot exit yet.
 
-        The node waits if its exit code depends on other nodes, or if they still use its lighthouse.
+        The exit code may depend on other nodes. If this node hosts the lighthouse, it must also exit last.
         """
         if status is None or (view := status.record) is None:
             return None

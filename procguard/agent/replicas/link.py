@@ -64,7 +64,7 @@ class SupervisorLink:
         return ""
 
     def report(self, attempt: int, step: int | None, *, has_final_result: bool = False) -> None:
-        """Write the agent's status. ``has_final_result`` tells the supervisor not to restart the agent."""
+        """Write the agent's status. ``has_final_result`` is False if a restart could change the outcome."""
         if self._path is not None and self._reported != (attempt, step, has_final_result):
             self._reported = attempt, step, has_final_result
             with suppress(OSError):

@@ -17,10 +17,10 @@ ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
 LEGACY_PROBE_THRESHOLD = 3
-"""The number of answered probes after which a lighthouse that ignores reports is considered outdated.
+"""Assume an old lighthouse version if it answers this many status requests but no report.
 
-Old lighthouse versions silently ignore reports. To distinguish an old lighthouse from an unreachable one,
-``Reporter`` also sends *probes*, which are status requests that all versions answer.
+Old versions ignore reports, but all versions answer status requests (*probes*). ``Reporter`` sends both, to
+distinguish an old lighthouse from an unreachable one.
 """
 
 

@@ -203,7 +203,7 @@ class Supervisor:
         elif effect.force:
             self._manager.begin_stop(effect.group, Stop(StopReason.SHUTDOWN, "the job has ended"), force=True)
         else:
-            # The job has ended, so no checkpoint is needed. Use SIGHUP, because SIGTERM could trigger one.
+            # Avoid SIGTERM, which can make the workers save a checkpoint that the ended job does not need.
             self._manager.kill_worker(effect.group, signal.SIGHUP)
 
     def _update_no_restart_marker(self) -> None:

@@ -83,7 +83,7 @@ class StandbyProcess:
             raise ConnectionError(f"it exited{f' after printing {last!r}' if last else ''}") from None
 
     def fork(self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]) -> MainProcess:
-        """Fork a worker. The worker waits to run the script until the agent is monitoring it."""
+        """Fork a worker, and let it start the script once the agent is monitoring the new process."""
         ours, theirs = socket.socketpair()
         with ours:
             with theirs:
@@ -130,7 +130,6 @@ class Standby:
         self._process: StandbyProcess | None = None
         self._cold_start_reason = "the workers exited before their imports were known"
         self._is_stale = False
-        """Whether the standby has failed or has more modules to preload."""
         self._is_forking = False
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""

@@ -45,7 +45,7 @@ class Hang(NamedTuple):
 
     pid: int
     why: str
-    """A description of the hang. Empty for an early warning, which only carries a stack dump."""
+    """A description of the hang. Empty if this notification only delivers a stack dump before a timeout."""
     timer: Timer | None = None
     stacks: str = ""
     is_report_only: bool = False

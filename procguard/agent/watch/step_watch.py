@@ -46,8 +46,8 @@ class StepWatch:
     """Detects hung workers, and restart loops that make no progress.
 
     Args:
-        timeout: the progress timeout in seconds, or ``"auto"`` to derive it from the observed step times.
-            None is like ``"auto"``, but only logs a warning on expiry.
+        timeout: the progress timeout in seconds, or ``"auto"`` to derive it from the observed step times. If
+            it is ``None``, the timeout is also derived, but an expiry only logs a warning.
         max_stalled_restarts: how many consecutive restarts may fail to reach a new step. 0 means no limit.
         allow_rollback: whether the job may roll back to an older checkpoint. If True, a step is new if it
             exceeds the previous round's last step. If False, it must exceed every earlier step.
@@ -156,10 +156,9 @@ class StepWatch:
             self._record_progress(self._now(), is_step=self._steps.timer_set(pid), should_arm=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
-        """Check whether any worker has exited or is suspended.
+        """Resume the timeout if a worker that paused it has exited or is suspended.
 
-        A worker can pause the timeout, either explicitly or by reporting that it is waiting for its peers. An
-        exited or suspended worker cannot end its own pause, so this method cancels the pause.
+        A worker pauses the timeout either explicitly or by reporting that it is waiting for its peers.
 
         Args:
             state_of: returns the state of a PID: ``T`` if it is suspended, or ``X`` if it has exited.
@@ -180,7 +179,7 @@ class StepWatch:
                     self._watchdog.step(Signal.RESUME, now, pid)
 
     def local_idle_s(self) -> tuple[float, bool]:
-        """Return this node's idle time, and whether it is long enough to start polling the other nodes.
+        """Return this node's idle time, and whether that time exceeds a quarter of the timeout.
 
         Hang detection uses the minimum idle time across all nodes. This node's idle time is:
 

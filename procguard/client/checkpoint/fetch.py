@@ -35,8 +35,8 @@ from procguard.client.checkpoint.stream import decode
 from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError
 
-# The fraction of the timeout that the source may spend waiting for its state to become ready. It is less than
-# 1 so that an error response can still arrive in time.
+# A request can arrive before the source has published its state. The source then waits for up to this
+# fraction of the timeout, which leaves time to send an error response.
 SOURCE_WAIT_FRACTION = 0.9
 TIMEOUT_MAX_S = 86_400.0  # poll() takes milliseconds as a signed 32-bit integer
 PROGRESS_INTERVAL_S = 0.1

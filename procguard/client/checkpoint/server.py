@@ -287,8 +287,8 @@ class _RequestHandler(DeadlineRequestHandler):
             self.server.source.release(self.connection, is_transfer=is_transfer)
 
     def _stream(self, encoded: Encoded, stall_timeout_s: float) -> None:
-        # Use SO_SNDTIMEO instead of settimeout(), so that each chunk needs only one system call. While the
-        # training thread is busy, every system call costs 5 ms to reacquire the GIL.
+        # Use SO_SNDTIMEO instead of settimeout(), so that each chunk needs only one system call. After each
+        # call, this thread may have to wait several milliseconds for the training thread to release the GIL.
         self.connection.settimeout(None)
         # Halve the timeout, because a stall can span two send() calls: the first times out with a partial
         # write, and only the second raises.

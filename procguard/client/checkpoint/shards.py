@@ -151,7 +151,7 @@ class Unpacker:
         is_reusable = (
             own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
         )
-        # Do not overwrite tensors that share a storage, because their values may differ on the peer.
+        # Do not overwrite tensors that share a storage, because they may be separate tensors on the peer.
         if is_reusable and self._tensors_per_storage[_device_storage_ptr(own)] == 1:
             self._writes.append((own.detach(), fetched))
             return own.detach()

@@ -51,8 +51,8 @@ def matches_any_key(path: str, names: Collection[str]) -> bool:
 def find_reassigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
     """Return the path of the first number or string that was reassigned between two snapshots, or None.
 
-    A training loop may recompute the learning rate in every step and get the same value. Each computation
-    still creates a new float object, so floats are compared by identity to detect the assignment.
+    Floats are compared by identity. A recomputed learning rate therefore counts as reassigned even if its
+    value is unchanged.
     """
     old = by_path(before)
     for path, value in by_path(after).items():

@@ -8,8 +8,8 @@ uses it as follows:
 3. ``disallow_checkpoint`` is called before the optimizer step, because the source serves its live tensors.
 
 After a failure, another thread calls ``abort()``. The abort stays in effect until the next ``metadata()``, so
-a download that starts just afterward fails too, instead of waiting for a dead peer. ``abort()`` always
-applies to the current round, so the caller must first check that the failed round is still in progress.
+a download that starts just afterward fails too, instead of waiting for a dead peer. A late ``abort()`` would
+fail the next round, so call it only while the failed round is still in progress.
 
 The token is the only protection for the weights, so it never appears in logs, errors or responses.
 """
@@ -258,10 +258,12 @@ def healing_address(default: str) -> str:
     ``default`` is the local address of the lighthouse connection, which is often on a slow network. In order
     of preference, the result is:
 
-    1. The interface in ``PROCGUARD_HEAL_IFNAME``.
-    2. The interface that NCCL or Gloo uses, provided that ``default`` is the IP address of a local,
-       non-loopback interface. In other setups, such as NAT, ``default`` may be the only reachable address.
+    1. The address of the interface in ``PROCGUARD_HEAL_IFNAME``.
+    2. The address of the interface that NCCL or Gloo uses.
     3. ``default``.
+
+    Option 2 applies only if ``default`` is the IP address of a local, non-loopback interface. In other
+    setups, such as NAT, peers may be able to reach only ``default``.
     """
     if isinstance(names := HEAL_IFNAME.read(os.environ), str):
         if (address := select_address(names, interfaces := local_interfaces(), default)) is None:

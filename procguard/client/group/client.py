@@ -8,7 +8,8 @@ If the lighthouse evicts the replica, each rank rejoins the job during its next 
 rejoin, the calls of the other ranks raise an error, which causes the whole replica to restart. A restart
 discards the replica's in-memory training state, so the wait for the missing ranks has two possible limits:
 
-- If another replica is ahead, it can supply the state, so the call raises after ``REJOIN_WAIT_S``.
+- If another replica is *ahead* (at a later step), the restarted replica can load that replica's state. The
+  call then raises after ``REJOIN_WAIT_S``.
 - If no replica is ahead, a restart could lose training progress, so the call waits for its full timeout.
 
 A *round* is one attempt at a training step. An *incarnation* is an ID that changes with each rejoin.
@@ -59,7 +60,7 @@ REJOIN_WAIT_S = 60.0
 BLOCKED_REPORT_S = 2.0
 """After its step fails, a rank waits ``step_s + BLOCKED_REPORT_S`` seconds for the other ranks to vote.
 
-The other ranks may be stuck in a collective, so the rank then asks the lighthouse to evict the replica.
+The rank then assumes that they are stuck in a collective, and asks the lighthouse to evict the replica.
 """
 # If the votes are still missing after ``10 + 3 * step_s`` seconds, the rank raises an error to restart the
 # replica. This limit applies only if ``step_s`` (the usual step time) is known and another replica is ahead.
@@ -139,7 +140,7 @@ class GroupClient:
     ) -> None:
         self._member = member
         self.stall_rejoin_wait_s = 0.0
-        """Extends ``REJOIN_WAIT_S`` if the replica was evicted for making no progress.
+        """The minimum time to wait for the other ranks to rejoin after an eviction for lack of progress.
 
         A rank that seems hung may just be slow, and may still rejoin.
         """

@@ -196,14 +196,14 @@ class GroupCore:
             ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
             merged = merge_requests(ranks)
             stops, reason = max((merged.stops, merged.stop_reason), self._stop_request)
-            # Withdrawing the request makes the ranks stop, usually to save a checkpoint. Ranks at different
-            # steps would save an inconsistent one, so they keep waiting for a quorum.
+            # Withdraw the request only if all ranks are at the same step. After a withdrawal, the ranks
+            # usually save a checkpoint, which must be consistent.
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
                 self._withdraw_at = min(self._withdraw_at, merged.stop_deadline(now))
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
                 self._answer(GroupWithdrew(merged.round, stops, reason), waiting)
                 return
-            # Resending the request with a TTL of 0 withdraws it, unless the quorum has already formed.
+            # Withdraw the request by resending it with an immediate expiry. A quorum may still have formed.
             if now >= self._withdraw_at:
                 ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):

@@ -61,7 +61,7 @@ MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 REPORTED_REQUEST_COUNT_MAX = 2
-"""The lighthouse only checks whether a rank has made zero, one, or at least two quorum requests."""
+"""The cap on the reported number of quorum requests. The lighthouse treats all higher counts the same."""
 WAIT_LOG_AFTER_S = 10.0
 """Log a warning after waiting this long for a quorum, and again each time the total wait doubles."""
 
@@ -169,7 +169,7 @@ class LighthouseClient:
 
         Raises:
             QuorumTimeout: no quorum formed in time.
-            QuorumForgone: this replica chose to forgo (do without) the quorum in order to stop gracefully.
+            QuorumForgone: this replica stopped waiting for the quorum, because a graceful stop was requested.
             LighthouseRejected: the lighthouse no longer accepts this process as a member.
             UsageError: ``leave`` was called before or during the wait.
         """
@@ -200,9 +200,9 @@ class LighthouseClient:
     def lookup(
         self, timeout_s: float, get_eviction: Callable[[], IncarnationEnded | None] = lambda: None
     ) -> str:
-        """Return the address of the server on this replica group's rank 0, or "" on a timeout.
+        """Look up this replica's group server, which runs on rank 0 and coordinates the replica's ranks.
 
-        If the replica was evicted, it rejoins first.
+        Returns the server's address, or "" on a timeout. If the replica was evicted, it rejoins first.
 
         Raises:
             ReplicaGroupLost: the replica cannot rejoin, because other processes have taken its ID.
