@@ -376,10 +376,7 @@ class TrainingLoops:
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()
 
     def accumulate_extra_batch(self, batch: Any, optimizer: Any) -> Any:
-        """Accumulate one more batch toward ``global_batch_size``, at the same ``batch_idx``.
-
-        Return its loss.
-        """
+        """Accumulate one more batch of the global batch without advancing ``batch_idx``. Return the loss."""
         loop = self._epoch.automatic_optimization
         arguments = self._epoch._build_kwargs({}, batch, self._epoch.batch_idx)
         return Closure(loop._make_step_fn(arguments), loop._make_backward_fn(optimizer))()
