@@ -176,7 +176,7 @@ class LocalElasticAgent:
 
     @property
     def told_to_all(self) -> str:
-        """The message that told all nodes why the job failed. Empty if there is no such message."""
+        """The reason for the job's failure, as told to all nodes. Empty if no reason was broadcast."""
         return self._calls.failure_reason or self._no_restart_reason
 
     @property
@@ -376,8 +376,8 @@ class LocalElasticAgent:
             case core.StopWorkers():
                 self._stop(effect)
             case core.KillWorkers() if not self._supervisor.is_present:
-                # A second stop signal kills the workers only if the agent has no supervisor. A supervisor
-                # forwards signals, so a supervised agent may receive the scheduler's signal twice.
+                # A second stop signal normally kills the workers. A supervised agent ignores the second
+                # signal, because the supervisor may have forwarded a duplicate of the scheduler's signal.
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )

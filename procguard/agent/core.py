@@ -205,7 +205,7 @@ class ReportFailure:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Notify the other nodes that this node is leaving, before they see its workers disconnect."""
+    """Notify the other nodes that this node is leaving the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,8 +215,6 @@ class AwaitOthers:
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Log a message."""
-
     text: str
 
 

@@ -4,8 +4,8 @@ The first step of each quorum (the set of replicas that train together) uses par
 records the order in which its buckets become ready. Later steps sort the buckets by their average position
 across the replicas.
 
-The order is never checkpointed or sent to peers: a replica that joins or misses a step always causes a new
-quorum, which measures the order again.
+A recovering replica does not need to restore the order. Its arrival starts a new quorum, in which all
+replicas measure the order again.
 """
 
 from __future__ import annotations

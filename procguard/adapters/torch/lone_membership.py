@@ -43,8 +43,8 @@ class LoneMembership:
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum whose only member is this replica.
 
-        If training should stop gracefully, the member's ``stops`` field is set. If the replica has several
-        ranks, that field is not set until after the next ``vote``, so that all ranks stop at the same step.
+        The member's ``stops`` field tells the caller whether to stop training gracefully. If the replica has
+        several ranks, they first agree on a stop request in ``vote``, so that they all stop at the same step.
         """
         # A failed step aborts the process group, so change the quorum ID to have the group reconfigured.
         self._quorum_number += request.commit_failures > 0
@@ -79,6 +79,6 @@ class LoneMembership:
         return False
 
     def _ignore(self, *arguments: object, **keywords: object) -> None:
-        """There is no lighthouse to notify."""
+        """Do nothing. There is no lighthouse to receive status updates or health metrics (vitals)."""
 
     record_leave_reason = check_group = update_vitals = leave = _ignore

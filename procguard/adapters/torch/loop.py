@@ -86,7 +86,8 @@ def _parameters(optimizer: Any) -> set[int]:
 class WrappedModel(Protocol):
     """The methods that ``Loop`` calls on ProcGuard's ``DistributedDataParallel`` wrapper.
 
-    The flags have one byte per parameter. ``step_counted`` is called after a step has committed.
+    The ``requires_grad`` flags are encoded as one byte per parameter. ``step_counted`` notifies the wrapper
+    that a step counts toward training, meaning that the step has committed.
     """
 
     def requires_grad_flags(self) -> bytes: ...
@@ -206,8 +207,8 @@ def backward_must_start_step(manager: Any) -> bool:
 def begin_step_after_backward(manager: Any) -> None:
     """Start a step after the backward pass.
 
-    Starting the step may heal this replica, which replaces the weights that produced the gradients. If those
-    stale gradients would enter the average, the step fails.
+    Starting the step may heal this replica, which replaces the weights and makes the gradients stale. If this
+    replica heals and is also due to contribute its gradients to the average, the step fails.
     """
     manager.start_quorum()
     if manager.has_healed() and manager.is_participating():

@@ -16,9 +16,9 @@ from procguard.errors import UsageError
 class MicroBatches:
     """This rank's batches in one step, as returned by ``ElasticLoader.micro_batches()``.
 
-    Loop over the batches, running each backward pass before you take the next batch. With several optimizers,
-    repeat the loop for each. Divide each mean loss by ``len(batches)``, or each summed loss by
-    ``loss_divisor(...)``. ProcGuard applies each replica's ``weight`` when it averages the gradients.
+    Run each backward pass before you take the next batch. With several optimizers, loop over the batches once
+    per optimizer. Divide the loss by ``len(batches)`` if its reduction is "mean", or by ``loss_divisor(...)``
+    if it is "sum". ProcGuard applies each replica's ``weight`` when it averages the gradients.
     """
 
     def __init__(

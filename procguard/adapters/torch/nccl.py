@@ -44,8 +44,8 @@ LAUNCH_GRACE_S = 2.0
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    # PyTorch's flight recorder holds pointers to CUDA events until the watchdog clears the pointers. Without
-    # a watchdog, the pointers could dangle. The event cache prevents that by never freeing an event.
+    # Make PyTorch cache CUDA events instead of freeing them. Without a watchdog, PyTorch's flight recorder
+    # would keep dangling pointers to the freed events.
     "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
 }
 """Environment variables that select blocking-wait mode, in which PyTorch starts no NCCL watchdog.
@@ -92,8 +92,8 @@ class NcclBackend:
         with torch.cuda.device(device), _temporary_environment(WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
             self._completion_stream = torch.cuda.Stream(device)
-            # Avoid NCCL's stream, where work would queue behind collectives. PyTorch takes that stream from
-            # its default-priority pool, so a high-priority stream is always a different stream.
+            # Completion callbacks need their own stream, or they would queue behind collectives. A
+            # high-priority stream cannot be the same as NCCL's stream, which has default priority.
             self._result_stream = torch.cuda.Stream(device, priority=-1)
         self._closed: Future[Any] = Future()
         self._communicator_lock = threading.Lock()

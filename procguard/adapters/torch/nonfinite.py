@@ -33,9 +33,9 @@ Occasional overflows are normal. Steps in which all replicas overflow do not cou
 EXCLUDED, LAST_CHECK_FINITE = 0, 1
 """Indices of the flags in the last bucket. The all-reduce sums each flag over the replicas.
 
-- ``EXCLUDED``: this replica sent zeros instead of its gradients.
-- ``LAST_CHECK_FINITE + rank``: the last check on ``rank`` found finite gradients. If the sum is nonzero, at
-  least one replica did not overflow on that rank.
+- Index ``EXCLUDED``: this replica sent zeros instead of its gradients.
+- Index ``LAST_CHECK_FINITE + rank``: the last check on ``rank`` found finite gradients. After the all-reduce,
+  a nonzero value means that at least one replica did not overflow on that rank.
 """
 
 _log = logging.getLogger(__name__)

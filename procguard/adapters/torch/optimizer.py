@@ -140,8 +140,8 @@ class Optimizer(torch.optim.Optimizer):
         return {wrapper for wrapper in found if wrapper is not None}
 
     def _begin_step(self) -> None:
-        # Some loops end each iteration with ``zero_grad``. If this replica is leaving the job, that call must
-        # not start a step, or the replica would rejoin. If training continues, ``backward`` starts the step.
+        # A ``zero_grad`` call after the last step must not make a stopping replica rejoin the job. If the
+        # loop ignores the stop request, the DDP wrapper starts the next step during ``backward``.
         if not (self._ddp_wrappers() and self.manager.should_stop()):
             begin_step(self.manager)
 

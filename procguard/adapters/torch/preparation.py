@@ -94,10 +94,10 @@ def prepare(
     schedulers and gradient scalers that act on the optimizer. A job with one replica needs no lighthouse.
 
     Args:
-        model: a plain module, a module in torch's DDP, or a module under ``fully_shard``, tensor parallelism,
-            or both. Move it to its device first: the device determines whether Gloo or NCCL is used. In a
-            list of modules, those that no optimizer trains are returned as they are. Their state is still
-            saved in checkpoints and sent to recovering replicas.
+        model: a module, which may be wrapped in torch's DDP. It may instead use ``fully_shard``, tensor
+            parallelism, or the two combined. Move it to its device first: the device determines whether Gloo
+            or NCCL is used. In a list of modules, those that no optimizer trains are returned as they are.
+            Their state is still saved in checkpoints and sent to recovering replicas.
         optimizer: an optimizer over parameters of ``model``, or a list of them. The updates of one iteration
             commit together.
         loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks

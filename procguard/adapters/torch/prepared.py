@@ -51,7 +51,7 @@ class PreparedModel(DistributedDataParallel):
         super().__init__(manager, module, whole_replica=WholeReplica(local_group, overlaps))
         self.training = module.training
         self._sampler, self._duplicates = sampler, duplicates
-        # If one replica uses this class, all must, because the base class uses different bucket sizes.
+        # Require all replicas to use ``PreparedModel``, so that their gradient buckets have the same sizes.
         manager.require_alike("a model from prepare()")
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -152,7 +152,7 @@ class PreparedOptimizer(Optimizer):
             shared  # keeps the gradient hooks alive even if the script drops the model wrapper
         )
         self._last_scheduler_position = (-1, 0)
-        """Recorded by ``advance_scheduler``, to detect a training loop that also steps the scheduler."""
+        """Used to detect a training loop that calls ``scheduler.step()`` although this wrapper does so."""
         shared.optimizers.append(self)
 
     def step(self, closure: Any = None) -> bool:

@@ -126,8 +126,8 @@ class Reduction:
         self.is_non_participant = False
         """Whether this replica contributes no gradients, for example while it loads a peer's state.
 
-        Loading that state also copies the peer's ``requires_grad`` flags, which can unfreeze parameters. A
-        non-participant therefore receives gradients for its frozen parameters too.
+        A non-participant receives averaged gradients even for its frozen parameters, in case loading the
+        peer's state unfreezes those parameters.
         """
         self._quorum_id = 0
         self._order = order
@@ -144,8 +144,9 @@ class Reduction:
         self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
 
-        The sync may reveal an error, such as non-finite gradients. Postponing the sync is safe only if a
-        barrier precedes each commit, so that no peer can commit before the error is found.
+        The sync may reveal an error, such as non-finite gradients, that must stop every replica from
+        committing. The sync can thus be postponed only if the Manager waits for all replicas before each
+        commit.
         """
         self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
         self._pending_readback: _Readback | None = None
@@ -306,8 +307,8 @@ class Reduction:
             return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
         for number, bucket in enumerate(self._buckets):
-            # Before joining the job, a replica may run a local warm-up step. It contributes no gradients in
-            # that step, so every parameter looks unused. Keep ``.grad`` anyway, for the training loop to use.
+            # Unused parameters normally have their ``.grad`` set to None. Skip this in a warm-up step (a
+            # local step before the replica joins the job), where every parameter looks unused.
             if (
                 bucket.may_have_unused(contributed=not self.is_non_participant)
                 and not self._manager.is_rehearsing()

@@ -80,7 +80,7 @@ class ResumedState:
         self._groups = self._resumed_groups if self._is_mid_epoch else []
 
     def on_loop_restarted(self) -> None:
-        """Revert hyperparameter changes since a mid-epoch resume. Call when the loop restarts at epoch 0."""
+        """Reset the hyperparameters if a script that resumed mid-epoch restarts its loop at epoch 0."""
         if self._is_mid_epoch:
             self.on_epoch_skipped()
 

@@ -107,8 +107,7 @@ def describe_missing_ranks(config: QuorumConfig) -> str:
 def _has_joined(config: QuorumConfig, rank: int) -> bool:
     """Probe a rank with a deliberately invalid handshake.
 
-    A rank that has joined this quorum replies with a rejection. A rank that is still in an earlier quorum
-    does not reply.
+    Only ranks that have joined this quorum reply, so even a rejection proves that the rank has joined.
     """
     try:
         with socket.create_connection(split_handle(config.handles[rank]), PROBE_TIMEOUT_S) as sock:

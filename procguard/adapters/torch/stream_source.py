@@ -38,7 +38,7 @@ class StreamSchedule(BatchSchedule):
     """A ``BatchSchedule`` that takes the current epoch from the stream's read position."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """A step number (None for whichever step runs next) and the stream position at which that step starts."""
+    """The next step's number and starting position. The number is None after a manual reset of the stream."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
@@ -147,7 +147,7 @@ class StreamSource:
         return pin_memory(batch) if self._loader.pin_memory and torch.cuda.is_available() else batch
 
     def begin_pass(self) -> None:
-        """In a new epoch, stop non-persistent workers, so that new ones see any changes to the dataset."""
+        """In a new epoch, restart non-persistent ``DataLoader`` workers so that they see dataset changes."""
         if (
             self._epoch != self.sampler.epoch
             and self._loader.num_workers
@@ -263,10 +263,9 @@ class StreamSource:
     def _read_round(
         self, plan: StepPlan, local_indices: set[int], used_shards: set[Key]
     ) -> dict[int, Update]:
-        """Read the lanes that supply this rank's samples, and return the updates that it must publish.
+        """Read the lanes that supply this rank's samples, and return the new lane positions to publish.
 
-        Several ranks may read the same lane. The rank that consumes the lane's first sample publishes the
-        update.
+        If several ranks read one lane, the rank that consumes the first sample publishes the lane's position.
         """
         epoch, _, cursors = plan.position
         reads = {

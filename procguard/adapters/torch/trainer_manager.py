@@ -49,7 +49,8 @@ def join_for_trainer(
 ) -> TrainingManager:
     """Join the job, and return a ``Manager`` that heals synchronously by default.
 
-    A trainer uses its step count to select a batch, so a heal must update the count before that happens.
+    A trainer uses its step count to select each batch. Synchronous healing ensures that the count is up to
+    date before the batch is selected.
 
     Args:
         replica_local_keys: state keys that are not compared between replicas, such as logged losses.
@@ -135,8 +136,8 @@ class WriterElection:
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logging and for saving the final model.
 
-        The role belongs to the first quorum member that has not failed. If that member leaves the job
-        gracefully, it is still expected to save the model, so no other member takes over.
+        This role belongs to the first quorum member that has not failed. A member that exits gracefully keeps
+        this role (though not the writer role), and is still expected to save the model.
         """
         return self.has_written or all(
             self._has_exited(each, failures_only=True) for each in self._earlier_members
@@ -197,8 +198,8 @@ class CheckpointWriter:
     def on_healed(self) -> None:
         """Make this replica ineligible to write the checkpoints that were requested before it healed.
 
-        The writes stay queued in ``self.pending``. ``flush`` runs a collective whenever that queue is not
-        empty, so clearing the queue on only the ranks that have healed would cause a hang.
+        ``self.pending`` must stay the same on all ranks, because it determines whether ``flush`` runs a
+        collective. It is not cleared here, since some of the ranks may not have healed.
         """
         self.requested, self._election = set(), None
 

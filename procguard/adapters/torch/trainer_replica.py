@@ -101,7 +101,7 @@ class TrainerReplica:
         """Keep the epoch-start hooks from taking effect twice after a mid-epoch resume.
 
         The framework reruns these hooks, although the checkpoint already includes their effects. Call this
-        before they run. Their changes are then reverted before the first step.
+        before the hooks run. It records the current state, which is restored before the first step.
         """
         saved, self._checkpoint_state = self._checkpoint_state, None
         if saved is not None and saved.resumed_progress is not None:

@@ -2,8 +2,8 @@
 
 It adds checkpointing, and lets a single-replica job run without a lighthouse (the coordination server).
 
-A *snapshot* is an in-memory checkpoint. A replica *heals* by loading a peer's state. In both cases, the state
-is captured at the start of a step. It thus includes any changes made after the last ``optimizer.step()``.
+A *snapshot* is an in-memory checkpoint. A replica *heals* by loading a peer's state. The state for a snapshot
+or a heal is captured at the start of a step, so it includes changes made after ``optimizer.step()``.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ class TrainingManager(VerifyingManager):
     """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it.
 
     Attributes:
-        own_parts: the state keys that ProcGuard registered, as opposed to the user's script.
+        own_parts: the keys of ProcGuard's own parts of the training state, such as the model's weights. The
+            user's script registers all other parts.
     """
 
     def __init__(self, **arguments: Any) -> None:
@@ -232,7 +233,7 @@ class TrainingManager(VerifyingManager):
         return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
 
     def may_have_counter(self, epoch: int) -> bool:
-        """Guess whether the script saves an epoch counter, that is, an int within 1 of ``epoch``."""
+        """Guess whether the script saves an epoch counter, by looking for an int within 1 of ``epoch``."""
         values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
 
@@ -412,7 +413,7 @@ class TrainingManager(VerifyingManager):
         try:
             self._end_training(is_complete=wait and reason is LeaveReason.FINISHED)
         except ProcGuardError:
-            # This nested call sees the exception in ``sys.exc_info()`` and reports the replica as failed.
+            # Shut down inside this ``except`` block, so that the replica is reported as failed.
             self.shutdown(wait=False)
             raise
         if self._snapshots is None:

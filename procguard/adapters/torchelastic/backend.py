@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 
 BACKEND = "procguard"
 AGENT_SEARCH_DEPTH = 10
-"""The agent's frame is not the direct caller, because PyTorch's decorators add frames."""
+"""The number of stack frames to search for the torchrun agent that called this handler."""
 REMAINING_RESTARTS_ATTR = "_remaining_restarts"
 
 

@@ -76,8 +76,8 @@ class RoundStore(Store):
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
             self._rendezvous.finished(is_final=True)
-            # Only the lighthouse may release the exit barrier. torch's agent releases the barrier itself when
-            # this counter equals the number of nodes, so always return 0.
+            # Always report a count of 0. If the count reached the number of nodes, torch's agent would
+            # release the exit barrier without waiting for the lighthouse.
             return 0
         try:
             return self._request(StoreOperation.ADD, [key], amount=amount)[1]

@@ -181,8 +181,8 @@ class AbortableGroup:
 class NativeGroup:
     """Adapts a native PyTorch process group, whose methods cannot be patched.
 
-    As an optimization, ProcGuard skips a step's quorum request if an all-reduce has shown that the peers are
-    still training. Counting all-reduces requires patching, so a native group does not get this optimization.
+    ProcGuard normally patches ``allreduce`` to count the calls, and may reuse the previous quorum if the last
+    step ran an all-reduce. For a native group the count stays at 0, so every step requests a new quorum.
     """
 
     allreduce_count = 0

@@ -2,7 +2,7 @@
 
 - torchft's native client and server classes are replaced with ProcGuard's, in every loaded torchft module.
 - ``Manager.__init__`` also registers the rank with the lighthouse (the quorum server), on the main thread.
-- The Manager's process group, including its connection to the store, is aborted when a peer fails.
+- When a peer fails, the Manager's process group is aborted, even if it is still connecting to the store.
 
 Call ``install()`` before any ``from torchft import ...``, which would bind the original classes.
 """

@@ -174,9 +174,10 @@ class _Member:
                 self._transport.stop_heartbeats()
 
     def keep_alive(self, timeout_s: float) -> None:
-        """Resend the join request as a heartbeat, because the caller needs an acknowledgment.
+        """Keep the replica alive by resending its join request.
 
-        Plain heartbeats get no reply. This is a no-op while another call is keeping the replica alive.
+        The caller needs an acknowledgment, and the lighthouse does not reply to plain heartbeats. This method
+        does nothing while another call is keeping the replica alive.
         """
         if self._lock.acquire(blocking=False):
             try:

@@ -69,13 +69,14 @@ class ManagerClient:
                 self._get_group()
 
     def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Register a rank with the lighthouse. ``ends`` is the process group to abort when a peer fails.
+        """Register this rank with the lighthouse, which gives the rank its place ("seat") in the job.
 
         Call this early, so that a crash during startup is detected too. torchft has no such method.
 
         Args:
             group_rank (int): Rank of this process in its replica group.
-            ends (Abortable): The wrapped process group. Aborting it ends this rank's pending collectives.
+            ends (Abortable): The process group to abort when a peer fails. The argument is named for its
+                purpose, which is to end this rank's pending collectives.
 
         Raises:
             RuntimeError: If the rank cannot join.
@@ -225,5 +226,5 @@ def _connect(endpoint: Endpoint) -> ZmqMemberTransport:
 def _try_decode(frame: bytes) -> object:
     try:
         return MANAGER.decode(frame)
-    except ProtocolError:  # the server runs another version, so let the request time out
+    except ProtocolError:  # for example, a reply from another ProcGuard version
         return None

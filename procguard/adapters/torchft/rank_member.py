@@ -276,8 +276,8 @@ class StateOrigin:
     """Tracks the ID of the quorum that committed this rank's current weights.
 
     After a heal (loading state from a peer), the rank inherits the peer's quorum ID. torchft does not report
-    when a heal completes. A heal counts as complete once the rank reports the peer's step in a quorum
-    request, or votes to commit. The ID is unknown for weights from other sources, such as a checkpoint.
+    when a heal completes, so a heal is assumed complete once the rank has voted to commit or has requested a
+    quorum with the peer's step number. The ID is unknown for other weights, such as those from a checkpoint.
     """
 
     def __init__(self) -> None:

@@ -82,9 +82,9 @@ class Epochs(TrainerCallback):
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Raise ``SkipEpochEnd`` to hide an unwanted ``on_epoch_end`` event from the other callbacks.
 
-        Trainer emits this event when its loop exits. If ``on_step_end`` has already emitted the event for
-        this epoch, the callbacks would evaluate and save twice. This callback runs first, so the exception
-        bypasses all the others. ``ProcGuardTrainer`` catches it.
+        Trainer emits this event when its loop exits, even if ``on_step_end`` has already emitted it for this
+        epoch. The duplicate would make the callbacks evaluate and save twice. This callback runs first, so
+        the exception bypasses all the others. ``ProcGuardTrainer`` catches the exception.
         """
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps

@@ -93,9 +93,9 @@ class BaseTrainer(Trainer):
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         if self._manager is not None and self.state.global_step >= self.state.max_steps:
             return
-        # On resume, Trainer iterates over its loader to skip batches. Give it an empty loader, because the
-        # real batches come from get_batch_samples. The separate generator keeps that iteration from changing
-        # the global random state.
+        # On resume, Trainer iterates over its loader to skip batches. Pass an empty loader, because the real
+        # batches come from ``get_batch_samples``. Give the loader its own ``Generator``, so that iterating
+        # over it does not change the global random state.
         kwargs["train_dataloader"] = DataLoader([], generator=Generator())
         try:
             super()._run_epoch(*args, **kwargs)
@@ -142,7 +142,7 @@ class BaseTrainer(Trainer):
         return self._staging_dir or super()._get_output_dir(trial)
 
     def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
-        """Skip the Hub upload while staging, because the files would move during the background upload."""
+        """Skip the Hub upload while the checkpoint is in a temporary directory that is about to be moved."""
         if self._staging_dir is None:
             super()._push_from_checkpoint(checkpoint_folder)
 

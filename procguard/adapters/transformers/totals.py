@@ -11,7 +11,7 @@ class JobTotals:
     """Accumulates the tokens and FLOPs of all replicas, excluding steps discarded after a failure.
 
     Attributes:
-        operations: The FLOP count, summed across replicas but not across the ranks within a replica. Trainer
+        flops: The FLOP count, summed across replicas but not across the ranks within a replica. Trainer
             computes the sum across ranks itself.
     """
 

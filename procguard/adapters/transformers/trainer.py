@@ -255,8 +255,8 @@ class ProcGuardTrainer(BaseTrainer):
                 # Divide the loss by the mean token count across replicas, to weight all tokens equally.
                 self.manager.allreduce(count).wait()
             else:
-                # ``loss_divisor`` takes and returns per-rank values, whereas Trainer treats ``count`` as a
-                # total over the ranks of this replica.
+                # Trainer's token count is a total over this replica's ranks. Convert it to a per-rank count
+                # for ``loss_divisor``, and convert the result back to a total.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         return self._remaining_batches[: self.args.gradient_accumulation_steps], count
@@ -273,7 +273,7 @@ class ProcGuardTrainer(BaseTrainer):
                 raise StopRequested
             model.zero_grad()
             _, count = self.get_batch_samples(None, 0, self.args.device)
-            if self._epochs.needs_step_hooks:  # rerun on_step_begin, since healing undid its effects
+            if self._epochs.needs_step_hooks:  # a heal overwrote the state that ``on_step_begin`` had set
                 self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             loss = self._finish_batches(model, count, [])
         self._reducer.step_counted()

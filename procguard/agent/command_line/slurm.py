@@ -112,8 +112,8 @@ def variables(
 def exit_with_step() -> None:
     """Send SIGHUP to this process when its parent, slurmstepd, exits.
 
-    Without slurmstepd, Slurm cannot terminate the task. SIGTERM would be wrong here, because workers may
-    interpret it as a request to stop every replica of the job.
+    Without slurmstepd, Slurm cannot terminate the task. SIGTERM is not used, because the agent forwards the
+    signal to its workers, and they may interpret SIGTERM as a request to stop every replica of the job.
     """
     with suppress(OSError):  # slurmstepd has already exited, or the kernel lacks pidfd_open
         pidfd = pidfd_open(os.getppid())

@@ -145,8 +145,7 @@ class Collector:
             pause_s = min(2 * pause_s, MAX_BACKOFF_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._stopped_for_hang or not is_final)
-        # Unlike a worker's exit, a progress timeout does not identify a rank. If the diagnosis found no
-        # culprit either, fall back to reporting where each rank is stuck.
+        # If training has stalled and the diagnosis found no culprit, report where each rank is stuck.
         has_timed_out = self._is_progress_overdue and (self._stopped_for_hang or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

@@ -127,7 +127,7 @@ class RankState(msgspec.Struct, frozen=True):
 
     Attributes:
         groups: Its process groups by name. None if its collectives are unknown.
-        condition: Why the process does not answer queries, as a phrase that completes "The rank ...".
+        condition: Why the process did not respond to the agent, such as "is suspended" or "holds the GIL".
         error: Its uncaught exception, or the communication error that stopped it, as "Type: message".
         exit: How the process failed, such as "SIGABRT". Empty if the agent terminated it.
         failed_at: Unix time of the exception or exit.
@@ -219,8 +219,7 @@ class RankState(msgspec.Struct, frozen=True):
         has_ended = self.has_departed or bool(self.exit)
         if caught.thread:
             return caught if self.waits_for_thread or (has_ended and caught.when == "recently") else None
-        # Libraries routinely catch their own exceptions. An exception that is still being handled counts only
-        # if the rank is exiting, the rank is waiting for others, or the traceback includes user code.
+        # Libraries routinely catch their own exceptions, so blaming one requires further evidence.
         if caught.when == "now":
             return caught if has_ended or self.is_waiting or has_user_code(caught.stack) else None
         return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None

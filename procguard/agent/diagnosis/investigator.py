@@ -104,7 +104,7 @@ class Investigator:
             self._thread.call(self._collector.publish_states)
 
     def conclude(self, *, wait: bool) -> Diagnosis:
-        """Diagnose the last round. With ``wait``, give the other nodes time to stop their workers."""
+        """Diagnose the last round. With ``wait``, give the other nodes time to send their final evidence."""
         if self._collector is None:
             return Diagnosis()
         is_by_workers = self._has_failed or self._collector.has_succeeded
