@@ -6,8 +6,8 @@ A rotation has three steps:
 2. Overwrite the first bytes of the file with a random marker.
 3. *Cut* (remove) the front of the file.
 
-If the supervisor crashes midway, the marker shows whether step 3 happened. Comparing the file with the backup
-would be ambiguous, because logs repeat lines.
+Step 3 removes the marker, so after a crash the supervisor can tell whether that step happened. Comparing the
+file with the backup would be ambiguous, because logs repeat lines.
 
 The cut is lossless where ``FALLOC_FL_COLLAPSE_RANGE`` is supported (ext4, XFS). Elsewhere the file is
 truncated, which can lose a few microseconds of output.
@@ -123,8 +123,8 @@ class LogFile:
     def advance(self, offset: int) -> None:
         """Keep log offsets monotonic after the log was deleted and recreated.
 
-        ``offset`` is the log offset that a reader has already reached. If the log ends before that offset,
-        its bytes are renumbered to start there.
+        ``offset`` is the log offset that a reader has already reached. If the log ends before ``offset``,
+        this method makes ``offset`` the log offset of the file's first byte.
         """
         with self._lock:
             if self._refresh_position().start + size_of(self.path) < offset:

@@ -3,7 +3,7 @@
 ``x.log`` holds the newest output, ``x.log.1`` the output before that, and so on. Offsets count from the first
 byte ever written. The *position file*, ``.x.log.start``, stores the offset at which ``x.log`` begins.
 
-A rotation copies the front of ``x.log`` to a backup, and then *cuts* (removes) the front. The position file
+A rotation *cuts* (removes) the front of ``x.log``, usually after copying it to a backup. The position file
 records each stage, so that a rotation can be finished after a crash. To make it possible to tell whether the
 cut happened, a random *marker* is written over the first bytes of ``x.log`` just before the cut.
 """
@@ -43,7 +43,7 @@ class Position(NamedTuple):
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0
-    """The number of bytes to cut in a rotation that makes no backup. All other rotations leave this at 0."""
+    """The number of bytes to cut if the rotation makes no backup. 0 means to cut as much as was backed up."""
 
     def after_cut(self, size: int, *, kept: bool) -> Position:
         """Return the position after cutting ``size`` bytes. ``kept`` means that they were backed up."""

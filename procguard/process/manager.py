@@ -225,7 +225,7 @@ class ProcessManager:
         return self._restart([self._worker(worker_id)])[worker_id].result()
 
     def restart_healthy_workers(self, exclude_ids: Collection[str] = ()) -> dict[str, bool]:
-        """Restart the *healthy* workers: those that are running or were stopped by :meth:`stop_all_workers`.
+        """Restart the workers that are running, and those that :meth:`stop_all_workers` stopped.
 
         No health check is run. Skips ``exclude_ids``, and workers that have failed, have finished, were
         stopped individually, or are waiting for a delayed start.
@@ -292,8 +292,8 @@ class ProcessManager:
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
         """Keep log offsets monotonic after a worker's log was deleted and recreated.
 
-        ``offset`` is how far a reader has already read. If the log now ends before ``offset``, its first byte
-        is renumbered to ``offset``, so that the reader does not miss the new output.
+        ``offset`` is how far a reader has already read, counted from the first byte ever written. If the log
+        now ends before ``offset``, its offsets are shifted to begin at ``offset``.
         """
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 

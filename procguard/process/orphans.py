@@ -8,15 +8,15 @@ worker across restarts. A process belongs to a worker if it:
 - is in the session of the worker's main process, or
 - descends from such a process.
 
-The exception is a *listener*, a helper process that must outlive a trainer to report its exit to the
-lighthouse (the coordination server).
+The exception is the worker's monitor process, called its *listener*. The listener must outlive the worker in
+order to report the worker's exit to the lighthouse (the coordination server).
 
-The application that embeds the supervisor may have children of its own, and their exit statuses must not be
-consumed. A zombie is therefore reaped only if it is known to be an orphan:
+The application that embeds the supervisor may have children of its own, whose exit statuses must not be
+consumed. Such a child either inherits the supervisor's session or leads a new session. A zombie is reaped
+only if it cannot be such a child, which is known in two cases:
 
-- an earlier scan saw it with a token, or
-- it is outside the supervisor's session and is not a session leader. A child of the application always either
-  inherits the supervisor's session or leads a new session.
+- An earlier scan saw the process with a token.
+- The process belongs to another session, and is not that session's leader.
 
 As a result, an orphan that calls ``setsid`` and exits before any scan stays a zombie.
 """
@@ -120,9 +120,9 @@ def find_by_token(keys: Collection[str]) -> TokenCarriers:
 
 
 def wait_for_listeners(keys: Collection[str], timeout_s: float) -> None:
-    """Wait for the listeners of the given workers to exit.
+    """Wait for the listeners of the given workers to send their reports and exit.
 
-    If this process is a container's PID 1, exiting first would kill them before they could report.
+    The supervisor may be a container's PID 1, in which case its own exit kills any remaining listeners.
     """
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:

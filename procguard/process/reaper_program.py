@@ -24,7 +24,7 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""The ``PROCGUARD_START`` suffix of a *listener*, a helper that is spared to report a worker's exit."""
+"""The ``PROCGUARD_START`` suffix of a *listener*: a helper that must survive to report a worker's exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""

@@ -129,8 +129,9 @@ class RemoteCommand(_Message):
     tasks: tuple[dict[str, Any], ...] = ()
     """``START`` only: the work items assigned to the worker, each with a ``task_id`` and a ``payload``."""
     reason: StopReason = StopReason.OPERATOR
-    """``STOP`` only: why the worker is stopped. The ``because`` field adds a human-readable explanation."""
+    """``STOP`` only: a code for why the worker is stopped."""
     because: Text = ""
+    """``STOP`` only: a human-readable explanation to accompany the ``reason`` code."""
     force: bool = False
     """``STOP`` only: send SIGKILL immediately."""
     signal: Annotated[int, Field(gt=0, le=64)] | None = None
@@ -172,7 +173,7 @@ class Registered(_Message):
     heartbeat_timeout_s: float
     """How long the guard or the launcher waits for a message before it considers the other unreachable."""
     recovers: bool
-    """If True, the launcher leaves worker restarts to the guard, as long as the guard is reachable."""
+    """Whether the guard restarts failed workers. If so, the launcher leaves restarts to a reachable guard."""
     log_ends: dict[str, int]
     """The byte offsets at which the launcher should resume uploading ``stdout`` and ``stderr``."""
 

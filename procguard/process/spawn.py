@@ -101,8 +101,8 @@ class MainProcess:
     def signal_group_unless_python(self, number: int) -> bool:
         """Signal the process group if the main process is not Python, and return whether a signal was sent.
 
-        A wrapper such as a shell may not forward signals to its children. If the main process is Python,
-        nothing is sent, because a trainer still needs its DataLoader workers during a graceful stop.
+        A wrapper such as a shell may not forward signals to its children. For a Python process, the caller
+        should signal only that process, because a graceful stop still needs the DataLoader workers.
         """
         with contextlib.suppress(OSError):
             program = os.path.basename(os.readlink(f"/proc/{self.pid}/exe"))

@@ -173,7 +173,10 @@ class Worker:
         environment: Mapping[str, str],
         output: Output | None = None,
     ) -> None:
-        """Request a start. ``future`` completes after the spawn attempt, or now if ``delay_s > 0``."""
+        """Request a start.
+
+        ``future`` completes after the spawn attempt, or once a delayed start is queued.
+        """
         self._handle_pending_exit()
         self.environment, self.output = environment, output
         self._handle_event(lifecycle.StartRequested(self._register_command(future), delay_s))

@@ -29,7 +29,7 @@ STOPPED = SIGNAL_BASE + 15
 GRACEFUL_STOP_POLICY = RestartPolicy(max_restarts=100, window_s=300.0, delay_s=10.0, delay_max_s=600.0)
 """Throttles a replica that exits with ``STOPPED`` more than once in five minutes.
 
-The limit of 100 restarts per five minutes is never reached, because the restarts are delayed.
+Only the delays matter. ``max_restarts`` is too high to be reached.
 """
 UNKNOWN = "UNKNOWN"
 """The state of a job that Slurm no longer has a record of."""

@@ -108,7 +108,7 @@ class CheckpointDirectory:
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
     def stage(self, part: Part, read: ReadChunk) -> None:
-        """Durably write one part to the staging directory. Skip the chunks that another node writes."""
+        """Durably write one part to the staging directory, except for spare copies of other nodes' chunks."""
         staged = self._staged(part)
         if (staged / _index_file(part.rank)).exists():
             return
@@ -178,9 +178,8 @@ class CheckpointDirectory:
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
         """Delete leftover staging files of steps before ``before_step``.
 
-        Each file's name contains a unique ID. The caller passes ``prefix`` to select the IDs that are no
-        longer in use, and those files are deleted immediately. Any other file is deleted only if it has not
-        changed for ``ABANDONED_AFTER_S``.
+        Each file's name contains a unique ID. If the ID starts with ``prefix``, the file is deleted
+        immediately. Any other file is deleted once it has been unchanged for ``ABANDONED_AFTER_S``.
         """
         for name in _names(self._staging):
             if (match := _STAGED.fullmatch(name)) and int(match[1]) < before_step:

@@ -28,9 +28,9 @@ class Damaged(CheckpointError):
 
 
 class Job(Struct, frozen=True):
-    """Identifies a running job. ``places`` holds the network addresses of the job's coordination server.
+    """Identifies a running job by its name and its *places*: the addresses of its coordination server.
 
-    Replicas may know different addresses for one server, so a single common address counts as a match.
+    Replicas may know different addresses for one server, so ``is_same`` requires only one address to match.
     """
 
     name: str

@@ -146,9 +146,8 @@ class SnapshotKeeper:
     def _write_all(self) -> None:
         """Write the newest snapshots to disk during shutdown, on a background thread.
 
-        The thread starts when shutdown begins, and waits for ``close`` to be called before it writes. A hung
-        trainer can delay that call. After waiting for ``GRACE_S``, the thread therefore writes the snapshots
-        anyway, and repeats the write when ``close`` is finally called.
+        A hung trainer can delay the call to ``close``, so the thread waits at most ``GRACE_S`` for that call
+        before writing. If the call comes later, the thread writes the snapshots a second time.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:

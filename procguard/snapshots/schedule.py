@@ -108,7 +108,7 @@ class Schedule:
         last, buffer_to_release = self._last, None
         if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
             self.buffers.remove(last.copy_to)
-            # Out of memory: also stop using the buffers that have not been allocated yet.
+            # If memory ran out, release the buffer of the failed copy and do not allocate any more buffers.
             if agreed.lacks_memory:
                 buffer_to_release = last.copy_to
                 self.buffers = [each for each in self.buffers if each not in self._unallocated]

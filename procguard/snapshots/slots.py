@@ -27,7 +27,7 @@ DATA_START = 4096
 PIECE_BYTES = 4 << 20
 GROWTH_BYTES = 64 << 20
 RESUMES_MAX = 2
-"""After this many resumes without a completed step, a snapshot is suspected of crashing the trainer."""
+"""A snapshot is considered suspect once this many restarts from it have failed to complete a step."""
 _HEADER = struct.Struct("<QQ16s")
 """The start and length of the index, and an ID that changes whenever the slot is rewritten."""
 _RESUMES = struct.Struct("<Q")

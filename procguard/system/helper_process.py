@@ -108,8 +108,8 @@ def linger_after_parent_exit(seconds: float) -> None:
     prctl, current, parent = ctypes.CDLL(None).prctl, ctypes.c_int(), os.getppid()
     prctl(_PR_GET_PDEATHSIG, ctypes.byref(current), 0, 0, 0)
     if current.value == signal.SIGKILL and parent:
-        # If the helper was suspended with SIGSTOP, it cannot run a handler until it receives SIGCONT, so use
-        # SIGCONT as the parent-death signal. The handler starts a timer, whose SIGALRM ends the helper.
+        # Use SIGCONT as the parent-death signal, because it also wakes a suspended helper. The signal handler
+        # starts a timer, whose SIGALRM terminates the helper.
         signal.signal(
             signal.SIGCONT, lambda *_: os.getppid() == parent or signal.setitimer(signal.ITIMER_REAL, seconds)
         )

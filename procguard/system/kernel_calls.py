@@ -53,8 +53,8 @@ def pidfd_open(pid: int) -> int:
 def pidfd_from_parent(pidfd: int) -> int:
     """Make an inherited pidfd usable for detecting the exit of this process's parent.
 
-    A native pidfd already works. An emulated pidfd relies on a polling thread that runs in the parent and
-    dies with it. In that case, this process takes over the polling. The descriptor number does not change.
+    A native pidfd already works. An emulated pidfd relies on a polling thread that dies with the parent, so
+    this process starts polling for itself. The descriptor number does not change.
     """
     if _is_emulated(pidfd):
         with contextlib.suppress(ProcessLookupError):

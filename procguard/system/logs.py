@@ -108,7 +108,7 @@ class LineWriter(logging.Handler):
 
 @contextlib.contextmanager
 def written_log(style: str, level: str, fd: int = 2, path: str | None = None) -> Iterator[None]:
-    """Install a log handler that writes ProcGuard's log to ``fd``, for the duration of a ``with`` block.
+    """Return a context manager within which ProcGuard's log is written to ``fd``.
 
     Args:
         style: ``text``, ``json``, or a Python ``logging`` format string.

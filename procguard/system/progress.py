@@ -100,8 +100,8 @@ class Watchdog:
 class StepTimeEstimator:
     """Estimates a job's step time, and the length of recurring gaps between steps, such as evaluations.
 
-    A gap counts as recurring once two gaps longer than ``LONG_GAP_S`` have been seen. The shorter of the two
-    is used as its length, so that a single outlier cannot inflate the timeout.
+    A single outlier must not inflate the timeout. Estimating the gap length therefore requires two gaps
+    longer than ``LONG_GAP_S``, and uses the shorter of the two.
     """
 
     def __init__(self) -> None:

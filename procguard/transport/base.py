@@ -194,11 +194,7 @@ class MemberTransport(Protocol):
         ...
 
     def receive(self, count_max: int) -> list[bytes]:
-        """Return up to ``count_max`` frames from the request connection, oldest first. Never blocks.
-
-        If a server on the same host is down, the kernel may assign the server's port to the client's socket,
-        which then connects to itself. The client's own frames are discarded if they come back this way.
-        """
+        """Return up to ``count_max`` frames from the request connection, oldest first. Never blocks."""
         ...
 
     def notices(self, count_max: int) -> list[bytes]:

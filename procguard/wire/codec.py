@@ -109,7 +109,7 @@ class Codec(Generic[M]):
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
         if kind in self._kinds_with_capability_level and not fields[-1]:
             # Omit the trailing ``capability_level`` field if it has its default value, 0. Older peers do not
-            # know this field, and would have to strip it and decode the frame a second time.
+            # know this field, and a frame with an unknown field is slower to decode.
             fields = fields[:-1]
         frame = (self.version, self._numbers[kind], *fields)
         try:

@@ -1,7 +1,7 @@
 """Messages that the lighthouse (the quorum server) uses to diagnose live replicas that hold up training.
 
 They are sent only to peers that support them. A replica signals support by including a ``StepReport`` in its
-quorum requests, and a lighthouse by including a ``Directive`` in its quorums.
+quorum requests. A lighthouse signals support by including a ``Directive`` in its quorums.
 
 A ``token`` field holds the unique ID of the sending process.
 """

@@ -1,7 +1,8 @@
-"""Detects peers that run the incompatible release b3093b4, so that the user is told to upgrade them.
+"""Detects peers that run an old, incompatible release, so that the user is told to upgrade them.
 
-That release has the same protocol version number as later ones, but silently drops messages that have extra
-fields. It can be recognized only by the number of fields in its own messages.
+That release is named after its commit, b3093b4. It has the same protocol version number as later releases,
+but silently drops messages that have extra fields. It can be recognized only by the number of fields in its
+own messages.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _LEGACY_RECORDS = {
     KIND_OF[Hello]: (Hello._fields.index("process"), 4),
     KIND_OF[Snapshot]: (Snapshot._fields.index("settings"), 5),
 }
-"""Maps a message type to ``(index, length)``. In b3093b4, the field at ``index`` has ``length`` items."""
+"""Maps a message type to the index of a field that holds a tuple, and that tuple's length in b3093b4."""
 _split = msgpack.Decoder(list[Raw]).decode
 
 

@@ -250,15 +250,17 @@ class Provenance(NamedTuple):
     """Identifies one start of the group. All of its ranks share the value, and a restart changes it."""
     is_restart: bool = False
     exited_attempt: Text = ""
-    """The last ``attempt`` in which the script exited on its own, without a signal or an exception.
+    """The last ``attempt`` that ended with a deliberate exit of the script.
 
-    The lighthouse uses it to distinguish a deliberate exit from a crash.
+    An attempt does not count as *exited* if a signal or an uncaught exception terminated it.
     """
 
 
 @optional_fields("capability_level", "provenance", "rounds", "has_auto_timeout")
 class Hello(NamedTuple):
-    """Registers a process with the lighthouse. Without a ``claim``, the process joins the job as new.
+    """Registers a process with the lighthouse.
+
+    If the process is reconnecting, ``claim`` describes the membership that it wants to keep.
 
     Only a listener sets ``topic``, to a private ZeroMQ topic that it subscribes to. The lighthouse detects a
     disconnected listener by the loss of that subscription.
@@ -511,9 +513,9 @@ class Settings(NamedTuple):
     standing_lease_s: Seconds = 0.0
     """How long a member reuses its quorum without hearing from the lighthouse. 0 disables reuse."""
     observer_wait_s: Seconds = 0.0
-    """How long an observer waits for a peer's state. 0 if the lighthouse does not support observers.
+    """The base timeout for an observer to get a peer's state. 0 if observers are not supported.
 
-    The lighthouse adds a multiple of the step time, because peers send their state only between steps.
+    The lighthouse extends this timeout by a few step times, because peers send state only between steps.
     """
 
 
@@ -592,7 +594,7 @@ class Directive(NamedTuple):
     is_late: bool = False
     """Whether this quorum's members joined after the job had already ended. If so, they must not train."""
     loss: Text = ""
-    """A description of the lost training progress or, if ``is_late`` is set, of how the job ended."""
+    """Describes the loss of committed steps in a rollback or, if ``is_late`` is set, how the job ended."""
     observers: tuple[Name, ...] = ()
     """If not empty, the quorum runs no step, and only sends the training state to these observers."""
 
@@ -713,8 +715,8 @@ class LookedUp(NamedTuple):
     peer_step: UInt63 | None = None
     """The step of the most advanced healthy peer, or None if the lighthouse runs an earlier release.
 
-    A peer that has requested a quorum for its next step counts as having reached that step. If this value
-    exceeds the replica's own step, the replica can safely restart, because a peer can supply the state.
+    If ``peer_step`` exceeds the replica's own step, the replica can safely restart, because a peer can supply
+    the training state. A peer with a pending quorum request counts as one step ahead of its reported step.
     """
 
 

@@ -52,7 +52,7 @@ class OutcomeView(NamedTuple):
     lost_steps: UInt63 = 0
     """The number of committed steps that were rolled back. Never decreases while the lighthouse runs."""
     last_loss: Text = ""
-    """Describes the last time that the job lost committed steps in a rollback."""
+    """Describes the job's last loss of committed steps in a rollback."""
     departures: tuple[Departure, ...] = ()
     """The departures that led to ``outcome``, truncated to the first few."""
 
@@ -85,7 +85,8 @@ class LaunchReport(NamedTuple):
     has_per_node_launch_id: bool
     """Whether each node generated its own ``launch_id``, because the nodes were not given a common one.
 
-    If so, an unknown ID may belong to a slow node of a finished launch, rather than to a new launch.
+    If so, the lighthouse cannot assume that a new ID means a new launch. The ID may come from a slow node of
+    a launch that has already finished.
     """
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0

@@ -26,14 +26,13 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         paused: 1 if the process has suspended the progress timeout.
         waiting: 1 if the process is waiting for a peer.
         is_healing: the process is sending model and optimizer data to a peer, or loading such data.
-        is_state: this report only updates the process's state (running, paused or waiting), and does not
-            count as progress.
-        manager: the restart timeout of the process's ProcGuard ``Manager``, or None if it has no ``Manager``.
-            If the other replicas continue without the sender, the sender is restarted after this many seconds
-            without progress. 0 disables the restart.
+        is_state: the report is only a state update (running, paused or waiting), rather than progress.
+        manager: a timeout in seconds, named after the ProcGuard ``Manager`` that sets it. If the other
+            replicas continue without the sender, the sender is restarted after this long without progress. 0
+            disables the restart. A process without a ``Manager`` omits the field.
         is_done: every ``Manager`` in the process has shut down.
-        collectives: True if the process has run new collectives, which counts as progress. False if the
-            process no longer has a process group. None if the report is not about collectives.
+        collectives: announces one of two events. True means that the process has run new collectives, which
+            counts as progress. False means that the process no longer has a process group.
         is_left_behind: the other replicas have continued without the sender's replica. Reported by the
             trainer's monitor process.
     """

@@ -179,7 +179,7 @@ class CostView(NamedTuple):
     training_ratio: Fraction | None
     """The effective training time ratio, ``1 - seconds_lost / observed_s``; None before the first quorum."""
     seconds_settled: Seconds | None = None
-    """The settled (final) part of ``seconds_lost``. It excludes any ongoing outage, and never decreases."""
+    """``seconds_lost`` without the provisional cost of any ongoing outage. This value never decreases."""
 
 
 class RunView(NamedTuple):

@@ -276,7 +276,7 @@ class WorkerHealth:
         return max(self._start_until, self._extended_until)
 
     def _start_due(self) -> float | None:
-        """Return when the start period ends, or None if its end cannot change the worker's status."""
+        """Return the end time of the start period, or None if reaching it cannot change the status."""
         if self._start_period_handled or not (
             self.rules.ready_expected or self._notifies or self._url is not None
         ):

@@ -27,7 +27,7 @@ STACKS_BYTES_MAX = 64 << 10
 PY_SPY_TIMEOUT_S, SIGNAL_TIMEOUT_S = 5.0, 2.0
 POLL_S = 0.005
 PROCESSES_MAX = 3
-"""The maximum number of processes to dump per worker. More than 1, because the root may be a shell."""
+"""The maximum number of processes to dump per worker. A worker may run Python under a wrapper script."""
 THREADS_COUNT_MAX = 64
 _COMMAND_LINE = re.compile(r"\A(Process [^:\n]*):(?:.*?\n(?=Python v)|[^\n]*\n)", re.DOTALL)
 """Matches the command line in py-spy's output. It is removed, because it may contain secrets."""

@@ -38,7 +38,7 @@ class OpenLog:
         self.delivered = status.st_size if status.st_nlink else 0
         """The offset of the first byte that still has to be copied to the configured log path."""
         self._size_when_detached: int | None = None
-        """None while attached. ``move_output`` never shrinks a renamed file below this size."""
+        """The file's size when it was detached, or None while attached. A renamed file keeps these bytes."""
         close_in_children(self)
 
     @classmethod

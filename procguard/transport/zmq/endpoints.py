@@ -12,8 +12,9 @@ Misbehaving peers are handled as follows:
   has the format that libzmq generates (5 bytes with a leading zero).
 - Multipart messages: these are dropped. However, libzmq buffers an incomplete message without limit, so a
   peer could exhaust the server's memory. With authentication, only authorized peers can send messages.
-- Forged unsubscriptions: any peer that knows a topic can unsubscribe others from it. Each listener therefore
-  subscribes to a secret topic of its own.
+- Forged unsubscriptions: the lighthouse detects a disconnected listener by the loss of a subscription, and
+  any peer that knows the topic can forge that event. Each listener therefore subscribes to a secret topic for
+  this purpose, in addition to its job's topic.
 - Revoked keys: the handshake checks a key only once, so each frame's sender is checked against the current
   allow-list too. Successful checks of members are cached until the list changes.
 
@@ -339,7 +340,8 @@ class ZmqMemberTransport:
 
     Args:
         keys: None disables authentication.
-        is_lighthouse: False for other kinds of server, for which ``explain`` skips the version check.
+        is_lighthouse: Whether the server is a lighthouse, whose version can be queried to diagnose a failed
+            connection.
 
     Raises:
         UsageError: ``host`` or ``port`` is invalid.

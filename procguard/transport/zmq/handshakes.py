@@ -2,9 +2,8 @@
 
 On the server, ``HandshakeTracker`` reads libzmq's socket monitor events. These have two gaps: handshake
 events do not identify their connection, and a client that does not speak ZeroMQ may produce no handshake
-event at all. The tracker therefore uses a heuristic: when a connection closes, it counts as failed if the
-server completed no handshake with any client while that connection was open. This can miss a failure when
-clients connect concurrently, but has no false positives.
+event at all. The tracker therefore uses a heuristic: a connection has failed if no handshake succeeded while
+it was open. The heuristic can miss a failure when clients connect concurrently, but has no false positives.
 
 On the client, libzmq gives no reason for a rejection, so ``diagnose_connection`` probes the server.
 """

@@ -28,7 +28,7 @@ RECONNECT_MS_MAX = 250
 BACKLOG_COUNT = 4096
 """Large, because all clients reconnect simultaneously after a lighthouse restart."""
 PEER_QUEUE_COUNT_MAX = 128
-"""The lighthouse's high-water mark per client. It is low because a frame may be ``FRAME_BYTES_MAX`` long."""
+"""The lighthouse's high-water mark per client. It is low to limit the memory that large frames can use."""
 MEMBER_QUEUE_COUNT_MAX = 1000
 NOTICE_QUEUE_COUNT_MAX = 250
 """The high-water mark per subscriber. Beyond it, notifications are dropped and the subscriber resyncs.
@@ -192,7 +192,7 @@ def _listen_shared(host: str, port: int) -> socket.socket:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        # This buffer size serves as a marker: a fork hook closes all marked sockets in the child process.
+        # This unusual buffer size lets a forked child recognize the socket and close it.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARKER_SNDBUF_BYTES)
         listening.setblocking(False)
         listening.bind(address)
@@ -220,7 +220,7 @@ def endpoint_with_reuseaddr(host: str, port: int) -> str:
 
     libzmq sets the option only for endpoints of the form ``tcp://SOURCE;DESTINATION``. The source used here
     is ``[*]:0``, which means any address and port. libzmq requires the brackets. A specific address is
-    unsafe: libzmq would list the network interfaces, and abort if no file descriptor is available.
+    unsafe: libzmq needs a file descriptor to look it up, and aborts if none is available.
     """
     return endpoint(host, port).replace("//", "//[*]:0;")
 
