@@ -1,8 +1,7 @@
 """Detects peers that run an old, incompatible release, so that the user is told to upgrade them.
 
-That release is named after its commit, b3093b4. It has the same protocol version number as later releases,
-but silently drops messages that have extra fields. It can be recognized only by the number of fields in its
-own messages.
+That release (commit b3093b4) has the same protocol version number as later ones, but silently drops messages
+that have extra fields. It can be recognized only by the number of fields in its own messages.
 """
 
 from __future__ import annotations

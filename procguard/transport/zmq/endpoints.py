@@ -340,8 +340,7 @@ class ZmqMemberTransport:
 
     Args:
         keys: None disables authentication.
-        is_lighthouse: Whether the server is a lighthouse, whose version can be queried to diagnose a failed
-            connection.
+        is_lighthouse: Whether the server is a lighthouse. Only a lighthouse can be asked for its version.
 
     Raises:
         UsageError: ``host`` or ``port`` is invalid.
