@@ -49,8 +49,8 @@ class QuorumTimeout(LighthouseError, TimeoutError):
     """No quorum formed within the quorum timeout. The message includes the reason."""
 
 
-class QuorumForgone(LighthouseError):
-    """This replica has forgone (stopped waiting for) a quorum, because it was asked to stop training.
+class QuorumAbandoned(LighthouseError):
+    """This replica stopped waiting for a quorum, because it was asked to stop training.
 
     Attributes:
         stops: The ``StopScope`` value that specifies what must stop: this replica or the whole job.
@@ -63,6 +63,9 @@ class QuorumForgone(LighthouseError):
         self.stops = stops
         self.reason = reason
         self.all_wait = all_wait
+
+
+QuorumForgone = QuorumAbandoned  # alias for backward compatibility
 
 
 class ReplicaQuarantined(LighthouseError):

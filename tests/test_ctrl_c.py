@@ -44,7 +44,7 @@ def test_pyproject_declares_the_procguard_and_procguard_lighthouse_console_scrip
 
 
 def interrupted(entry_point: str, interrupted_import: str, *arguments: str) -> tuple[int, str, str]:
-    """Interrupt a command when it imports ``imported``, and return its exit status, stdout and stderr."""
+    """Interrupt a command during the given import, and return its exit status, stdout and stderr."""
     program = f"wanted = {interrupted_import!r}\n{SIGINT_ON_IMPORT}\n{STARTS[entry_point]}"
     command = [sys.executable, "-c", program, *arguments]
     result = subprocess.run(command, check=False, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)

@@ -23,7 +23,7 @@ import pytest
 import zmq
 
 from procguard.exit_codes import FAILED, LOST_PEERS, USAGE
-from procguard.system.signals import SENT_TO_ALL
+from procguard.system.signals import JOB_WIDE_SIGNALS
 from procguard.wire.codec import encode
 from procguard.wire.messages import (
     Ack,
@@ -147,7 +147,7 @@ def test_ctrl_c_is_reported_as_a_graceful_exit_and_not_as_a_failure(
     """The listener ignores SIGINT and other job-wide signals, so it survives to report the trainer's exit."""
     *survivors, victim = trainers
     (listener,) = victim.last["listeners"]
-    for signum in SENT_TO_ALL:
+    for signum in JOB_WIDE_SIGNALS:
         os.kill(listener, signum)
     victim.faulted_incarnations.append(victim.incarnation)
     os.killpg(victim.pid, signal.SIGINT)

@@ -175,9 +175,11 @@ class LocalElasticAgent:
         return self._outcome.text if self._outcome else ""
 
     @property
-    def told_to_all(self) -> str:
-        """The reason for the job's failure, as told to all nodes. Empty if no reason was broadcast."""
+    def failure_message(self) -> str:
+        """The reason for the job's failure, as broadcast to all nodes. Empty if there was no broadcast."""
         return self._calls.failure_reason or self._no_restart_reason
+
+    told_to_all = failure_message  # alias for backward compatibility
 
     @property
     def restart_count(self) -> int:

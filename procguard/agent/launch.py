@@ -180,7 +180,7 @@ def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
     others = {worker.global_rank for worker in group.workers} - set(result.failures) - agent.finished
     name = group.spec.get_entrypoint_name()
     failures = list(result.failures.values())
-    text = report(name, failures, sorted(others), agent.restart_count, agent.told_to_all, agent.diagnosis)
+    text = report(name, failures, sorted(others), agent.restart_count, agent.failure_message, agent.diagnosis)
     if not failures:
         raise AgentError(f"{agent.outcome_text}\n{text}")
     error: Any = ChildFailedError(text, result.failures)

@@ -21,7 +21,7 @@ from procguard.agent import hook
 from procguard.agent.hook import channel
 from procguard.env import Variable
 from procguard.system.fork_lock import fork_lock
-from procguard.wire.guard_messages import START_VARIABLE
+from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
 _log = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class StoreHost:
     def _start(self, python: str, environment: dict[str, str]) -> None:
         # When a worker is stopped, so is every process that has the worker's tag in its environment. The
         # store must outlive rank 0, so replace rank 0's tag with the agent's.
-        environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
+        environment[PROCESS_TAGS_VARIABLE] = str(Variable(PROCESS_TAGS_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:
             self._process = subprocess.Popen(

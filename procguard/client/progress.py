@@ -168,10 +168,12 @@ class Reporter:
             self.channel.has_supervisor and state is not self._state()
         ):  # another thread may change the state
             state = self.last_sent_state = self._state()
-            manager = max((each.restart_after_s for each in self._managers()), default=None)
+            restart_timeout_s = max((each.restart_after_s for each in self._managers()), default=None)
             paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)
             fields["is_healing"] = any(each.phase is Phase.HEAL for each in self._managers())
-            report = Report(os.getpid(), paused=paused, waiting=waiting, manager=manager, **fields)
+            report = Report(
+                os.getpid(), paused=paused, waiting=waiting, restart_timeout_s=restart_timeout_s, **fields
+            )
             if not self.channel.send(report):
                 self.last_sent_state, self._sent_at[kind] = None, -inf
 

@@ -50,7 +50,7 @@ from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.manager import ProcessManager
 from procguard.process.stop_signals import Terminal, stop_signals
 from procguard.system.files import is_disk_full
-from procguard.system.logs import log_file, written_log
+from procguard.system.logs import log_file, log_output
 from procguard.system.open_files import raise_limit
 from procguard.system.threads import JobThread
 
@@ -127,7 +127,7 @@ class ProcGuard:
         if not self._logging_is_set_up:
             wanted = self._get_config().logging
             fd = self._stack.enter_context(log_file(wanted.file))
-            self._stack.enter_context(written_log(wanted.format, wanted.level, fd, wanted.file))
+            self._stack.enter_context(log_output(wanted.format, wanted.level, fd, wanted.file))
             self._logging_is_set_up = True
 
     def initialize_components(self) -> None:
@@ -294,7 +294,7 @@ class ProcGuard:
                 self._service.ping_watchdog()
                 self.state_manager.check_lock()
                 self._check_storage()
-                self._terminal.look()
+                self._terminal.poll()
             self._service.stopping(self._exit_reason or "stop requested")
             self._log_stop()
         return self._exit_code

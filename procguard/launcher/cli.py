@@ -20,7 +20,7 @@ from procguard.launcher.guard_link import TOKEN_VARIABLE, parse_url
 from procguard.launcher.launcher import Launcher
 from procguard.launcher.obituary import ExitReporter
 from procguard.system import ctrl_c
-from procguard.system.logs import log_file, written_log
+from procguard.system.logs import log_file, log_output
 
 LOGS = "logs"
 DIRECTORY_SUFFIX = ".d"
@@ -107,9 +107,9 @@ def main(**options: Any) -> None:
                     autostart=options["autostart"], zombie_detection=options["zombie_detection"],
                     exit_reporter=ExitReporter({**os.environ, **config.env}),
                 )  # fmt: skip
-                stack.enter_context(written_log("text", "INFO"))
+                stack.enter_context(log_output("text", "INFO"))
                 path = f"{LOGS}/{config.worker_id}.launcher.log"
-                stack.enter_context(written_log("text", "INFO", stack.enter_context(log_file(path)), path))
+                stack.enter_context(log_output("text", "INFO", stack.enter_context(log_file(path)), path))
                 code = launcher.run()
     except ProcGuardError as error:
         exception = _UsageException if isinstance(error, (UsageError, Conflict)) else click.ClickException

@@ -206,7 +206,7 @@ class Launcher:
         self._wake.clear()
         if time.monotonic() >= deadline:
             self._step(core.Tick())
-        self._terminal.look()
+        self._terminal.poll()
 
     def _on_signal(self, number: int) -> None:
         if number != signal.SIGHUP or self._terminal.hung_up:

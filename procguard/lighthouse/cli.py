@@ -38,7 +38,7 @@ from procguard.lighthouse.health.records import HealthOptions
 from procguard.lighthouse.page_process import page_process
 from procguard.lighthouse.service import Service
 from procguard.system.helper_process import linger_after_parent_exit
-from procguard.system.logs import written_log
+from procguard.system.logs import log_output
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
 from procguard.system.webhook import Webhook
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
@@ -132,7 +132,7 @@ def main(config: Path | None, **flags: object) -> None:
     ticks = [f"--{key}" for key in _IGNORED_TORCHFT_FLAGS if flags.pop(key) is not None]
     try:
         settings = load_lighthouse_config(config, flags)
-        with ctrl_c.Interruptible(), written_log(settings.log_format, settings.log_level):
+        with ctrl_c.Interruptible(), log_output(settings.log_format, settings.log_level):
             if ticks:
                 logger.info("The lighthouse is event-driven: %s ignored", " and ".join(ticks))
             _serve(settings)

@@ -21,7 +21,7 @@ from procguard.lighthouse.members import Job, Member, Slot, Trigger
 from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.timers import Timers
 from procguard.wire.messages import (
-    NAMED_MAX,
+    NAMES_SHOWN_MAX,
     Ack,
     Blocked,
     Cause,
@@ -263,7 +263,7 @@ class MemberList:
                 now,
                 silent_s=now - min([slot.heartbeat_at for slot in slots], default=now),
                 notified_ranks=told_count,
-                hosts=tuple(sorted({slot.process.host for slot in slots}))[:NAMED_MAX],
+                hosts=tuple(sorted({slot.process.host for slot in slots}))[:NAMES_SHOWN_MAX],
             )
         if batch.notices and not live:
             job.incidents.record_no_members(batch.notices[-1].left, now)

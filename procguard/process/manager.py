@@ -235,7 +235,7 @@ class ProcessManager:
                 worker
                 for worker_id, worker in self._workers.items()
                 if worker_id not in exclude_ids
-                and (worker.status.state in _RUNNING or _was_stopped_with_all(worker))
+                and (worker.status.state in _RUNNING or _was_stopped_by_stop_all(worker))
             ]
         started = {}
         for worker_id, future in self._restart(healthy).items():
@@ -480,7 +480,7 @@ class ProcessManager:
 _RUNNING = (WorkerState.RUNNING, WorkerState.STARTING)
 
 
-def _was_stopped_with_all(worker: Worker) -> bool:
+def _was_stopped_by_stop_all(worker: Worker) -> bool:
     return worker.stopped_by_stop_all and worker.lifecycle.stage is Stage.IDLE
 
 

@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from procguard.process.reaper_program import TORCH_MANAGER, TRACKER
 from procguard.process.records import KEY_LENGTH
 from procguard.system.proc import ProcStat, all_pids, children_of, find_stat, read_entry
-from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
+from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ LISTENERS_PAUSE_S = 0.01
 _KTHREADD = 2
 """The PID of the parent of all kernel threads."""
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
-_TOKEN_ENV_PREFIX = START_VARIABLE.encode() + b"="
+_TOKEN_ENV_PREFIX = PROCESS_TAGS_VARIABLE.encode() + b"="
 
 
 @dataclass(frozen=True, slots=True)

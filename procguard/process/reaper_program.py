@@ -26,7 +26,7 @@ VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
 """The ``PROCGUARD_START`` suffix of a *listener*: a helper that must survive to report a worker's exit."""
 QUIT = "quit"
-SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""
 KEY_LENGTH = 16
 """The length of the token prefix that identifies a worker. The rest differs for each start."""
@@ -43,7 +43,7 @@ CLEANER_ROUNDS = 250
 
 
 def main(guard: int, start_ticks: int) -> None:
-    for number in SENT_TO_ALL:
+    for number in JOB_WIDE_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     tokens = await_end(guard, start_ticks)
     groups: set[int] = set()

@@ -23,7 +23,7 @@ from procguard.system import proc
 from procguard.system.fork_lock import fork_lock
 from procguard.system.kernel_calls import pidfd_open, pidfd_wait
 from procguard.system.open_files import restore_limit
-from procguard.wire.guard_messages import START_VARIABLE
+from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
 GUARDS_OWN_VARIABLES = (
     "NOTIFY_SOCKET",
@@ -217,9 +217,9 @@ def environment_of(
         token: A unique ID, appended to ``PROCGUARD_START``, that identifies the process's descendants.
     """
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
-    above = inherited.get(START_VARIABLE, "")
+    above = inherited.get(PROCESS_TAGS_VARIABLE, "")
     tokens = f"{above}:{token}" if above else token
-    return {**kept, **own, **added, START_VARIABLE: tokens}
+    return {**kept, **own, **added, PROCESS_TAGS_VARIABLE: tokens}
 
 
 def _pidfd_of(pid: int) -> int:

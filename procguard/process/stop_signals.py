@@ -71,7 +71,7 @@ class Terminal:
         self._has_terminal = is_there
         self._recent_checks = deque([is_there()], maxlen=2)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Record whether the terminal is present. Call this every few seconds."""
         self._recent_checks.append(self._has_terminal())
 

@@ -14,7 +14,7 @@ from procguard.slurm.commands import Slurm
 from procguard.slurm.core import Options
 from procguard.slurm.runner import Runner
 from procguard.system import ctrl_c
-from procguard.system.logs import written_log
+from procguard.system.logs import log_output
 from procguard.system.text import table
 
 DELAY_MAX_S = 600.0
@@ -89,7 +89,7 @@ def run(
     if address is None:
         raise UsageError("no lighthouse address. Start procguard-lighthouse and set --lighthouse HOST:PORT.")
     variables = {"PROCGUARD_LIGHTHOUSE": str(address), "PROCGUARD_JOB_ID": settings.job_id or name}
-    with written_log("text", "info"), ctrl_c.Interruptible():
+    with log_output("text", "info"), ctrl_c.Interruptible():
         runner = Runner(
             name,
             [str(script), *arguments],

@@ -107,7 +107,7 @@ class LineWriter(logging.Handler):
 
 
 @contextlib.contextmanager
-def written_log(style: str, level: str, fd: int = 2, path: str | None = None) -> Iterator[None]:
+def log_output(style: str, level: str, fd: int = 2, path: str | None = None) -> Iterator[None]:
     """Return a context manager within which ProcGuard's log is written to ``fd``.
 
     Args:

@@ -8,7 +8,7 @@ from procguard.errors import UsageError
 
 _DIGITS_MAX = 3
 
-SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals that a terminal or a scheduler such as Slurm sends to every process of a job.
 
 ProcGuard's helper processes ignore them, so that they keep running while the trainer shuts down.

@@ -25,10 +25,10 @@ def main(text: str) -> int:
     from procguard.config.guard import WebConfig
     from procguard.env import Address
     from procguard.errors import ProcGuardError
-    from procguard.system.logs import written_log
+    from procguard.system.logs import log_output
     from procguard.web.server import WebServer
 
-    with written_log(*options["log"]):
+    with log_output(*options["log"]):
         config = WebConfig(enabled=True, host=options["host"], port=options["port"])
         directory = Path(options["folder"]) if options["folder"] else None
         try:

@@ -26,13 +26,13 @@ from procguard.wire.protocol import KIND_OF, PROTOCOL_VERSION
 
 GUARD_JOB_ID = "guard"
 """Workers register with this ``job_id``, and with their worker ID as ``replica_id``."""
-START_VARIABLE = "PROCGUARD_START"
+PROCESS_TAGS_VARIABLE = "PROCGUARD_START"
 """The environment variable that tags every worker and its descendants.
 
 A guard appends a unique tag each time it starts a worker. Nested guards each append one, separated by ``:``.
 """
 LISTENER_TAG = "listener"
-"""Appended to ``START_VARIABLE`` for a listener, the helper process that monitors a trainer.
+"""Appended to ``PROCESS_TAGS_VARIABLE`` for a listener, the helper process that monitors a trainer.
 
 A listener outlives its trainer in order to report the exit. The tag keeps the guard from killing it as an
 orphan.

@@ -37,7 +37,7 @@ FRAME_BYTES_MAX = 1 << 20
 """The size limit for messages to the lighthouse. Its replies, such as a large quorum, may exceed this."""
 ANSWER_BYTES_MAX = 1 << 26
 DATA_BYTES_MAX = 1 << 16
-NAMED_MAX = 6
+NAMES_SHOWN_MAX = 6
 """Lists of replica names in status and error messages are truncated to this length."""
 BROKEN_QUORUM_MULTIPLIER = (1 << 32) + 1
 """Packs two counters into the single field ``Participant.commit_failures``.
@@ -814,8 +814,8 @@ class Divergence(NamedTuple):
 
 
 def _format_names(names: tuple[str, ...]) -> str:
-    if len(names) > NAMED_MAX:
-        names = (*names[: NAMED_MAX - 1], f"{len(names) - NAMED_MAX + 1} more")
+    if len(names) > NAMES_SHOWN_MAX:
+        names = (*names[: NAMES_SHOWN_MAX - 1], f"{len(names) - NAMES_SHOWN_MAX + 1} more")
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 

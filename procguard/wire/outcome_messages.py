@@ -106,5 +106,5 @@ class LaunchStatus(NamedTuple):
     """None while the lighthouse cannot tell whether the node belongs to a finished launch or a new one."""
     obsolete: tuple[Name, ...] = ()
     """The groups that the launcher must stop, because the job has ended and no longer needs them."""
-    others_run: bool = False
+    other_groups_running: bool = False
     """Whether groups on other nodes are still running."""

@@ -18,7 +18,7 @@ PREFIX = "X_PROCGUARD_PROGRESS="
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """A progress report. Each one holds the sender's full status, so lost reports need not be resent.
 
-    The field names are JSON keys, and must stay compatible with earlier releases.
+    The JSON keys must stay compatible with earlier releases.
 
     Attributes:
         step: the step that has just completed.
@@ -27,9 +27,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         waiting: 1 if the process is waiting for a peer.
         is_healing: the process is sending model and optimizer data to a peer, or loading such data.
         is_state: the report is only a state update (running, paused or waiting), rather than progress.
-        manager: a timeout in seconds, named after the ProcGuard ``Manager`` that sets it. If the other
-            replicas continue without the sender, the sender is restarted after this long without progress. 0
-            disables the restart. A process without a ``Manager`` omits the field.
+        restart_timeout_s: if the other replicas continue without the sender, the sender is restarted after
+            this long without progress. 0 disables the restart. None if the process has no ``Manager``.
         is_done: every ``Manager`` in the process has shut down.
         collectives: announces one of two events. True means that the process has run new collectives, which
             counts as progress. False means that the process no longer has a process group.
@@ -44,7 +43,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     waiting: int = 0
     is_healing: bool = False
     is_state: bool = False
-    manager: float | None = None
+    restart_timeout_s: float | None = msgspec.field(default=None, name="manager")
     is_done: bool = False
     collectives: bool | None = None
     is_left_behind: bool = False
@@ -56,7 +55,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
             return None
         if self.paused or self.waiting:
             return Signal.PAUSE if self.paused else Signal.WAIT
-        return Signal.LEAVE if self.manager is None else Signal.RESUME
+        return Signal.LEAVE if self.restart_timeout_s is None else Signal.RESUME
 
 
 def parse(text: bytes | str) -> Report | None:

@@ -114,7 +114,7 @@ def test_a_script_without_step_reports_is_restarted_when_its_collectives_stop(
     worker = WatchedWorker(timeout)
     worker.watch.on_report(Report(100, collectives=True))
     if has_manager:
-        worker.watch.on_report(Report(100, is_state=True, manager=0.0))
+        worker.watch.on_report(Report(100, is_state=True, restart_timeout_s=0.0))
     for _ in range(15):
         assert worker.after(5.0) is None
         worker.watch.on_report(Report(100, collectives=True))
@@ -142,7 +142,7 @@ def test_a_progress_report_without_a_step_number_starts_the_timeout_but_records_
 def test_a_hang_in_the_first_step_triggers_an_alert_if_the_script_has_a_manager():
     """The alert states that progress was expected, although no step has been reported yet."""
     worker = WatchedWorker(None)
-    worker.watch.on_report(Report(100, is_state=True, manager=0.0))
+    worker.watch.on_report(Report(100, is_state=True, restart_timeout_s=0.0))
     assert worker.after(50.0).is_early
     assert worker.after(10.0).expects_progress
 
@@ -231,7 +231,7 @@ def test_a_replica_that_hangs_after_its_peers_continued_without_it_is_restarted_
     timeout is 0.
     """
     worker = WatchedWorker(timeout)
-    worker.watch.on_report(Report(100, step=5, manager=manager_timeout_s))
+    worker.watch.on_report(Report(100, step=5, restart_timeout_s=manager_timeout_s))
     if is_left_behind:
         worker.watch.on_report(Report(7, is_left_behind=True))
         assert "left behind" in worker.after(15.0).why
@@ -244,11 +244,11 @@ def test_a_replica_that_hangs_after_its_peers_continued_without_it_is_restarted_
 def test_a_replica_dropped_while_loading_state_from_a_peer_is_restarted_unless_it_rejoins(has_rejoined):
     """Loading state normally pauses the timeout, but not after the peers have dropped the replica."""
     worker = WatchedWorker(None)
-    healing = Report(100, paused=1, is_healing=True, is_state=True, manager=600.0)
+    healing = Report(100, paused=1, is_healing=True, is_state=True, restart_timeout_s=600.0)
     worker.watch.on_report(healing)
     worker.watch.on_report(Report(7, is_left_behind=True))
     if has_rejoined:
-        worker.watch.on_report(Report(100, waiting=1, is_state=True, manager=600.0))
+        worker.watch.on_report(Report(100, waiting=1, is_state=True, restart_timeout_s=600.0))
     alerts = [worker.watch.on_report(healing) or worker.after(5.0) for _ in range(130)]
     assert any(late and not (late.is_early or late.no_restart_reason) for late in alerts) is not has_rejoined
 
@@ -355,7 +355,7 @@ def test_a_replica_without_progress_is_reported_as_hung_unless_all_its_ranks_wai
     now, alerts = 100.0, []
     watch = StepWatch(8.0, 3, lambda: now)
     for pid in (1, 2):
-        watch.on_report(Report(pid, 15, manager=0.0))
+        watch.on_report(Report(pid, 15, restart_timeout_s=0.0))
     for _ in range(30):
         now += 1.0
         for pid in waiting_pids:

@@ -74,7 +74,7 @@ def test_drain_keeps_waiting_for_a_replica_that_a_reconnected_peer_lists_in_its_
     assert drain.requested_at == [1.5]
 
 
-def test_the_timeout_for_the_drained_replica_to_reconnect_restarts_when_a_peer_reconnects() -> None:
+def test_the_drained_replica_gets_more_time_to_reconnect_whenever_a_peer_reconnects() -> None:
     drain = DrainDuringRestart({"a": 1.5, "b": 3.0})
     wait_for_drain(drain.draining, drain.fetch_snapshot, drain.request_drain, drain.pause)
     assert drain.requested_at == [3.0]

@@ -198,7 +198,7 @@ def test_a_trainer_subprocess_keeps_sending_heartbeats_to_the_guard_during_a_pau
             process.kill()
 
 
-def test_under_the_agent_beat_arms_the_guards_timeout_but_report_progress_does_not(agent, beats):
+def test_calling_beat_arms_the_guards_timeout_under_an_agent_but_report_progress_does_not(agent, beats):
     report_progress(1)
     assert beats == []
     assert beat() is True

@@ -91,7 +91,7 @@ def test_api_comparison_reports_breaking_signature_changes_but_not_compatible_on
         ("adapters.base", "adapters", "CommunicationAdapter"),
         ("adapters.zmq_adapter", "adapters", "ZMQCommunicationAdapter"),
         ("adapters.mock_adapter", "adapters", "MockCommunicationAdapter"),
-        ("utils.logger", "system.logs", "written_log"),
+        ("utils.logger", "system.logs", "log_output"),
         ("messages", "wire.messages", "Notice"),
         ("ctrl_c", "entrypoints", "procguard"),
         ("guard.process.spawn", "process.spawn", "spawn"),
@@ -107,6 +107,10 @@ def test_old_module_paths_keep_the_old_names_of_renamed_classes_and_functions():
     ctrl_c, schema = import_module("procguard.ctrl_c"), import_module("procguard.config.schema")
     assert (ctrl_c.as_ever, ctrl_c.Working) == (ctrl_c.restore_default, ctrl_c.Interruptible)
     assert schema.Broken is schema.Violation
+    assert (
+        import_module("procguard.utils.logger").written_log
+        is import_module("procguard.system.logs").log_output
+    )
 
 
 def test_old_module_paths_can_be_imported_in_a_new_interpreter():

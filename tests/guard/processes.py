@@ -15,7 +15,7 @@ from typing import TypeVar
 from procguard.process.manager import Exit, ProcessManager, WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.process.orphans import find_by_token, tokens_of
 from procguard.system import proc
-from procguard.wire.guard_messages import START_VARIABLE
+from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
 MARK = "TEST_OF_PROCESSES"
 DEADLINE_S = 60.0
@@ -67,7 +67,7 @@ def process(
     """Run a process outside any ProcessManager, and always kill it on exit."""
     with subprocess.Popen(
         command,
-        env={**(os.environ if environment is None else environment), START_VARIABLE: token},
+        env={**(os.environ if environment is None else environment), PROCESS_TAGS_VARIABLE: token},
         start_new_session=True,
     ) as running:
         try:

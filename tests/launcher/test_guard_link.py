@@ -16,7 +16,7 @@ from procguard.process.remote_messages import LogEnd
 
 @contextmanager
 def server_responding_with(response: bytes) -> Iterator[GuardUrl]:
-    """Serve one request with ``answer``, then close the connection."""
+    """Serve one request with ``response``, then close the connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:

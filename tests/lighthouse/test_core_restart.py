@@ -553,7 +553,9 @@ class TestPartlyAnsweredQuorum:
         for name in ("a", "b"):
             scenario.expect_nothing(name, Excluded)
 
-    def test_without_a_lighthouse_restart_a_waiting_member_does_not_invalidate_the_quorum(self) -> None:
+    def test_without_a_lighthouse_restart_a_quorum_request_does_not_exclude_a_slower_peer(
+        self,
+    ) -> None:
         scenario = trained("a", "b")
         scenario.request_quorum("a")
         scenario.advance(10.0)

@@ -19,7 +19,7 @@ import pytest
 from procguard.process import orphans
 from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId, find_by_token, tokens_of
 from procguard.system import proc
-from procguard.wire.guard_messages import START_VARIABLE
+from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 from tests.guard.processes import SLEEP_FOREVER, kill, lives, pids_in, process, until
 from tests.guard.programs import no_descriptor_left
 
@@ -41,7 +41,7 @@ def process_id(pid: int) -> ProcessId:
 
 
 def test_tokens_of_reads_the_tokens_from_the_environment_of_a_process() -> None:
-    environment = {"PATH": os.environ["PATH"], "OTHER": f"{START_VARIABLE}=c"}
+    environment = {"PATH": os.environ["PATH"], "OTHER": f"{PROCESS_TAGS_VARIABLE}=c"}
     with process(SLEEP_FOREVER, "a:b", environment=environment) as child:
         assert tokens_of(child.pid) == ("a", "b")
     assert tokens_of(child.pid) == ()

@@ -16,7 +16,7 @@ from procguard.process import reaper_program as reaper
 from procguard.process import records
 from procguard.process.reaper import PROGRAM
 from procguard.system import proc
-from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
+from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
 from tests.guard.processes import SLEEP_FOREVER, lives, process, until
 
 KEY = secrets.token_hex(8)  # Unique, so that parallel tests do not find each other's processes.
@@ -43,7 +43,7 @@ def ticks_of(pid: int) -> int:
 
 def test_reaper_and_guard_use_the_same_constants_and_process_start_times() -> None:
     """The reaper is a standalone script, so it duplicates the guard's constants and /proc parsing."""
-    assert START_VARIABLE.encode() + b"=" == reaper.VARIABLE
+    assert PROCESS_TAGS_VARIABLE.encode() + b"=" == reaper.VARIABLE
     assert reaper.LISTENER == LISTENER_TAG
     assert reaper.KEY_LENGTH == records.KEY_LENGTH
     assert reaper.start_ticks_of(os.getpid()) == ticks_of(os.getpid())

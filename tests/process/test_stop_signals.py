@@ -11,9 +11,9 @@ def test_sighup_is_a_hangup_only_if_the_terminal_has_just_disappeared() -> None:
     assert not terminal.hung_up, "the terminal is still present"
     is_present = False
     assert terminal.hung_up
-    terminal.look()
+    terminal.poll()
     assert terminal.hung_up, "one check may happen between the hangup and its SIGHUP"
-    terminal.look()
+    terminal.poll()
     assert not terminal.hung_up, "the terminal disappeared long before this SIGHUP"
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from procguard.system import logs as log_lines
-from procguard.system.logs import LineWriter, TextLines, log_file, printable, written_log
+from procguard.system.logs import LineWriter, TextLines, log_file, log_output, printable
 
 DEADLINE_S = 30.0
 LOGGER = logging.getLogger("procguard.lighthouse.test")
@@ -53,7 +53,7 @@ def pipe() -> Iterator[Pipe]:
 
 
 def test_text_format_line_has_a_timestamp_the_level_and_the_message(pipe: Pipe) -> None:
-    with written_log("text", "info", pipe.writing):
+    with log_output("text", "info", pipe.writing):
         LOGGER.debug("not this one")
         LOGGER.warning("Replica %s failed", "2", extra={"fields": {"job_id": "train"}})
     assert re.fullmatch(
@@ -62,7 +62,7 @@ def test_text_format_line_has_a_timestamp_the_level_and_the_message(pipe: Pipe) 
 
 
 def test_json_lines_include_nonempty_extra_fields_and_the_traceback(pipe: Pipe) -> None:
-    with written_log("json", "debug", pipe.writing):
+    with log_output("json", "debug", pipe.writing):
         LOGGER.debug("one\ntwo", extra={"fields": {"job_id": "train", "replica_id": ""}})
         try:
             raise ValueError("three")
@@ -75,7 +75,7 @@ def test_json_lines_include_nonempty_extra_fields_and_the_traceback(pipe: Pipe) 
 
 
 def test_a_traceback_is_written_after_its_log_message(pipe: Pipe) -> None:
-    with written_log("text", "info", pipe.writing):
+    with log_output("text", "info", pipe.writing):
         try:
             raise ValueError("three")
         except ValueError:
@@ -126,7 +126,7 @@ def test_log_writer_drops_lines_while_its_pipe_is_full_and_later_logs_how_many(
 
 def test_logging_to_a_closed_pipe_does_not_raise(pipe: Pipe) -> None:
     pipe.end_reading()
-    with written_log("text", "info", pipe.writing):
+    with log_output("text", "info", pipe.writing):
         LOGGER.info("discarded")
     os.close(pipe.writing)
 
@@ -134,7 +134,7 @@ def test_logging_to_a_closed_pipe_does_not_raise(pipe: Pipe) -> None:
 def test_no_log_line_is_lost_when_a_nonblocking_pipe_fills_up(pipe: Pipe) -> None:
     os.set_blocking(pipe.writing, False)
     seen, deadline = b"", time.monotonic() + DEADLINE_S
-    with written_log("text", "info", pipe.writing):
+    with log_output("text", "info", pipe.writing):
         for _ in range(10):
             LOGGER.info("%s", "x" * 32_768)
         while seen.count(b"\n") < 10:
@@ -149,6 +149,6 @@ def test_a_log_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
 
 def test_log_level_is_restored_when_the_log_writer_is_closed(pipe: Pipe) -> None:
     before = LOGGER.getEffectiveLevel()
-    with written_log("text", "critical", pipe.writing):
+    with log_output("text", "critical", pipe.writing):
         LOGGER.error("suppressed")
     assert (LOGGER.getEffectiveLevel(), pipe.text()) == (before, "")

@@ -65,7 +65,7 @@ def check_case(case: schemathesis.Case, url: str, use_existing_worker: bool) -> 
     """Send the request and validate the response against the schema.
 
     Args:
-        is_known: Whether to address a worker that exists.
+        use_existing_worker: Whether to address a worker that exists.
     """
     if use_existing_worker and "worker_id" in case.path_parameters:
         case.path_parameters["worker_id"] = "w0"

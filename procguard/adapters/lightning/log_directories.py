@@ -22,7 +22,7 @@ class LogDirectories:
         self._loggers = [each for each in loggers if isinstance(each, (CSVLogger, TensorBoardLogger))]
         self._is_auto_versioned = [not has_version(each) for each in self._loggers]
         self._began_at = time.time()
-        self.has_logged = False
+        self.has_committed = False
         """Whether this process has committed a step. Logs from before the first commit can be discarded."""
 
     def state_dict(self) -> list[int | str]:
@@ -32,8 +32,8 @@ class LogDirectories:
         for logger, is_auto_versioned, version in zip(
             self._loggers, self._is_auto_versioned, versions, strict=False
         ):
-            if is_auto_versioned and (version != logger.version or not self.has_logged):
+            if is_auto_versioned and (version != logger.version or not self.has_committed):
                 directory = logger.log_dir
                 set_version(logger, version)
-                if not self.has_logged:
+                if not self.has_committed:
                     remove_own_events(directory, logger.log_dir, self._began_at)

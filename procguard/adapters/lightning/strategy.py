@@ -233,7 +233,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             self.lightning_module, self.optimizers, VERIFIED_STATE_KEYS, lambda: self._loaders[0].loader.epoch
         )
         if not self.manager.catch_up() and self._loops.resumes_within_epoch:
-            self._replica.undo_epoch_hooks(
+            self._replica.before_epoch_hooks(
                 self.manager, StateFns(self._loops.load, self._loops.checkpoint_state)
             )
         self._has_started_training = True
@@ -375,7 +375,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         if not self.manager.should_commit():
             raise _StepNotCommitted
         self.model.step_counted()
-        self._log_directories.has_logged = True
+        self._log_directories.has_committed = True
         self._trainer.should_stop |= self._ends_schedule
         # Handle a stop request. A job with ``checkpoint_dir`` saves a checkpoint and exits during the next
         # step. Do not set ``Trainer.should_stop`` for such a job: Lightning would mark the epoch as finished,

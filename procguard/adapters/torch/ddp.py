@@ -53,7 +53,7 @@ _owners: Any = WeakTensorKeyDictionary()
 """Maps each parameter to its wrapper. Not a parameter attribute, which would get pickled with it."""
 
 
-class WholeReplica(NamedTuple):
+class WholeReplicaOptions(NamedTuple):
     """Options for a replica whose ranks all train one model and run backward in lockstep.
 
     Passing this enables three features: reordering buckets by gradient arrival, setting ``grad=None`` on
@@ -97,7 +97,7 @@ class DistributedDataParallel(nn.Module):
         module: nn.Module,
         bucket_cap_mb: float = BUCKET_CAP_MB,
         *,
-        whole_replica: WholeReplica | None = None,
+        whole_replica: WholeReplicaOptions | None = None,
     ) -> None:
         super().__init__()
         if not bucket_cap_mb > 0:

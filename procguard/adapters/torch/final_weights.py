@@ -19,7 +19,7 @@ from procguard.client.checkpoint.shards import local
 
 SKETCH_BLOCK_NUMEL = 1 << 18
 SNAPSHOT_NUMEL = 8
-CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
+CALIBRATION_STEPS, LOAD_THRESHOLD_FACTOR = 3, 10.0
 """Used to detect a replica that loads a checkpoint after training. Such a replica is not compared.
 
 A training loop may change the weights outside ``optimizer.step()``, for example by clamping. The first
@@ -122,7 +122,7 @@ class FinalWeights:
         changes, distance = self._change_since_step()
         return (
             changes in (0, self._usual_change[0])
-            and distance <= USUAL_CHANGE_FACTOR * self._usual_change[1] < math.inf
+            and distance <= LOAD_THRESHOLD_FACTOR * self._usual_change[1] < math.inf
         )
 
 

@@ -14,7 +14,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
 from procguard.adapters.torch.batch_schedule import BatchSchedule
-from procguard.adapters.torch.ddp import DistributedDataParallel, WholeReplica, wrapper_of
+from procguard.adapters.torch.ddp import DistributedDataParallel, WholeReplicaOptions, wrapper_of
 from procguard.adapters.torch.duplicate_data import DuplicateData
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.optimizer import Optimizer, SchedulerLike
@@ -48,7 +48,7 @@ class PreparedModel(DistributedDataParallel):
         overlaps: bool = True,
         duplicates: DuplicateData | None = None,
     ) -> None:
-        super().__init__(manager, module, whole_replica=WholeReplica(local_group, overlaps))
+        super().__init__(manager, module, whole_replica=WholeReplicaOptions(local_group, overlaps))
         self.training = module.training
         self._sampler, self._duplicates = sampler, duplicates
         # Require all replicas to use ``PreparedModel``, so that their gradient buckets have the same sizes.

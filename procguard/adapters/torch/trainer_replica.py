@@ -97,7 +97,7 @@ class TrainerReplica:
         self._checkpoint_state = ManagerState(model, loader.sampler, {DEFAULT_PART: (name, framework_state)})
         manager.start_checkpoints(self._checkpoint_state)
 
-    def undo_epoch_hooks(self, manager: TrainingManager, framework_state: StateFns) -> None:
+    def before_epoch_hooks(self, manager: TrainingManager, framework_state: StateFns) -> None:
         """Keep the epoch-start hooks from taking effect twice after a mid-epoch resume.
 
         The framework reruns these hooks, although the checkpoint already includes their effects. Call this

@@ -62,11 +62,11 @@ class BaseTrainer(Trainer):
     def count_work(self, inputs: Any) -> None:
         """Add the floating-point operations and tokens of one batch to this replica's totals."""
         self.state.num_input_tokens_seen += self.count_tokens(inputs)
-        operations = float(self.floating_point_ops(inputs))
+        flops = float(self.floating_point_ops(inputs))
         if self._manager is None:
-            self.current_flos += operations
+            self.current_flos += flops
         else:
-            self._totals.operations += operations
+            self._totals.flops += flops
 
     def own_losses(self) -> tuple[float, int]:
         """Return the total training loss and the step count for the steps that this process ran."""
@@ -80,7 +80,7 @@ class BaseTrainer(Trainer):
 
     def store_flos(self) -> None:
         if self._manager is not None:
-            self.current_flos, self._totals.operations = self._totals.operations, 0.0
+            self.current_flos, self._totals.flops = self._totals.flops, 0.0
         super().store_flos()
 
     def _prepare_for_training(

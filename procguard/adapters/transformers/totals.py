@@ -18,7 +18,7 @@ class JobTotals:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._step_counts: torch.Tensor | None = None
-        self.operations = 0.0
+        self.flops = 0.0
         self._missed_loss_totals = 0.0, 0
         """``(loss sum, step count)`` for the steps that the job ran without this process."""
 
@@ -27,12 +27,12 @@ class JobTotals:
             self._trainer.own_losses(),
             self._missed_loss_totals,
         )
-        return {"operations": self.operations, "loss": loss + missed_loss, "steps": steps + missed_steps}
+        return {"operations": self.flops, "loss": loss + missed_loss, "steps": steps + missed_steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the totals. Load the ``TrainerState`` first."""
         loss, steps = self._trainer.own_losses()
-        self.operations, self._missed_loss_totals = (
+        self.flops, self._missed_loss_totals = (
             state["operations"],
             (state["loss"] - loss, state["steps"] - steps),
         )
@@ -49,13 +49,13 @@ class JobTotals:
         """
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
-        operations = sum(float(trainer.floating_point_ops(each)) for each in batches)
-        own = [tokens, operations] if contributes else [0, 0]
+        flops = sum(float(trainer.floating_point_ops(each)) for each in batches)
+        own = [tokens, flops] if contributes else [0, 0]
         self._step_counts = torch.tensor(own, dtype=torch.float64, device=trainer.args.device)
         trainer.manager.allreduce(self._step_counts, "sum")
 
     def commit_step(self) -> None:
         assert self._step_counts is not None
-        tokens, operations = self._step_counts.tolist()
+        tokens, flops = self._step_counts.tolist()
         self._trainer.state.num_input_tokens_seen += int(tokens)
-        self.operations += operations
+        self.flops += flops

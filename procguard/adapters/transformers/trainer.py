@@ -233,7 +233,7 @@ class ProcGuardTrainer(BaseTrainer):
         """Called when training resumes mid-epoch, before the callbacks' ``on_epoch_begin`` runs again."""
         if not (self._healed_at_startup or self.manager.steps_begun()):
             rest = StateFns(self._resume, partial(self._healing_state, MODEL_AND_OPTIMIZER_KEYS))
-            self._replica.undo_epoch_hooks(self.manager, rest)
+            self._replica.before_epoch_hooks(self.manager, rest)
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Start a step and load its micro-batches.

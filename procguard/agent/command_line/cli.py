@@ -24,7 +24,7 @@ from procguard.errors import (
 )
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
 from procguard.system import ctrl_c
-from procguard.system.logs import written_log
+from procguard.system.logs import log_output
 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
@@ -39,10 +39,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         with ctrl_c.Interruptible():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
-            with written_log("procguard-run: %(message)s", _log_level(os.environ)):
+            with log_output("procguard-run: %(message)s", _log_level(os.environ)):
                 program, words = command(line, os.environ)
                 if line.options["from_slurm"]:
-                    slurm.exit_with_step()
+                    slurm.exit_with_slurmstepd()
                     slurm.watch_first_node(os.environ)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
                 if line.options["replicas"]:

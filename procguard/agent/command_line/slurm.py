@@ -109,7 +109,7 @@ def variables(
     return {name: text for name, text in found.items() if not environment.get(name)}
 
 
-def exit_with_step() -> None:
+def exit_with_slurmstepd() -> None:
     """Send SIGHUP to this process when its parent, slurmstepd, exits.
 
     Without slurmstepd, Slurm cannot terminate the task. SIGTERM is not used, because the agent forwards the

@@ -14,7 +14,7 @@ import socket
 import sys
 from typing import Any
 
-SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that a scheduler sends to every process of a job. Copied from ``procguard.system.signals``."""
 
 
@@ -27,7 +27,7 @@ def open_store(request: dict[str, Any]) -> Any:
 
 
 def main() -> None:
-    for number in SENT_TO_ALL:
+    for number in JOB_WIDE_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     agent = socket.socket(fileno=0)
     stores: dict[int, Any] = {}

@@ -345,7 +345,7 @@ class Supervision:
         """
         if status is None or (view := status.record) is None:
             return None
-        if status.others_run and self._settings.hosts_lighthouse:
+        if status.other_groups_running and self._settings.hosts_lighthouse:
             return None
         groups = self._groups.values()
         failure = next(
@@ -355,14 +355,14 @@ class Supervision:
             exit_codes = {each.exit_code for each in view.departures}
             if DONE in exit_codes or (None in exit_codes and not status.epoch):
                 return DONE
-            return None if status.others_run else failure or FAILED
+            return None if status.other_groups_running else failure or FAILED
         if view.is_final:
             return STOPPED
         if failure is not None:
             return failure
         if any(group.status.departure and group.status.departure.reason in STOPS for group in groups):
             return STOPPED
-        if status.others_run:
+        if status.other_groups_running:
             return None
         if view.outcome is JobOutcome.STOPPED:
             return STOPPED

@@ -12,9 +12,9 @@ from typing import Any
 from procguard.agent.environment import ERROR_FILE
 from procguard.agent.hook.locations import unlisted_package
 from procguard.agent.warm.packages import SAFE_PACKAGES
-from procguard.wire.guard_messages import START_VARIABLE
+from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
-PER_RESTART_ENV_VARS = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, START_VARIABLE)
+PER_RESTART_ENV_VARS = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, PROCESS_TAGS_VARIABLE)
 
 EnvChanges = dict[str, str | None]
 """Environment variables that a worker had set or unset (None) by the time it imported a module."""

@@ -129,7 +129,7 @@ class Standby:
         self._plan: Plan | None = None
         self._process: StandbyProcess | None = None
         self._cold_start_reason = "the workers exited before their imports were known"
-        self._is_stale = False
+        self._needs_preload = False
         self._is_forking = False
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""
@@ -176,7 +176,7 @@ class Standby:
         except OSError as error:
             self._discard(f"the standby is unusable: {error}")
             self._log_cold_start(self._cold_start_reason)
-            self._is_forking, self._is_stale = False, True
+            self._is_forking, self._needs_preload = False, True
             return None
 
     def _log_cold_start(self, reason: str) -> None:
@@ -203,10 +203,10 @@ class Standby:
             if (process := self._process) and process.has_exited:
                 with self._lock:
                     self._discard("the standby was killed")
-                    self._is_stale = True
-            if self._is_stale and self._plan:
+                    self._needs_preload = True
+            if self._needs_preload and self._plan:
                 with self._lock:
-                    self._is_stale = False
+                    self._needs_preload = False
                     self._preload(self._plan, starts[0])
 
     def _query_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
@@ -235,10 +235,10 @@ class Standby:
         ):
             self._cold_start_reason = f"the workers run {commands[0][0]} rather than Python itself"
             return
-        self._is_stale |= self._plan is None
+        self._needs_preload |= self._plan is None
         self._plan = self._plan or Plan(commands[0], self._packages)
         known = len(self._plan.unlisted)
-        self._is_stale |= self._plan.add(reports, [start.environment for start in starts])
+        self._needs_preload |= self._plan.add(reports, [start.environment for start in starts])
         if unlisted := list(self._plan.unlisted)[known:]:
             _log.warning(
                 "--warm-restart: these packages are not known to be safe, and will be imported at every "

@@ -130,8 +130,8 @@ class StepWatch:
                 self._on_trainer_report(report, report.state, now)
 
     def _on_trainer_report(self, report: Report, state: Signal, now: float) -> None:
-        if report.manager is not None:
-            self._restart_after_s = report.manager
+        if report.restart_timeout_s is not None:
+            self._restart_after_s = report.restart_timeout_s
             if not self._expects_reports:  # earlier collectives were part of startup, not training
                 self._expects_reports, self._is_starting, self._was_timed_by_collectives = True, True, False
                 self._disarm("the timeout starts at the first step")

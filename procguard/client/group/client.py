@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from procguard.client.membership.requests import RETRY_DELAY_MAX_S, describe_wait
 from procguard.client.membership.session import RETRY_DELAY_MIN_S, RetryTimer
-from procguard.errors import ProtocolError, QuorumForgone, QuorumTimeout, ReplicaGroupLost, UsageError
+from procguard.errors import ProtocolError, QuorumAbandoned, QuorumTimeout, ReplicaGroupLost, UsageError
 from procguard.system.deadlines import SuspensionDetector
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
@@ -139,7 +139,7 @@ class GroupClient:
         member: Member | None = None,
     ) -> None:
         self._member = member
-        self.stall_rejoin_wait_s = 0.0
+        self.slow_rank_timeout_s = 0.0
         """The minimum time to wait for the other ranks to rejoin after an eviction for lack of progress.
 
         A rank that seems hung may just be slow, and may still rejoin.
@@ -182,7 +182,7 @@ class GroupClient:
 
         Raises:
             QuorumTimeout: no quorum formed in time.
-            QuorumForgone: the replica is stopping and no longer needs a quorum, so it withdrew the request.
+            QuorumAbandoned: the replica is stopping and no longer needs a quorum, so it withdrew the request.
             ReplicaGroupLost: another rank has exited.
         """
         wait = _Stopwatch(self._clock)
@@ -212,7 +212,7 @@ class GroupClient:
             def match_reply(message: GroupMessage) -> GroupFormed | None:
                 if isinstance(message, GroupWithdrew) and message.round == participant.round:
                     text = f"stop requested while waiting for a quorum: {self._describe_wait()}"
-                    raise QuorumForgone(text, message.stops, message.reason)
+                    raise QuorumAbandoned(text, message.stops, message.reason)
                 if (
                     not isinstance(message, GroupFormed | GroupReusesQuorum)
                     or message.round != participant.round
@@ -326,7 +326,7 @@ class GroupClient:
             return
         wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())
         limit_s = max(
-            REJOIN_WAIT_S, self.stall_rejoin_wait_s if eviction.cause.kind is CauseKind.STALLED else 0.0
+            REJOIN_WAIT_S, self.slow_rank_timeout_s if eviction.cause.kind is CauseKind.STALLED else 0.0
         )
         if wait.elapsed_s() > wait.evicted_after_s + limit_s and self._is_peer_ahead():
             raise ReplicaGroupLost(

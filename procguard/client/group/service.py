@@ -35,7 +35,7 @@ class GroupService:
         self._server: RankServer | None = None
         self._group: GroupCore | None = None
 
-    def joined(self, joined: Joined) -> Joined:
+    def on_joined(self, joined: Joined) -> Joined:
         """Start the server if the trainer's ``Joined`` message gives an address to serve on.
 
         Returns the message, with the server's address filled in if there is a server.

@@ -33,7 +33,7 @@ from procguard.errors import (
     LighthouseRejected,
     LighthouseUnreachable,
     ProtocolError,
-    QuorumForgone,
+    QuorumAbandoned,
     QuorumTimeout,
     ReplicaGroupLost,
     UsageError,
@@ -169,7 +169,7 @@ class LighthouseClient:
 
         Raises:
             QuorumTimeout: no quorum formed in time.
-            QuorumForgone: this replica stopped waiting for the quorum, because a graceful stop was requested.
+            QuorumAbandoned: a graceful stop was requested while this replica was waiting for the quorum.
             LighthouseRejected: the lighthouse no longer accepts this process as a member.
             UsageError: ``leave`` was called before or during the wait.
         """
@@ -296,7 +296,7 @@ class LighthouseClient:
             all_wait = all_wait and is_answered and not requests.has_incarnation_ended
             text = f"stop requested while waiting for a quorum: {why}"
             reason = requests.drain.reason if requests.drain else ""
-            raise QuorumForgone(text, scope, reason, all_wait=all_wait)
+            raise QuorumAbandoned(text, scope, reason, all_wait=all_wait)
 
     def _check_eviction(self, get_eviction: Callable[[], IncarnationEnded | None]) -> None:
         end = get_eviction()

@@ -30,7 +30,7 @@ from procguard.client.membership.session import Session, TrainerStatus
 from procguard.client.membership.spawn import NO_FD, inherited_fds
 from procguard.system.kernel_calls import pidfd_from_parent
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
-from procguard.system.signals import SENT_TO_ALL
+from procguard.system.signals import JOB_WIDE_SIGNALS
 from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.rank_server import ZmqRankServer
@@ -108,7 +108,7 @@ def inherited_keys(fd: int) -> MemberKeys:
 
 
 def main(host: str, port: int, topic: bytes) -> None:
-    for number in SENT_TO_ALL:
+    for number in JOB_WIDE_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     request_short_time_slice()
     link_fd, memfd, pidfd, keys_fd = inherited_fds()

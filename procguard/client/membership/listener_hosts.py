@@ -26,7 +26,7 @@ from procguard.client.membership.session import Session, TrainerStatus
 from procguard.client.membership.spawn import spawn_python
 from procguard.env import Variable
 from procguard.transport.base import MemberTransport, RankServer
-from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
+from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
 from procguard.wire.listener_messages import LINK, PeerNotices, StopListener
 from procguard.wire.messages import Cause, Phase, StopScope, listener_topic
 
@@ -206,6 +206,6 @@ def _pipe_with(content: bytes) -> int:
 def _environ() -> dict[str, str]:
     """Return the listener's environment, which exempts it from the supervisor's orphan cleanup."""
     environ = dict(os.environ)
-    if tags := Variable(START_VARIABLE, str).read(environ):
-        environ[START_VARIABLE] = f"{tags}:{LISTENER_TAG}"
+    if tags := Variable(PROCESS_TAGS_VARIABLE, str).read(environ):
+        environ[PROCESS_TAGS_VARIABLE] = f"{tags}:{LISTENER_TAG}"
     return environ

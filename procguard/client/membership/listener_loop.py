@@ -143,7 +143,7 @@ class ListenerLoop:
             return
         for message in messages:
             if isinstance(message, Joined):
-                message = self._group_service.joined(message)  # noqa: PLW2901
+                message = self._group_service.on_joined(message)  # noqa: PLW2901
             if isinstance(message, FromTrainer):
                 self._perform(self._session.receive_from_trainer(message, now))
 

@@ -172,7 +172,7 @@ class Membership:
             self._group = GroupClient(
                 self.replica_id, self.group_rank, self._find_group, connect_group_server, member=self._client
             )
-            self._group.stall_rejoin_wait_s = (
+            self._group.slow_rank_timeout_s = (
                 identity.progress_timeout_s if identity.has_auto_timeout else 0.0
             )
         self.training_thread: int | None = None
@@ -209,7 +209,7 @@ class Membership:
 
         Raises:
             QuorumTimeout, LighthouseRejected: no quorum formed. The message gives the reason.
-            QuorumForgone: this replica was asked to stop training while it was waiting for the quorum.
+            QuorumAbandoned: this replica was asked to stop training while it was waiting for the quorum.
             ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()

@@ -20,7 +20,7 @@ from contextlib import suppress
 from procguard.system.after_fork import close_in_children
 from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal, pidfd_wait
 from procguard.system.proc import reaped_exit_status, wait_status
-from procguard.system.signals import SENT_TO_ALL
+from procguard.system.signals import JOB_WIDE_SIGNALS
 
 NO_FD = -1
 _FIRST_FD = 3
@@ -114,7 +114,7 @@ def spawn_python(
         [sys.executable, "-c", _PREAMBLE.format(path=_import_path()) + program, fd_list, *arguments],
         environ,
         file_actions=[*((os.POSIX_SPAWN_DUP2, here, number) for here, number in numbers.items()), *null],
-        setsigmask=SENT_TO_ALL,
+        setsigmask=JOB_WIDE_SIGNALS,
         setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),  # Python ignores these, so restore their defaults
     )
     return Child(pid)

@@ -83,13 +83,13 @@ def connect(
         connect_timeout_s,
         needs_node_0=not is_shared,
         keep_alive_s=keep_alive_s,
-        replica=_hosted_replica(settings, run_id),
+        replica=_replica_group_of_run(settings, run_id),
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id}
     return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)
 
 
-def _hosted_replica(settings: TrainerSettings, run_id: str) -> HostedReplica | None:
+def _replica_group_of_run(settings: TrainerSettings, run_id: str) -> HostedReplica | None:
     """If this run's workers form one replica group of a fault-tolerant job, return that group."""
     job_id = settings.job_id or (DEFAULT_JOB if settings.lighthouse else run_id)
     timeout = settings.quorum_timeout or QUORUM_TIMEOUT

@@ -19,7 +19,7 @@ from procguard.wire.messages import Participant, Quorum
 # Markers that introduce the optional fields of ``Description``.
 _NONCE = b"\n" * 32 + b"\x02"
 _ABSTAINS = b"\n" * 32 + b"\x03"
-_CHECKS_STEPS = b"\n"
+_STEP_CHECK_MARKER = b"\n"
 
 
 class Description(NamedTuple):
@@ -37,13 +37,13 @@ class Description(NamedTuple):
     def encode(self) -> bytes:
         nonce = _NONCE + self.nonce.encode() if self.nonce else b""
         lines = "\n".join(self.lines).encode() + (_ABSTAINS if self.abstains else b"")
-        return lines + nonce + (_CHECKS_STEPS if self.checks_steps else b"")
+        return lines + nonce + (_STEP_CHECK_MARKER if self.checks_steps else b"")
 
     @classmethod
     def from_participant(cls, participant: Participant) -> Description:
         text = split_checksum(participant.data)[0]
-        lines, _, nonce = text.removesuffix(_CHECKS_STEPS).partition(_NONCE)
-        checks_steps = text.endswith(_CHECKS_STEPS)
+        lines, _, nonce = text.removesuffix(_STEP_CHECK_MARKER).partition(_NONCE)
+        checks_steps = text.endswith(_STEP_CHECK_MARKER)
         named = lines.removesuffix(_ABSTAINS).decode(errors="replace").split("\n")
         return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS))
 

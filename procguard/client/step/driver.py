@@ -47,7 +47,7 @@ from procguard.errors import (
     CollectiveAborted,
     CollectiveError,
     ProcGuardError,
-    QuorumForgone,
+    QuorumAbandoned,
     UsageError,
     without_frames,
 )
@@ -512,7 +512,7 @@ class StepDriver:
         state, current.state = current.state, None
         if state is None:
             return
-        if name := self._state.find_assigned_scalar(current.snapshot):
+        if name := self._state.find_scalar_set_since(current.snapshot):
             _log.info("The training loop assigned %r during the step; healing before the next step", name)
             self._machine.require_blocking_heal()
             return
@@ -598,7 +598,7 @@ class StepDriver:
         current = self._round if self._round is not None and self._round.pending else None
         waited_s = waited_s + STOP_POLL_S if current is blocked_round else 0.0
         if current is not None and self._machine.should_abandon(current, waited_s):
-            self._fail(current, QuorumForgone("stop requested while waiting for a peer to reach the step"))
+            self._fail(current, QuorumAbandoned("stop requested while waiting for a peer to reach the step"))
         if not self._machine.stop.is_agreed:
             self._call_later(STOP_POLL_S, partial(self._watch_stop, current, waited_s))
 

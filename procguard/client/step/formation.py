@@ -32,7 +32,7 @@ from procguard.errors import (
     CollectiveAborted,
     CollectiveError,
     DeviceConflict,
-    QuorumForgone,
+    QuorumAbandoned,
     QuorumTimeout,
     ReplicaQuarantined,
     UnsupportedState,
@@ -124,7 +124,7 @@ class Formation:
         while True:
             try:
                 quorum = self._request_for_step(current)
-            except QuorumForgone as error:
+            except QuorumAbandoned as error:
                 self._stop_without_quorum(current, error)
                 return
             if self._is_quarantined(quorum):
@@ -162,7 +162,7 @@ class Formation:
         request = request._replace(report=self._recorder.report._replace(observes=True))
         try:
             current.quorum = self._membership.quorum(request, current.timeout.total_seconds())
-        except QuorumForgone as error:
+        except QuorumAbandoned as error:
             self._machine.stop.request(StopScope(error.stops), error.reason)
         else:
             self._transfer(current, current.quorum)
@@ -212,7 +212,7 @@ class Formation:
             current, quorum, (self._state.progress.step, self._state.progress.committed_in)
         )
 
-    def _stop_without_quorum(self, current: Round, error: QuorumForgone) -> None:
+    def _stop_without_quorum(self, current: Round, error: QuorumAbandoned) -> None:
         _log.info("%s", error)
         current.fail(error)
         # Record the stop request. If it came from an operator, this rank may not know about it yet.

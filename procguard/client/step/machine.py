@@ -30,7 +30,13 @@ from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
 from procguard.client.step.stop import StopAgreement
 from procguard.client.step.work import AwaitedFuture
 from procguard.env import OnNonfinite
-from procguard.errors import CollectiveAborted, CollectiveMismatch, ProcGuardError, QuorumForgone, UsageError
+from procguard.errors import (
+    CollectiveAborted,
+    CollectiveMismatch,
+    ProcGuardError,
+    QuorumAbandoned,
+    UsageError,
+)
 from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
@@ -432,7 +438,7 @@ class StepMachine:
 
     def check_retries(self, current: Round, failures: int) -> None:
         """Raise if training should give up after ``failures`` consecutive failed steps."""
-        if isinstance(current.error, QuorumForgone) or current.is_trial or self.stop.requested[0]:
+        if isinstance(current.error, QuorumAbandoned) or current.is_trial or self.stop.requested[0]:
             return
         if self._mismatches >= MISMATCHES_MAX:
             self._mismatches = 0

@@ -110,7 +110,7 @@ class Replica(StepDriver):
             on_error=partial(self._fail, current),
             wait_context=partial(self._phases.during, Phase.COLLECTIVE),
             convert=self._pg.foreign_future,
-            on_lost=on_lost,
+            replace_buffers=on_lost,
         )
         current.pending.append(managed)
         current.has_reduced = current.has_reduced or bool(many)

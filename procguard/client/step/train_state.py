@@ -134,7 +134,7 @@ class TrainState:
         except Exception as error:  # noqa: BLE001 - save() re-raises this if a peer needs the state
             return without_frames(error)
 
-    def find_assigned_scalar(self, snapshot: Snapshot | None) -> str | None:
+    def find_scalar_set_since(self, snapshot: Snapshot | None) -> str | None:
         """Return the key path of a state entry that the script has set since ``snapshot``, or None.
 
         Healing would overwrite the new value. Only numbers and strings outside ``may_differ`` are checked.

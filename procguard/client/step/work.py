@@ -163,14 +163,14 @@ class ManagedWork(AwaitedFuture):
         on_error: Callable[[Exception], None],
         wait_context: Callable[[], AbstractContextManager[None]],
         convert: ConvertFuture = no_conversion,
-        on_lost: Callable[[], None] | None = None,
+        replace_buffers: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(timeout, wait_context)
         self._work: Work | None = work  # cleared on completion to break a reference cycle
         self._value = value
         self._finish = finish
         self._on_error = on_error
-        self._on_lost = on_lost
+        self._replace_buffers = replace_buffers
         self._has_failed = False
         self._convert = convert
         work.get_future().add_done_callback(self._completed)
@@ -209,9 +209,9 @@ class ManagedWork(AwaitedFuture):
         except Exception as error:  # noqa: BLE001 - any backend error fails the step
             self._fail(without_frames(error))
         if self._has_failed:
-            on_lost, self._on_lost = self._on_lost, None
-            if on_lost is not None:
-                on_lost()
+            replace_buffers, self._replace_buffers = self._replace_buffers, None
+            if replace_buffers is not None:
+                replace_buffers()
 
     def _completed(self, inner: Future[Any]) -> None:
         _, error = _result_and_error(inner, needs_result=False)

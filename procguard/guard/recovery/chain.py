@@ -287,7 +287,7 @@ class Chain:
 
         try:
             if self._journal().reassign or self._desired.with_orphans(document, dead) is not document:
-                self._state.update_if_kept(lambda document: change(document, True))
+                self._state.update_if_saved(lambda document: change(document, True))
             else:
                 self._state.update_anyway(lambda document: change(document, False))
         except StateError as error:

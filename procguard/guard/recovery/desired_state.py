@@ -293,7 +293,7 @@ class DesiredState:
             and (view.wanted or (view.wanted is None and worker_id in configured))
         ]
 
-    def died_unseen(self, missing: Iterable[str]) -> list[str]:
+    def crashed_between_guards(self, missing: Iterable[str]) -> list[str]:
         """Return the workers in ``missing`` that crashed while no guard was running.
 
         A worker with ``on_supervisor_death: kill`` is expected to die with the guard, and does not count as
@@ -346,7 +346,7 @@ class DesiredState:
         """Assign orphaned tasks to the starting workers. The tasks stay orphaned if saving fails."""
         if self.with_orphans(self._state.document, starting) is not self._state.document:
             try:
-                self._state.update_if_kept(lambda document: self.with_orphans(document, starting))
+                self._state.update_if_saved(lambda document: self.with_orphans(document, starting))
             except StateError as error:
                 _log.error("Tasks stay in the queue because the state could not be saved: %s", error)
 

@@ -313,7 +313,7 @@ class FailureHandler:
             outcome = self._recover()
             if outcome.kind is not OutcomeKind.GAVE_UP:
                 self._desired.reconcile()
-                dead = self._desired.died_unseen(self._desired.missing(configured))
+                dead = self._desired.crashed_between_guards(self._desired.missing(configured))
                 if dead and recovers:
                     outcome = self._recover(dead)
             if outcome.kind is not OutcomeKind.GAVE_UP:

@@ -179,8 +179,8 @@ class StateManager:
         with contextlib.suppress(StateError):
             self.update(change, durable=durable, later=later)
 
-    def update_if_kept(self, change: Callable[[Document], Document]) -> Document:
-        """Apply a change only if it can be kept, that is, saved to disk. Return the new state.
+    def update_if_saved(self, change: Callable[[Document], Document]) -> Document:
+        """Apply a change only if it can be saved to disk. Return the new state.
 
         Raises:
             StateError: The change could not be saved and was discarded.
@@ -194,6 +194,8 @@ class StateManager:
             self._changes_count += 1
             self._mark_saved(self._changes_count)
         return changed
+
+    update_if_kept = update_if_saved  # alias for backward compatibility
 
     def update_worker(self, worker_id: str, *, durable: bool = True, **changes: Any) -> None:
         """Change fields of a worker's record."""

@@ -12,7 +12,7 @@ from procguard.lighthouse.health.attribution import format_replicas
 from procguard.lighthouse.members import Job, Member, Slot
 from procguard.lighthouse.outcome.record import JobRecord
 from procguard.system.text import format_duration
-from procguard.wire.messages import NAMED_MAX, CauseKind, Phase, Reason, clipped
+from procguard.wire.messages import NAMES_SHOWN_MAX, CauseKind, Phase, Reason, clipped
 from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, MemberState
 
@@ -121,7 +121,9 @@ def _assess_without_members(job: Job) -> Assessment:
 def _describe_failures(job: Job) -> str:
     health = job.health
     if health.current_failed_links:
-        links = ", ".join(f"{a} cannot reach {b}" for a, b in sorted(health.current_failed_links)[:NAMED_MAX])
+        links = ", ".join(
+            f"{a} cannot reach {b}" for a, b in sorted(health.current_failed_links)[:NAMES_SHOWN_MAX]
+        )
         return f"the data path is cut ({links})"
     count = health.progress.failed_in_a_row
     return f"the last {count} steps failed: {health.failure}" if count >= FAILURES_TO_SHOW else ""
@@ -139,11 +141,11 @@ def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, .
     healers = [m for m in members if m.step < job.health.progress.step and not m.request]
     busy = busy or [m.replica_id for m in healers if any(s.phase is Phase.HEAL for s in m.slots.values())]
     if len(busy) == len(members) > 1:
-        return "all replicas are computing or hung", tuple(busy[:NAMED_MAX])
+        return "all replicas are computing or hung", tuple(busy[:NAMES_SHOWN_MAX])
     if busy:
-        return f"waiting for {format_replicas(busy)}", tuple(busy[:NAMED_MAX])
+        return f"waiting for {format_replicas(busy)}", tuple(busy[:NAMES_SHOWN_MAX])
     if waiting and waiting.have:
-        return str(waiting.message()), waiting.missing[:NAMED_MAX]
+        return str(waiting.message()), waiting.missing[:NAMES_SHOWN_MAX]
     return "all replicas are waiting in a collective" if members else "no replica has requested a quorum", ()
 
 
@@ -163,7 +165,7 @@ def _degradation_reasons(job: Job, members: Sequence[Member]) -> list[str]:
     full_size = job.health.progress.full_size
     if len(members) + sum(member.health.quarantine is not None for member in live) < full_size:
         problems.insert(0, f"{len(members)} of {full_size} replicas are training")
-    return problems[:NAMED_MAX]
+    return problems[:NAMES_SHOWN_MAX]
 
 
 def left_gracefully(member: Member) -> bool:

@@ -19,7 +19,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 from procguard.system.text import format_duration, join_names
-from procguard.wire.messages import NAMED_MAX, Failure, StepReport
+from procguard.wire.messages import NAMES_SHOWN_MAX, Failure, StepReport
 
 LATE_TIMEOUT_FRACTION = 0.75
 """A replica is late if it keeps a peer waiting for more than this fraction of the peer's timeout."""
@@ -173,5 +173,5 @@ def _greedy_cover(edges: set[frozenset[str]], names: Sequence[str]) -> tuple[str
 
 def format_replicas(names: Sequence[str]) -> str:
     """Format names as ``replica a`` or ``replicas a, b``, truncating long lists."""
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return f"replica{'s' if len(names) > 1 else ''} {join_names(names[:NAMED_MAX])}{more}"
+    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
+    return f"replica{'s' if len(names) > 1 else ''} {join_names(names[:NAMES_SHOWN_MAX])}{more}"

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from procguard.lighthouse.health.attribution import format_replicas
 from procguard.wire.messages import BadBatch, Failure, StepReport, clipped
 
-ATTEMPTS_TO_SUSPECT = 5
+SUSPECT_BATCH_FAILURES_MIN = 5
 """A batch that fails this many times is reported as possibly bad, even without conclusive evidence."""
 
 
@@ -85,7 +85,7 @@ class Batches:
         findings: Findings,
     ) -> None:
         known = self.bad.get(batch)
-        is_repeated = failures.attempts >= ATTEMPTS_TO_SUSPECT
+        is_repeated = failures.attempts >= SUSPECT_BATCH_FAILURES_MIN
         is_certain = not failures.failed_on.isdisjoint(succeeded) and len(failures.failed_on) > 1
         is_certain = is_certain or (is_repeated and num_replicas == 1)
         if (is_certain or is_repeated) and (known is None or is_certain > known.is_certain):

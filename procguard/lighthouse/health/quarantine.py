@@ -144,7 +144,7 @@ class Quarantines:
         record, health = member.health, job.health
         if now - record.readmitted_at > FORGET_STRIKES_S:
             record.strikes = 0
-        record.has_error_strikes = blame.fault is Fault.ERROR
+        record.was_quarantined_for_errors = blame.fault is Fault.ERROR
         incident = health.add_incident(HealthIncidentKind.QUARANTINE, member.replica_id, blame.reason, now)
         trial_s = record.report.compute_s if record.report else 0.0
         backoff_s = max(self._options.quarantine_backoff_s, min(trial_s, BACKOFF_S_MAX))

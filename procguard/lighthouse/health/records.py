@@ -112,7 +112,7 @@ class MemberHealth:
     Holds the ID of the quorum in which the timeout occurred, and the peer's step report.
     """
     strikes: int = 0
-    has_error_strikes: bool = False
+    was_quarantined_for_errors: bool = False
     """Whether the member's last quarantine was for errors. If so, its next commit resets ``strikes``."""
     has_tried_healing: bool = False
     """Whether a heal was already tried to fix the member's errors. Reset when the member commits a step."""

@@ -105,9 +105,9 @@ class Review:
         The commit shows that the errors were transient. To tolerate a similar burst in the future,
         ``extra_errors`` is raised to twice the error count, but no higher than ``EXTRA_ERRORS_MAX``.
         """
-        if record.has_error_strikes:
+        if record.was_quarantined_for_errors:
             record.errors += self._limit + record.extra_errors
-            record.strikes, record.has_error_strikes = 0, False
+            record.strikes, record.was_quarantined_for_errors = 0, False
         record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
         record.errors, record.has_tried_healing = 0, False
 

@@ -56,16 +56,16 @@ class Launchers:
         view = launch.view(now)
         launch.ended_at = min(launch.ended_at, now) if view.is_final else inf
         obsolete = [group.group for group in report.groups if self._is_obsolete(launch, view, group, now)]
-        others_run = launch.is_running(now, report.node_rank) or launch.awaits_exit_code(
+        other_groups_running = launch.is_running(now, report.node_rank) or launch.awaits_exit_code(
             now, report.node_rank
         )
         if (
-            _is_exiting_after_job_end(view, report, others_run)
+            _is_exiting_after_job_end(view, report, other_groups_running)
             and len(launch.notified_groups) < GROUPS_KEPT_MAX
         ):
             launch.notified_groups.update([(report.node_rank, group.group) for group in report.groups])
         self._outbox.send(
-            peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), others_run)
+            peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), other_groups_running)
         )
 
     def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
@@ -147,12 +147,12 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
     return not is_replacement
 
 
-def _is_exiting_after_job_end(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
+def _is_exiting_after_job_end(view: OutcomeView, report: LaunchReport, other_groups_running: bool) -> bool:
     """Return whether a launcher is about to exit because the job has ended.
 
     If so, the next launcher on the same node may begin a new launch.
     """
-    is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
+    is_settled = not other_groups_running or any(each.exit_code == DONE for each in view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
 
 

@@ -26,7 +26,7 @@ from procguard.lighthouse.outcome.launch import Launch
 from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
 from procguard.lighthouse.quorum.rules import MISSING_NAMED_MAX, Waiting
 from procguard.wire.messages import (
-    NAMED_MAX,
+    NAMES_SHOWN_MAX,
     CauseKind,
     Hello,
     LeaveReason,
@@ -221,7 +221,7 @@ class Launches:
             return Waiting(Reason.MEMBERS_MISSING, len(members), len(members) + 1, missing)
         launch.waiting_since = inf
         text = f"{'finished' if record.finishers else 'was stopped'} at step {record.step}"
-        names = ", ".join([member.replica_id for member in members[:NAMED_MAX]])
+        names = ", ".join([member.replica_id for member in members[:NAMES_SHOWN_MAX]])
         message = f"Job {job.job_id} {text}, so it rejects replicas that came back afterward: {names}"
         self._outbox.log(message, job.job_id, level=logging.WARNING)
         return QuorumStart(record.step, is_late=True, description=text)
@@ -335,7 +335,9 @@ def _why_lost(launch: Launch, members: Sequence[Member], step: int) -> str:
     ahead = [each for each in launch.holders.values() if each.step > step]
     if not ahead and any(map(launch.is_holder, members)):
         return "its replicas loaded an earlier state"
-    causes = [f"replica {each.replica_id}: {each.cause or 'no quorum request'}" for each in ahead[:NAMED_MAX]]
+    causes = [
+        f"replica {each.replica_id}: {each.cause or 'no quorum request'}" for each in ahead[:NAMES_SHOWN_MAX]
+    ]
     return "no running replica has the newer state" + (f" ({'; '.join(causes)})" if causes else "")
 
 

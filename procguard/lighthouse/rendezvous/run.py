@@ -33,8 +33,8 @@ from procguard.wire.rendezvous_messages import (
 )
 
 NO_ROUND = RoundId(0, 0)
-NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
-"""No node is waiting for a new round. ``GOES_ON`` means that the current round, if any, continues."""
+NOT_WAITING = RoundWaiting(RoundReason.ROUND_RUNNING, 0, 0, ())
+"""The status when no node is waiting for a new round."""
 
 
 class LiveNode(NamedTuple):
@@ -253,7 +253,7 @@ class Run:
             self.waiting = RoundWaiting(RoundReason.SETTLING, len(requesting), self.limits.min_nodes, ())
             return self.waiting
         if self.round is not None and not self.cancel_reason:
-            self.waiting = RoundWaiting(RoundReason.GOES_ON, len(requesting), 0, ())
+            self.waiting = RoundWaiting(RoundReason.ROUND_RUNNING, len(requesting), 0, ())
             return self.waiting
         candidates = [
             Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))

@@ -1,7 +1,7 @@
 """The PyTorch API for training loops: Manager futures, the optimizer wrapper and ``DistributedSampler``.
 
 The Manager coordinates each step among the replicas. A step commits if the replicas apply its update, and is
-discarded otherwise. The ``world`` fixture runs two replicas in the test process.
+discarded otherwise. The ``replica_set`` fixture runs two replicas in the test process.
 """
 
 from __future__ import annotations

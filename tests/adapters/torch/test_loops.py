@@ -136,7 +136,7 @@ def test_reentrant_activation_checkpointing_averages_gradients_correctly_with_on
 
 
 @pytest.mark.parametrize("when", ["before forward", "after backward"])
-def test_replicas_that_set_the_learning_rate_from_the_step_number_match_one_process_after_healing(when):
+def test_setting_the_learning_rate_from_the_step_number_gives_single_process_weights_after_a_heal(when):
     """A second replica joins at step 2. The final weights equal those of plain PyTorch training."""
 
     def rate(step):

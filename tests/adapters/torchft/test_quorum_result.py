@@ -70,7 +70,7 @@ def test_lagging_replicas_are_distributed_across_the_up_to_date_replicas_for_hea
     assert result_for(both, "b", rank=1).recover_src_replica_rank == 2
 
 
-def test_at_step_0_all_replicas_heal_from_one_source_and_still_count_as_participants() -> None:
+def test_at_step_0_one_replica_is_the_source_and_the_others_heal_but_still_count_as_participants() -> None:
     both = quorum(member("a", 0), member("b", 0))
     a, b = result_for(both, "a"), result_for(both, "b")
     assert (a.heal, b.heal) == (False, True)

@@ -54,7 +54,7 @@ class Harness:
     def serve(self) -> FakeServer:
         plain = joined()
         hello = plain.hello._replace(group_world_size=2)
-        outgoing = self.service.joined(plain._replace(hello=hello, serve_at="node0"))
+        outgoing = self.service.on_joined(plain._replace(hello=hello, serve_at="node0"))
         assert outgoing.hello == hello._replace(group_address="node0:1")
         return self.opened[-1]
 
@@ -64,7 +64,7 @@ ASKS = RankRequest(1, 60.0, EPOCH, participant("a", round=1, ranks=(Rank("", "")
 
 def test_a_single_rank_replica_opens_no_group_server() -> None:
     harness = Harness()
-    assert harness.service.joined(joined()) == joined()
+    assert harness.service.on_joined(joined()) == joined()
     assert (harness.opened, harness.service.fds(), harness.service.next_deadline()) == ([], (), inf)
     assert harness.service.run_once(0.0) == []
     assert harness.service.receive(QuorumWaiting(Reason.SETTLING, 0, 1, ()), 0.0) == []

@@ -22,7 +22,7 @@ from procguard.client.membership.lighthouse_client import (
 from procguard.errors import (
     LighthouseRejected,
     LighthouseUnreachable,
-    QuorumForgone,
+    QuorumAbandoned,
     QuorumTimeout,
     UsageError,
 )
@@ -181,11 +181,11 @@ def test_a_stopping_replica_withdraws_its_pending_quorum_request_and_raises(
     harness.joined()
     acknowledged = [Ack(KIND_OF[QuorumRequest], TOKEN)]
     harness.replies[QuorumRequest] = lambda message: lighthouse_replies if message.ttl_s else acknowledged
-    with pytest.raises(QuorumForgone, match="stop requested while waiting for a quorum: ") as forgone:
+    with pytest.raises(QuorumAbandoned, match="stop requested while waiting for a quorum: ") as abandoned:
         harness.ask(get_stop_scope=lambda: StopScope(harness.clock.now > 105))
     assert harness.clock.now < 106
     assert harness.sent(QuorumRequest)[-1].ttl_s == 0, "the request is withdrawn"
-    assert forgone.value.all_wait is bool(lighthouse_replies)
+    assert abandoned.value.all_wait is bool(lighthouse_replies)
 
 
 def test_a_drain_command_interrupts_the_wait_for_a_quorum_with_its_scope_and_reason(harness: Harness) -> None:
@@ -194,9 +194,9 @@ def test_a_drain_command_interrupts_the_wait_for_a_quorum_with_its_scope_and_rea
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
     drain = Drain("train", "a", incarnation_id(1), StopScope.GROUP, "ann: new disk")
     harness.replies[QuorumRequest] = lambda message: [waiting, drain]
-    with pytest.raises(QuorumForgone) as forgone:
+    with pytest.raises(QuorumAbandoned) as abandoned:
         harness.ask()
-    assert (forgone.value.stops, forgone.value.reason) == (StopScope.GROUP, "ann: new disk")
+    assert (abandoned.value.stops, abandoned.value.reason) == (StopScope.GROUP, "ann: new disk")
 
 
 def test_a_stopping_replica_joins_a_quorum_formed_before_it_withdrew_its_request(harness: Harness) -> None:
@@ -218,10 +218,10 @@ def test_a_stopping_replica_waits_only_a_few_seconds_for_a_peer_that_is_missing_
     assert harness.ask(get_stop_scope=lambda: StopScope.GROUP)
     harness.replies[QuorumRequest] = lambda message: [waiting]
     asked_at = harness.clock.now
-    with pytest.raises(QuorumForgone, match="missing: replica b") as forgone:
+    with pytest.raises(QuorumAbandoned, match="missing: replica b") as abandoned:
         harness.ask(60.0, asked=2, get_stop_scope=lambda: StopScope.GROUP)
     assert harness.clock.now < asked_at + 6, "a stopping replica needs time to save its state"
-    assert not forgone.value.all_wait
+    assert not abandoned.value.all_wait
 
 
 def test_the_duration_in_a_quorum_timeout_error_includes_time_spent_waiting_before_the_call(

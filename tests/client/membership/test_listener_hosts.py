@@ -23,9 +23,9 @@ from procguard.client.membership import spawn
 from procguard.client.membership.link import Link
 from procguard.client.membership.listener_hosts import ListenerProcess, ListenerThread
 from procguard.client.membership.process_watch import WatchedProcess
-from procguard.system.signals import SENT_TO_ALL
+from procguard.system.signals import JOB_WIDE_SIGNALS
 from procguard.wire import codec
-from procguard.wire.guard_messages import LISTENER_TAG, START_VARIABLE
+from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
 from procguard.wire.listener_messages import LinkMessage, LogLine, Ready, UncaughtError
 from procguard.wire.messages import Heartbeat, Phase
 from tests.client.fakes import DEADLINE_S, Clock, FakeTransport, joined, no_server, welcome
@@ -160,7 +160,7 @@ def test_a_listener_process_survives_job_wide_signals_that_arrive_during_its_sta
 ) -> None:
     host = start_listener_process()
     assert host.pid is not None
-    for number in SENT_TO_ALL:
+    for number in JOB_WIDE_SIGNALS:
         os.kill(host.pid, number)
     assert isinstance(receive(host.link), LogLine)
 
@@ -249,10 +249,10 @@ def test_the_process_tag_in_the_environment_gets_a_listener_suffix_only_if_the_t
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """ProcGuard's process supervisor uses this environment variable to identify a trainer's processes."""
-    monkeypatch.delenv(START_VARIABLE, raising=False)
-    assert START_VARIABLE not in hosts_module._environ()
-    monkeypatch.setenv(START_VARIABLE, "a:b")
-    assert hosts_module._environ()[START_VARIABLE] == f"a:b:{LISTENER_TAG}"
+    monkeypatch.delenv(PROCESS_TAGS_VARIABLE, raising=False)
+    assert PROCESS_TAGS_VARIABLE not in hosts_module._environ()
+    monkeypatch.setenv(PROCESS_TAGS_VARIABLE, "a:b")
+    assert hosts_module._environ()[PROCESS_TAGS_VARIABLE] == f"a:b:{LISTENER_TAG}"
 
 
 @pytest.mark.parametrize("forward_notices", [True, False])

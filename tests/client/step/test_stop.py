@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from procguard.client.step.driver import STOP_POLL_S
-from procguard.errors import QuorumForgone, UsageError
+from procguard.errors import QuorumAbandoned, UsageError
 from procguard.wire.messages import STOP_DEADLINE_S, Participant, Quorum, StopScope
 from tests.client.fakes import Clock, FakeMembership, incarnation_id, notice
 
@@ -139,7 +139,7 @@ def test_a_job_stop_announced_in_an_abandoned_step_takes_effect_after_the_next_s
 def stopped_while_waiting(harness: Harness, scope: Literal["group", "job"] = "group", **flags: bool) -> None:
     """Request a stop while the replica is waiting for a quorum, so that it abandons the wait."""
     harness.replica.request_stop(scope)
-    harness.start(QuorumForgone("too few replicas", **flags))
+    harness.start(QuorumAbandoned("too few replicas", **flags))
     gradient = np.ones(2)
     assert harness.replica.allreduce(gradient).wait()
     assert not harness.replica.should_commit()
@@ -149,7 +149,7 @@ def stopped_while_waiting(harness: Harness, scope: Literal["group", "job"] = "gr
 def test_an_operators_stop_command_during_the_wait_for_a_quorum_fails_the_step_and_stops() -> None:
     harness = standing_harness()
     harness.observer.on_quorum_invalidated(regroup(at_step=0))
-    harness.start(QuorumForgone("too few replicas", StopScope.GROUP))
+    harness.start(QuorumAbandoned("too few replicas", StopScope.GROUP))
     assert not harness.replica.should_commit()
     assert harness.replica.should_stop()
 
@@ -236,7 +236,7 @@ def test_a_stopping_replica_abandons_a_blocked_collective_after_a_timeout_and_fa
     advance_stop_timer(harness, step_duration_s + STOP_DEADLINE_S)
     assert harness.replica.errored() is None
     advance_stop_timer(harness, STOP_POLL_S)
-    assert isinstance(harness.replica.errored(), QuorumForgone)
+    assert isinstance(harness.replica.errored(), QuorumAbandoned)
     assert not harness.replica.should_commit(), "the step fails without raising, despite max_retries=0"
     stopped_while_waiting(harness)
     assert harness.replica.current_step() == 7
@@ -251,7 +251,7 @@ def test_a_stopping_replica_times_out_a_blocked_collective_even_in_its_very_firs
     harness.replica.request_stop()
     harness.replica._quorum_thread.submit(lambda: None).result(60)
     advance_stop_timer(harness, STOP_DEADLINE_S + STOP_POLL_S)
-    assert isinstance(harness.replica.errored(), QuorumForgone)
+    assert isinstance(harness.replica.errored(), QuorumAbandoned)
 
 
 def test_a_stopping_replica_does_not_time_out_a_slow_step_once_one_collective_has_completed():

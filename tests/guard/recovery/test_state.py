@@ -114,7 +114,7 @@ def test_without_auto_save_a_change_stays_in_memory_until_save_is_called(path: P
     state.add_task("t1")
     assert state.unsaved
     assert not path.exists()
-    state.update_if_kept(lambda document: replace(document, chains_count=3))
+    state.update_if_saved(lambda document: replace(document, chains_count=3))
     state.save()
     assert not state.unsaved
     assert StateManager(path).document.chains_count == 3
@@ -182,7 +182,7 @@ def test_changes_on_a_full_disk_are_kept_in_memory_and_saved_once_space_is_avail
 
 
 def test_update_that_must_be_saved_raises_and_changes_nothing_if_the_disk_is_full(path: Path) -> None:
-    """``update_if_kept`` applies a change only if it can also write the change to the state file."""
+    """``update_if_saved`` applies a change only if it can also write the change to the state file."""
     state = FullDisk(path)
     state.add_task("t1", worker_id="a")
     state.full = True
@@ -191,10 +191,10 @@ def test_update_that_must_be_saved_raises_and_changes_nothing_if_the_disk_is_ful
         return replace(document, chains_count=9)
 
     with pytest.raises(StateError):
-        state.update_if_kept(change)
+        state.update_if_saved(change)
     assert state.document.chains_count == 0
     state.full = False
-    state.update_if_kept(change)
+    state.update_if_saved(change)
     assert StateManager(path).document.chains_count == 9
 
 
@@ -313,7 +313,7 @@ def test_concurrent_updates_are_all_saved(path: Path) -> None:
             assert state.get_worker_state(name)["number"] == number
             if number % 5 == 0:
                 state.save()
-                state.update_if_kept(
+                state.update_if_saved(
                     lambda document: replace(document, chains_count=document.chains_count + 1)
                 )
 
