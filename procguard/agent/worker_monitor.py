@@ -136,7 +136,8 @@ class WorkerMonitor:
     def record_exits(self) -> None:
         """Pass the workers' exits to the root cause analysis.
 
-        The agent itself kills hung workers, so a hung worker is included only if it recorded an error.
+        A hung worker is skipped unless it recorded an error, because its exit only shows that the agent
+        killed it.
         """
         failures, hung = self._state.failures(), self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}

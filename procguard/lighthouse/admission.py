@@ -4,8 +4,9 @@ Each rank sends a ``Hello`` to join a job or to reconnect. A *member* is a repli
 gets a new generation ID, its *incarnation*, every time it joins. The *holder* is the member that is already
 registered under the sender's replica ID.
 
-A reconnecting rank includes its incarnation in the ``Hello``. The reply never assigns a new incarnation,
-because even a hung rank reconnects automatically and must not be readmitted that way.
+A reconnecting rank includes its incarnation in the ``Hello``. If that incarnation was evicted, the rank is
+not readmitted until it explicitly joins again. Reconnecting is not enough, because even a hung rank
+reconnects automatically.
 """
 
 from __future__ import annotations

@@ -144,10 +144,13 @@ class SnapshotKeeper:
         return self._writer
 
     def _write_all(self) -> None:
-        """Write the newest snapshots to disk during shutdown, on a background thread.
+        """Write the newest snapshots to disk.
 
-        A hung trainer can delay the call to ``close``, so the thread waits at most ``GRACE_S`` for that call
-        before writing. If the call comes later, the thread writes the snapshots a second time.
+        Runs on a background thread that starts when shutdown begins.
+
+        Normally, the thread writes once, after the trainers have exited and ``close`` is called. If that
+        takes longer than ``GRACE_S``, for example because a trainer is hung, the thread writes early and then
+        again on ``close``.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:

@@ -250,9 +250,9 @@ class Provenance(NamedTuple):
     """Identifies one start of the group. All of its ranks share the value, and a restart changes it."""
     is_restart: bool = False
     exited_attempt: Text = ""
-    """The last ``attempt`` that ended with a deliberate exit of the script.
+    """The last ``attempt`` in which the script exited deliberately.
 
-    An attempt does not count as *exited* if a signal or an uncaught exception terminated it.
+    Attempts that were terminated by a signal or an uncaught exception are not recorded here.
     """
 
 
@@ -594,7 +594,10 @@ class Directive(NamedTuple):
     is_late: bool = False
     """Whether this quorum's members joined after the job had already ended. If so, they must not train."""
     loss: Text = ""
-    """Describes the loss of committed steps in a rollback or, if ``is_late`` is set, how the job ended."""
+    """A message about lost training progress (not a loss value), for a quorum that rolls training back.
+
+    If ``is_late`` is set, the message describes how the job ended instead.
+    """
     observers: tuple[Name, ...] = ()
     """If not empty, the quorum runs no step, and only sends the training state to these observers."""
 

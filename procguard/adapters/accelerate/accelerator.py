@@ -50,10 +50,9 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. If
-            ``replicas`` is above 1, each step advances an LR scheduler once per process in the whole job,
-            rather than once per process in this replica. Pass the scheduler and its optimizer to the same
-            ``prepare`` call.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. Each
+            optimizer step advances a prepared LR scheduler ``replicas * num_processes`` times. Pass the
+            scheduler and its optimizer to the same ``prepare`` call.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend

@@ -248,8 +248,8 @@ class TrainingLoops:
         if self.epochs_done != epoch:
             call._call_callback_hooks(self._trainer, "on_train_epoch_start")
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
-            # This replica has just run the epoch start hooks, but the peer's state already included their
-            # effects. Reload that state so that the effects are not applied twice.
+            # The peer has already run these hooks, so its state includes their changes. Load that state once
+            # more, to avoid applying the changes twice.
             self.load(state)
 
     def call_batch_start_hooks(self, batch: Any, batches_left: int) -> None:

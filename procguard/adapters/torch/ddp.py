@@ -218,7 +218,7 @@ class DistributedDataParallel(nn.Module):
         self._check_ranks()
 
     def step_counted(self) -> None:
-        """Called after a step commits (counts as progress). Applies the averaged batch norm statistics."""
+        """Apply the averaged batch norm statistics. Call this after a step has committed."""
         if self.has_reduced():
             self._statistics.apply()
             if self._order is not None:
@@ -246,7 +246,7 @@ class DistributedDataParallel(nn.Module):
                 if not is_trained:
                     parameter.grad = None
 
-    # Aliases for backward compatibility
+    # Deprecated names from earlier releases. Use the methods that they refer to.
     trained = requires_grad_flags
     train_those = set_requires_grad_flags
 

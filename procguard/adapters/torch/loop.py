@@ -86,8 +86,7 @@ def _parameters(optimizer: Any) -> set[int]:
 class WrappedModel(Protocol):
     """The methods that ``Loop`` calls on ProcGuard's ``DistributedDataParallel`` wrapper.
 
-    The ``requires_grad`` flags are encoded as one byte per parameter. ``step_counted`` notifies the wrapper
-    that a step counts toward training, meaning that the step has committed.
+    The ``requires_grad`` flags are encoded as one byte per parameter.
     """
 
     def requires_grad_flags(self) -> bytes: ...

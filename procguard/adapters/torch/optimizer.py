@@ -140,8 +140,8 @@ class Optimizer(torch.optim.Optimizer):
         return {wrapper for wrapper in found if wrapper is not None}
 
     def _begin_step(self) -> None:
-        # A ``zero_grad`` call after the last step must not make a stopping replica rejoin the job. If the
-        # loop ignores the stop request, the DDP wrapper starts the next step during ``backward``.
+        # Do not start a step while the replica is stopping, because a final ``zero_grad`` would then make it
+        # rejoin the job. If the training loop keeps running anyway, its next ``backward`` starts the step.
         if not (self._ddp_wrappers() and self.manager.should_stop()):
             begin_step(self.manager)
 

@@ -136,8 +136,8 @@ class WriterElection:
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logging and for saving the final model.
 
-        This role belongs to the first quorum member that has not failed. A member that exits gracefully keeps
-        this role (though not the writer role), and is still expected to save the model.
+        That is the case if every earlier member of the quorum has failed. An earlier member that left the job
+        gracefully is assumed to save the model itself.
         """
         return self.has_written or all(
             self._has_exited(each, failures_only=True) for each in self._earlier_members

@@ -181,8 +181,8 @@ class AbortableGroup:
 class NativeGroup:
     """Adapts a native PyTorch process group, whose methods cannot be patched.
 
-    ProcGuard normally patches ``allreduce`` to count the calls, and may reuse the previous quorum if the last
-    step ran an all-reduce. For a native group the count stays at 0, so every step requests a new quorum.
+    A successful all-reduce proves that all peers are alive, which allows the next step to reuse the quorum.
+    The all-reduces of a native group cannot be counted, so every step requests a new quorum.
     """
 
     allreduce_count = 0

@@ -181,8 +181,9 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
                 f"mismatched collectives: {join_truncated([called[t] for t in others])}, but {called[usual]}"
             )
             return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # The recorded calls all match, but a rank may have aborted its peers by sending an oversized tensor.
-        # Blame a rank if it alone recorded the call, and its earlier calls differed in type or shape.
+        # With Gloo, a rank that sends an oversized tensor crashes its peers before they can record the call.
+        # If only one rank recorded this call, and the call is unlike that rank's earlier ones, blame that
+        # rank.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual

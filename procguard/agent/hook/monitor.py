@@ -34,8 +34,9 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # After ``os.exec*``, the first report resets the agent's hang detection state for this process. Send
-        # it before the script runs, so that the reset cannot undo anything that the script requests.
+        # If this process came from ``os.exec*``, its first report clears the hang detection state of the
+        # previous program. Report now, because a later first report would also cancel a ``pause_progress`` of
+        # this script.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

@@ -237,8 +237,9 @@ class LighthouseRendezvous:
         session = self._session
         with self._exchange_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # This request can make an older lighthouse release cancel the round if the lighthouse has
-            # restarted. After a restart, send the request only if the lighthouse is known to support it.
+            # Old versions of the lighthouse do not support this request, and after a lighthouse restart they
+            # may respond by canceling the round. In that case, send it only if an earlier exchange has
+            # succeeded.
             if (
                 self._has_left
                 or self._supports_exchange is False

@@ -2,9 +2,9 @@
 
 The lighthouse server forwards the metadata as opaque bytes: ``Description.lines``, then the optional fields.
 
-Older releases compare two replicas' metadata line by line, and skip any line that is empty or missing on
-either side. To hide a new field from those releases, put 32 newlines before it. The padding moves the field
-past the last line of the peer's metadata, provided that the peer has fewer than 32 extra lines.
+Older releases compare two replicas' metadata line by line, and ignore lines that only one side has. A new
+field is therefore preceded by 32 blank lines, so that it lies beyond the end of an older peer's metadata and
+is ignored.
 """
 
 from __future__ import annotations

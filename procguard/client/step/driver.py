@@ -221,9 +221,10 @@ class StepDriver:
     def _begin(self, terms: QuorumTerms, limit: timedelta, *, is_early: bool = False) -> None:
         """Begin a round.
 
-        With ``is_early``, block until this replica has healed, and leave the round for the next
-        ``start_quorum`` call to continue. ``should_commit`` uses this option at the end of a rehearsal (a
-        local warm-up step).
+        Args:
+            is_early: the round is starting ahead of the next ``start_quorum`` call, which will reuse it. This
+                happens at the end of a rehearsal (a local warm-up step). The call then blocks until the
+                replica has healed.
         """
         self._catch_up_quorum = None
         self._reload(None)

@@ -241,8 +241,8 @@ class Formation:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
         # After a heal, the replicas compare checksums of their states. A mismatch requires another heal,
-        # which cannot happen in a standing quorum. Do not request a standing quorum during the comparison,
-        # because an older lighthouse release would grant the request.
+        # which is impossible in a standing quorum. Older lighthouses do not check for this, so the replica
+        # must not offer to reuse the quorum until the comparison is over.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,

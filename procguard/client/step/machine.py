@@ -333,9 +333,9 @@ class StepMachine:
         quorum. By default, the placeholder lists only this replica. Several replicas may then save, but a
         duplicate checkpoint is better than none.
 
-        If the stop request is for this replica rather than the whole job, and no peer is still training, the
-        placeholder lists all survivors of the last step. Any peer that also stops builds the same list, so
-        only one replica saves.
+        One case allows a better choice: each replica has received its own stop request, and none is still
+        training. Every replica then lists the members of the last step that have not failed. The lists are
+        identical, so only one replica saves.
 
         Args:
             own_entry: this replica's entry in the placeholder quorum.

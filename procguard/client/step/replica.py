@@ -176,10 +176,10 @@ class Replica(StepDriver):
         self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:
-        """Run the next iteration of the training loop locally, while the peers wait for this replica.
+        """Make the next iteration of the training loop a dry run, which neither communicates nor commits.
 
-        The iteration neither communicates nor commits. Training resumes when this replica has finished the
-        iteration and called ``start_quorum`` again.
+        Use this to advance this replica's loop by one iteration when it is out of phase with its peers, for
+        example in a loop that alternates between two models. The peers wait until the dry run is over.
         """
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:

@@ -96,9 +96,10 @@ class TrainState:
 
         The shuffle seed is optional, so it cannot have its own key. It shares the key ``committed_in``:
 
-        - Without a seed, the value is the ID of the quorum that committed the last step.
-        - With a seed, the value is ``~seed``, which is negative. The quorum ID is then restored as 0, so the
-          restored replica counts as behind any running peer at the same step.
+        - Without a seed, the value is the ID of the quorum that committed the last step. This ID breaks ties
+          between replicas at the same step.
+        - With a seed, the value is the seed's bitwise complement, which is negative. The quorum ID is
+          restored as 0, so running peers win such a tie.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved

@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 _TERMINAL_STATES = (WorkerState.FINISHED, WorkerState.FAILED)
-"""Excludes ``STOPPED``, because an operator may start such a worker again."""
+"""The states of a worker that exited on its own. A worker that was asked to exit is ``STOPPED``."""
 _INACTIVE_STATES = (WorkerState.STOPPED, *_TERMINAL_STATES)
 
 

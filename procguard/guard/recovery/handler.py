@@ -439,8 +439,9 @@ class FailureHandler:
     # --- nonblocking handlers for process manager events
 
     def worker_started(self, worker_id: str) -> None:
-        # The previous guard may have been killed while shutting down. This guard then completes the shutdown
-        # and starts the workers again, so their pending starts must be kept.
+        # Normally, a worker's scheduled start is cleared once the worker runs. The exception is a worker
+        # adopted from a guard that crashed during shutdown: it is about to be stopped, and must then start
+        # again.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)

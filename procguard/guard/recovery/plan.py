@@ -131,9 +131,9 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """True if ``failed`` lists workers that exited cleanly and are configured with ``restart: always``.
+    """True if the workers have finished successfully, and this recovery only serves ``restart: always``.
 
-    Such a recovery restarts only these workers. If another worker crashes meanwhile, the next recovery
+    Such a recovery restarts only the finished workers. If another worker crashes meanwhile, the next recovery
     handles the crash.
     """
 

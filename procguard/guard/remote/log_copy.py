@@ -59,9 +59,9 @@ class LogCopy:
     def append(self, offset: int, content: bytes) -> int:
         """Append ``content``, which starts at ``offset``, and return the new end offset.
 
-        Bytes that are already stored are skipped. If ``offset`` is past the end, some output was lost. The
-        readable log must be contiguous, so it then begins at ``offset``, although the older data stays on
-        disk. If the disk is full, the end offset does not advance.
+        Bytes that are already stored are skipped. If ``offset`` is past the end, some output was lost, and
+        ``read`` no longer returns the data from before that gap. If the disk is full, the end offset does not
+        advance.
         """
         with self._lock:
             try:

@@ -1,8 +1,11 @@
 """Determines whether a step failed because of a bad batch or a faulty replica.
 
 When replica A reports an error, the step is retried with the batches rotated, so that A's batch moves to
-replica B. If B now fails and A succeeds, the batch is bad. If B succeeds, A is faulty regardless of its own
-result. If both fail, the rotation continues.
+replica B. The retry has three possible outcomes:
+
+- B succeeds: the batch is fine, so A is faulty.
+- B fails and A succeeds: the batch is bad.
+- Both fail: the batches are rotated again.
 """
 
 from __future__ import annotations

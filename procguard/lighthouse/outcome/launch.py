@@ -93,10 +93,11 @@ class Launch:
         )
 
     def first_unrecoverable_step(self, member: Member) -> int:
-        """Return the step at which the training state of ``member`` becomes irreplaceable.
+        """Return a threshold: if ``member`` is below this step, it can safely restart and heal from a peer.
 
-        The state is replaceable while a healthy peer is ahead of ``member``. A peer at the same step might be
-        hung, so it counts only if it has requested a quorum.
+        The threshold is the step of the most advanced healthy peer. It is one higher if that peer is
+        requesting a quorum, which proves that the peer is responsive and can also serve a member at the same
+        step.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)

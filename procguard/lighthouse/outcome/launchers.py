@@ -116,8 +116,8 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # Stop a group that is only repeating the work of a replica that has finished the job. This
-            # happens if that replica was wrongly presumed dead and the group resumed from an older state.
+            # A replica that was wrongly presumed dead has finished the job. Meanwhile, the other replicas
+            # rolled back to an older state. Stop them, because they are only repeating finished work.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 

@@ -114,8 +114,9 @@ class Launches:
                 member.provenance or _NO_PROVENANCE,
                 launch.record.departures.get(member.group),
             )
-            # A group still counts as finished if its previous process crashed after training, but not if that
-            # process chose to exit with an error. Without a launcher to report crashes, assume the latter.
+            # If the group had finished training before this restart, decide whether it still counts as
+            # finished. It does if the previous process was killed by a signal or an uncaught exception. It
+            # does not if the script exited with an error code, or if no launcher can report what happened.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
         self._assign(member, launch)
@@ -156,8 +157,9 @@ class Launches:
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
-                # A graceful exit ends the job only at the highest recorded step. If every replica that
-                # reached that step has crashed, discard the step so that the survivors can end the job.
+                # This member left one step short of the job's highest step. If all replicas that reached that
+                # step are gone, lower the job's step to this member's step. Otherwise, the job could never
+                # count as ended.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
