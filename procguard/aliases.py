@@ -61,6 +61,7 @@ RENAMED = {
     "messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"},
     "ctrl_c": {"as_ever": "restore_default", "Working": "Interruptible"},
     "config.schema": {"Broken": "Violation"},
+    "guard.process.exits": {"killed_late": "with_timeout_note"},
     "utils.logger": {"written_log": "log_output"},
 }
 """For each old module path, maps the old names of its classes and functions to their current names."""

@@ -210,7 +210,7 @@ class Core:
             return
         member = slot.member
         if member.live:
-            peer_step = member.launch.first_unrecoverable_step(member) if member.launch else 0
+            peer_step = member.launch.recovery_threshold(member) if member.launch else 0
             self._outbox.send(peer, LookedUp(member.incarnation, member.group_address, peer_step))
         else:
             self.members.send_rejoin(peer, slot, member.incarnation)

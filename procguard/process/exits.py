@@ -99,7 +99,7 @@ class Stop:
     because: str = ""
 
 
-def killed_late(stop: Stop, timeout_s: float) -> Stop:
+def with_timeout_note(stop: Stop, timeout_s: float) -> Stop:
     """Return ``stop`` with a note that the worker was killed for failing to exit within ``timeout_s``."""
     late = f"killed because it did not exit within {timeout_s:g} s (stop_timeout)"
     return replace(stop, because=f"{stop.because}; {late}" if stop.because else late)

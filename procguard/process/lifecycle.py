@@ -27,9 +27,9 @@ from procguard.process.exits import (
     Stop,
     WorkerState,
     classify,
-    killed_late,
     not_started,
     state_after,
+    with_timeout_note,
 )
 
 KILL_WAIT_S = 5.0
@@ -350,7 +350,7 @@ class Lifecycle:
             yield from self._start(StartRequested(command=0), now)
         elif not self._killed:
             if self._main_process_running and self._stop_cause is not None:
-                self._stop_cause = killed_late(self._stop_cause, self.stop_timeout_s)
+                self._stop_cause = with_timeout_note(self._stop_cause, self.stop_timeout_s)
             yield from self._kill(now)
         else:
             self.stage, self._deadline = Stage.UNKILLABLE, inf

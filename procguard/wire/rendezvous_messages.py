@@ -154,9 +154,8 @@ class StoreRequest(NamedTuple):
 class RoundReason(IntEnum):
     """Why the next round has not formed yet."""
 
-    GOES_ON = 0  # the name that status output shows for ROUND_RUNNING
-    ROUND_RUNNING = GOES_ON
-    """The current round is still running. It is full or about to finish, so additional nodes must wait."""
+    GOES_ON = 0
+    """The current round is still going on. It is full or about to finish, so additional nodes must wait."""
     TOO_FEW_NODES = 1
     NODES_MISSING = 2
     """Nodes of the last round have yet to stop their workers, or have lost their connection."""

@@ -50,9 +50,10 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. Each
-            optimizer step advances a prepared LR scheduler ``replicas * num_processes`` times. Pass the
-            scheduler and its optimizer to the same ``prepare`` call.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. It also
+            affects an LR scheduler that is prepared together with that loader. If ``replicas`` is above 1,
+            the scheduler advances ``N * num_processes`` times per step, where N is the number of replicas in
+            the step. Pass the scheduler and its optimizer to the same ``prepare`` call.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -278,7 +279,7 @@ class Accelerator(accelerate.Accelerator):
         self._writer.flush()
         self.step_failed = not self.manager.should_commit()
         if not self.step_failed:
-            self._reducer.step_counted()
+            self._reducer.on_commit()
             self._writer.clear()
             return True
         for optimizer in self._prepared_optimizers:

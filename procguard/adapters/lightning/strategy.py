@@ -374,7 +374,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._writer.flush()
         if not self.manager.should_commit():
             raise _StepNotCommitted
-        self.model.step_counted()
+        self.model.on_commit()
         self._log_directories.has_committed = True
         self._trainer.should_stop |= self._ends_schedule
         # Handle a stop request. A job with ``checkpoint_dir`` saves a checkpoint and exits during the next

@@ -217,7 +217,7 @@ class DistributedDataParallel(nn.Module):
         self._check_parameters()
         self._check_ranks()
 
-    def step_counted(self) -> None:
+    def on_commit(self) -> None:
         """Apply the averaged batch norm statistics. Call this after a step has committed."""
         if self.has_reduced():
             self._statistics.apply()
@@ -247,6 +247,7 @@ class DistributedDataParallel(nn.Module):
                     parameter.grad = None
 
     # Deprecated names from earlier releases. Use the methods that they refer to.
+    step_counted = on_commit
     trained = requires_grad_flags
     train_those = set_requires_grad_flags
 

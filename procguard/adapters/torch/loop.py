@@ -95,7 +95,7 @@ class WrappedModel(Protocol):
 
     def check_before_commit(self) -> None: ...
 
-    def step_counted(self) -> None: ...
+    def on_commit(self) -> None: ...
 
 
 @dataclass
@@ -144,7 +144,7 @@ class Loop:
 
     def notify_models_of_commit(self) -> None:
         for model in self.models.values():
-            model.step_counted()
+            model.on_commit()
 
     def is_between_optimizer_steps(self) -> bool:
         """Return whether there are multiple optimizers and one has already stepped in this iteration."""

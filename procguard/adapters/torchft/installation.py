@@ -87,7 +87,7 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
     def __init__(self: Any, *arguments: Any, **kwargs: Any) -> None:
         original_init(self, *arguments, **kwargs)
         if isinstance(self._client, ManagerClient):
-            self._client.take_seat(self._group_rank, make_abortable(self._pg, groups.ProcessGroupGloo))
+            self._client.register_rank(self._group_rank, make_abortable(self._pg, groups.ProcessGroupGloo))
 
     @functools.wraps(original_shutdown)
     def shutdown(self: Any, *arguments: Any, **kwargs: Any) -> None:

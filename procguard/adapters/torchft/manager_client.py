@@ -68,23 +68,26 @@ class ManagerClient:
             if last_known_member(addr) is None:
                 self._get_group()
 
-    def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Register this rank with the lighthouse, which gives the rank its place ("seat") in the job.
+    def register_rank(self, group_rank: int, process_group: Abortable | None = None) -> None:
+        """Register this rank with the lighthouse.
 
         Call this early, so that a crash during startup is detected too. torchft has no such method.
 
         Args:
             group_rank (int): Rank of this process in its replica group.
-            ends (Abortable): The process group to abort when a peer fails. The argument is named for its
-                purpose, which is to end this rank's pending collectives.
+            process_group (Abortable): The process group to abort when a peer fails.
 
         Raises:
             RuntimeError: If the rank cannot join.
         """
         with translate_errors():
             member = self._member(group_rank)
-        if ends is not None:
-            member.abort_on_failure(ends)
+        if process_group is not None:
+            member.abort_on_failure(process_group)
+
+    def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
+        """Deprecated name of ``register_rank``. Here, the ``process_group`` argument is called ``ends``."""
+        self.register_rank(group_rank, ends)
 
     def _quorum(
         self,

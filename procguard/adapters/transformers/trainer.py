@@ -276,7 +276,7 @@ class ProcGuardTrainer(BaseTrainer):
             if self._epochs.needs_step_hooks:  # a heal overwrote the state that ``on_step_begin`` had set
                 self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             loss = self._finish_batches(model, count, [])
-        self._reducer.step_counted()
+        self._reducer.on_commit()
         self._totals.commit_step()
         self._callbacks.step_committed()
         self._writer.clear()

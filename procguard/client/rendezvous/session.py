@@ -240,7 +240,7 @@ def describe_wait(waiting: RoundWaiting | None) -> str:
     if waiting is None:
         return "the lighthouse did not answer"
     missing = f"; waiting for {', '.join(waiting.missing)}" if waiting.missing else ""
-    if waiting.reason is RoundReason.ROUND_RUNNING:
+    if waiting.reason is RoundReason.GOES_ON:
         return "the job is full, so this node is a spare"
     reason = _REASONS.get(waiting.reason) or waiting.reason.name.lower().replace("_", " ")
     return f"{reason}: {waiting.have} of {waiting.need}{missing}"

@@ -92,7 +92,7 @@ class Launch:
             default=0,
         )
 
-    def first_unrecoverable_step(self, member: Member) -> int:
+    def recovery_threshold(self, member: Member) -> int:
         """Return a threshold: if ``member`` is below this step, it can safely restart and heal from a peer.
 
         The threshold is the step of the most advanced healthy peer. It is one higher if that peer is

@@ -33,7 +33,7 @@ from procguard.wire.rendezvous_messages import (
 )
 
 NO_ROUND = RoundId(0, 0)
-NOT_WAITING = RoundWaiting(RoundReason.ROUND_RUNNING, 0, 0, ())
+NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
 """The status when no node is waiting for a new round."""
 
 
@@ -253,7 +253,7 @@ class Run:
             self.waiting = RoundWaiting(RoundReason.SETTLING, len(requesting), self.limits.min_nodes, ())
             return self.waiting
         if self.round is not None and not self.cancel_reason:
-            self.waiting = RoundWaiting(RoundReason.ROUND_RUNNING, len(requesting), 0, ())
+            self.waiting = RoundWaiting(RoundReason.GOES_ON, len(requesting), 0, ())
             return self.waiting
         candidates = [
             Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))

@@ -111,7 +111,7 @@ def test_a_patched_manager_registers_its_rank_and_process_group_and_shuts_down_i
     calls: list[Any] = []
     client = object.__new__(adapter.ManagerClient)
     monkeypatch.setattr(
-        adapter.ManagerClient, "take_seat", lambda self, rank, ends: calls.append((rank, ends))
+        adapter.ManagerClient, "register_rank", lambda self, rank, ends: calls.append((rank, ends))
     )
     monkeypatch.setattr(adapter.ManagerClient, "shutdown", lambda self: calls.append("left"))
     manager = fake_torchft["torchft.manager"].Manager(client)

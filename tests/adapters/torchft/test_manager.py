@@ -207,7 +207,7 @@ def test_a_step_commits_only_if_all_ranks_vote_for_it(groups: Groups, votes: tup
 
 def test_a_rank_can_retry_a_quorum_or_vote_after_a_timeout(groups: Groups) -> None:
     groups.start("a", ranks=2)
-    groups.clients["a", 1].take_seat(1)
+    groups.clients["a", 1].register_rank(1)
     with pytest.raises(TimeoutError, match="no quorum within"):
         groups.request_quorum("a", 0, timeout=SHORT).result(60)
     results(groups.request_quorum("a", 0), groups.request_quorum("a", 1))
@@ -397,7 +397,7 @@ def test_a_quorum_of_several_replicas_is_reused_only_if_the_previous_step_ran_a_
     group = AbortRecorder()
     for name in "ab":
         caching_groups.start(name)
-        caching_groups.clients[name, 0].take_seat(0, group)
+        caching_groups.clients[name, 0].register_rank(0, group)
     caching_groups.together(a=4, b=4)
     for step, collectives in ((4, 0), (5, 1)):
         group.allreduce_count += collectives

@@ -306,9 +306,9 @@ def test_a_peers_current_step_counts_as_recoverable_only_while_the_peer_waits_fo
     job.start("a", "b")
     job.train("a", "b", until=10)
     member = job.core.members.jobs[JOB].members["a"]
-    assert member.launch.first_unrecoverable_step(member) == 10
+    assert member.launch.recovery_threshold(member) == 10
     job.request_quorum("b", step=10)
-    assert member.launch.first_unrecoverable_step(member) == 11
+    assert member.launch.recovery_threshold(member) == 11
 
 
 def test_the_rollback_message_names_the_replica_that_left_after_an_error():
