@@ -179,7 +179,7 @@ class LocalElasticAgent:
         """The reason for the job's failure, as broadcast to all nodes. Empty if there was no broadcast."""
         return self._calls.failure_reason or self._no_restart_reason
 
-    told_to_all = failure_message  # alias for backward compatibility
+    told_to_all = failure_message  # deprecated; use failure_message
 
     @property
     def restart_count(self) -> int:

@@ -47,7 +47,10 @@ class Timer(IntEnum):
     NODES_AWAITED = auto()
     """Waits for more nodes, once an elastic rendezvous has the minimum number."""
     RESTART_LIMIT = auto()
-    """Delays failing a job at its restart limit, because a failure caused by a lost node does not count."""
+    """Waits briefly before failing a job that has reached its restart limit.
+
+    The last failure may turn out to be caused by a lost node, and such failures are exempt from the limit.
+    """
     NODES_RECONNECT = auto()
     """Waits for the nodes of the last elastic rendezvous to reconnect after a lighthouse restart."""
     SETTLE = auto()

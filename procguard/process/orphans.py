@@ -12,8 +12,8 @@ The exception is the worker's monitor process, called its *listener*. The listen
 order to report the worker's exit to the lighthouse (the coordination server).
 
 The application that embeds the supervisor may have children of its own, whose exit statuses must not be
-consumed. Such a child either inherits the supervisor's session or leads a new session. A zombie is reaped
-only if it cannot be such a child, which is known in two cases:
+consumed. The application's children either share the supervisor's session or lead their own session. A zombie
+is therefore safe to reap in only two cases:
 
 - An earlier scan saw the process with a token.
 - The process belongs to another session, and is not that session's leader.

@@ -108,7 +108,10 @@ class CheckpointDirectory:
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
     def stage(self, part: Part, read: ReadChunk) -> None:
-        """Durably write one part to the staging directory, except for spare copies of other nodes' chunks."""
+        """Durably write one part to the staging directory.
+
+        Skip chunks that another node is assigned to write.
+        """
         staged = self._staged(part)
         if (staged / _index_file(part.rank)).exists():
             return

@@ -388,7 +388,7 @@ class Participant(NamedTuple):
     """An opaque payload for the other members, such as a description of the replica's model and dataset."""
     ranks: tuple[Rank, ...]
     can_stand: bool = False
-    """Whether the member supports standing quorums, that is, can reuse one quorum for many steps."""
+    """Whether the member can be part of a standing quorum, which is reused for many steps."""
     stops: StopScope = StopScope.NONE
     stop_reason: Text = ""
     report: StepReport | None = None
@@ -716,10 +716,10 @@ class LookedUp(NamedTuple):
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """The step of the most advanced healthy peer, or None if the lighthouse runs an earlier release.
+    """The step below which this replica could heal from a peer. None if the lighthouse is too old to say.
 
-    If ``peer_step`` exceeds the replica's own step, the replica can safely restart, because a peer can supply
-    the training state. A peer with a pending quorum request counts as one step ahead of its reported step.
+    A rank that is stuck waiting for the other ranks may give up and restart the replica. It uses this value
+    to check that the restart would lose no progress.
     """
 
 

@@ -253,7 +253,11 @@ class TrainingLoops:
             self.load(state)
 
     def call_batch_start_hooks(self, batch: Any, batches_left: int) -> None:
-        """Call ``on_train_batch_start`` during a retry. ``batches_left`` more batches follow in the step."""
+        """Call ``on_train_batch_start`` during a retry.
+
+        Args:
+            batches_left: the number of batches that follow this one in the step.
+        """
         arguments = "on_train_batch_start", batch, self._epoch.batch_idx - batches_left
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)

@@ -44,7 +44,7 @@ FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
 """PyTorch's DDP defaults. The first bucket is small so that communication starts early."""
 TARGET_BUCKET_COUNT, SMALL_BUCKET_MB = 8, 4.0
-"""``prepare`` shrinks buckets to reach ``TARGET_BUCKET_COUNT``, down to a size of ``SMALL_BUCKET_MB``.
+"""The number of buckets that ``prepare`` aims for, and the smallest bucket size that it will choose.
 
 The last bucket's all-reduce cannot overlap with backward, so it should be a small fraction of the model.
 """

@@ -34,8 +34,8 @@ EXCLUDED, LAST_CHECK_FINITE = 0, 1
 """Indices of the flags in the last bucket. The all-reduce sums each flag over the replicas.
 
 - Index ``EXCLUDED``: this replica sent zeros instead of its gradients.
-- Index ``LAST_CHECK_FINITE + rank``: the last check on ``rank`` found finite gradients. After the all-reduce,
-  a nonzero value means that at least one replica did not overflow on that rank.
+- Index ``LAST_CHECK_FINITE + r``: rank ``r`` of this replica had finite gradients when they were last
+  checked. A sum of zero means that rank ``r`` had non-finite gradients in every replica.
 """
 
 _log = logging.getLogger(__name__)

@@ -86,7 +86,7 @@ class ManagerClient:
             member.abort_on_failure(process_group)
 
     def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Deprecated name of ``register_rank``. Here, the ``process_group`` argument is called ``ends``."""
+        """Deprecated. Use ``register_rank``."""
         self.register_rank(group_rank, ends)
 
     def _quorum(

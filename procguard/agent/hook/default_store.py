@@ -82,10 +82,10 @@ class DefaultStore:
             self._has_opened_store = True
 
         def try_serve(store: Any, given: dict[str, Any]) -> bool:
-            """Start a server that the agent does not host. Return False if the store should be a client.
+            """Start the store's server in this process, as a fallback if the agent does not host it.
 
-            As under torchrun, a script may open a second store on ``MASTER_PORT``. The second store connects
-            to the first store's server.
+            Return False if this process already serves another store on the same port. As under torchrun, the
+            new store then becomes a client of that server.
             """
             try:
                 initialize(store, **given)

@@ -34,9 +34,8 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # If this process came from ``os.exec*``, its first report clears the hang detection state of the
-        # previous program. Report now, because a later first report would also cancel a ``pause_progress`` of
-        # this script.
+        # Send the first report before the script runs. That report makes the agent reset its hang detection
+        # for this process, which discards any state from before an ``os.exec*`` call.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

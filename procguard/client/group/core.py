@@ -203,7 +203,8 @@ class GroupCore:
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
                 self._answer(GroupWithdrew(merged.round, stops, reason), waiting)
                 return
-            # Withdraw the request by resending it with an immediate expiry. A quorum may still have formed.
+            # Withdraw the request by resending it with an immediate expiry. If a quorum formed before the
+            # withdrawal arrives, the lighthouse still replies with that quorum.
             if now >= self._withdraw_at:
                 ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):

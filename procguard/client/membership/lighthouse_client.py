@@ -61,7 +61,7 @@ MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 REPORTED_REQUEST_COUNT_MAX = 2
-"""Caps ``Hello.rounds``, the request count by which the lighthouse recognizes a newly started process."""
+"""A ``Hello`` reports how many quorums this process has requested: none, one, or "two or more"."""
 WAIT_LOG_AFTER_S = 10.0
 """Log a warning after waiting this long for a quorum, and again each time the total wait doubles."""
 

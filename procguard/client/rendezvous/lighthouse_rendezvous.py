@@ -237,9 +237,8 @@ class LighthouseRendezvous:
         session = self._session
         with self._exchange_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # Old versions of the lighthouse do not support this request, and after a lighthouse restart they
-            # may respond by canceling the round. In that case, send it only if an earlier exchange has
-            # succeeded.
+            # After a lighthouse restart, send this request only if the lighthouse is known to support it. A
+            # lighthouse without support for it might cancel the round.
             if (
                 self._has_left
                 or self._supports_exchange is False

@@ -222,9 +222,8 @@ class StepDriver:
         """Begin a round.
 
         Args:
-            is_early: the round is starting ahead of the next ``start_quorum`` call, which will reuse it. This
-                happens at the end of a rehearsal (a local warm-up step). The call then blocks until the
-                replica has healed.
+            is_early: start the round before the next ``start_quorum`` call, and block until the replica has
+                healed. Used at the end of a rehearsal (a local warm-up step).
         """
         self._catch_up_quorum = None
         self._reload(None)

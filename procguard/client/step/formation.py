@@ -240,9 +240,9 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # After a heal, the replicas compare checksums of their states. A mismatch requires another heal,
-        # which is impossible in a standing quorum. Older lighthouses do not check for this, so the replica
-        # must not offer to reuse the quorum until the comparison is over.
+        # After a heal, the replicas compare checksums of their states, and a mismatch requires another heal.
+        # Healing is impossible in a standing quorum, so request a single-step quorum until the checksums have
+        # been compared. (Newer lighthouses also enforce this rule.)
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,

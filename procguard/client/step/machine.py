@@ -330,12 +330,11 @@ class StepMachine:
         """Make this the final round, because a stop was requested and no quorum formed in time.
 
         The first member of the final quorum saves the final checkpoint, so this method builds a placeholder
-        quorum. By default, the placeholder lists only this replica. Several replicas may then save, but a
-        duplicate checkpoint is better than none.
+        quorum. If possible, the placeholder lists the surviving members of the last step. All replicas then
+        agree on the first member, and only that member saves.
 
-        One case allows a better choice: each replica has received its own stop request, and none is still
-        training. Every replica then lists the members of the last step that have not failed. The lists are
-        identical, so only one replica saves.
+        If a peer may still be training, or the stop request is job-wide, the placeholder lists only this
+        replica. Several replicas may then save, but a duplicate checkpoint is better than none.
 
         Args:
             own_entry: this replica's entry in the placeholder quorum.

@@ -96,7 +96,8 @@ class StepRecorder:
 
         Args:
             quorum: the ID of the step's quorum.
-            batch: the index of this rank's batch, or None if the step committed.
+            batch: for a failed step, the index of this rank's batch, which may have caused the failure.
+                Otherwise None.
             update_stats: whether to include this step in ``compute_us`` and ``nonfinite_steps``.
         """
         compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0

@@ -224,9 +224,10 @@ class DesiredState:
     def close(self) -> None:
         """Prepare for a graceful shutdown, before the workers are stopped.
 
-        If the job is still running, mark every wanted worker as due to start. The next guard starts marked
-        workers normally, whereas it may treat an unmarked dead worker as crashed. Also forget which workers
-        have finished, so that the next guard runs the whole job again.
+        Forget which workers have finished, so that the next guard runs the whole job again.
+
+        If the job is still running, also mark every wanted worker as due to start. The next guard starts
+        marked workers normally, whereas it may treat an unmarked dead worker as crashed.
         """
         now = self._clock.now()
         has_live_workers = any(view.is_alive for view in self._workers.views().values())

@@ -396,8 +396,9 @@ class FailureHandler:
     ) -> None:
         """Stop workers and then start their replacements, for a restart or a configuration reload.
 
-        The recovery lock is released while the old workers exit, so a recovery may take the lock and wait for
-        the replacements. To avoid a deadlock, ``start`` runs on whichever thread holds the lock.
+        The recovery lock is released while the old workers exit. If a recovery takes the lock in the
+        meantime, the ``start`` callback runs on that recovery's thread. Waiting for the lock instead could
+        deadlock, because the recovery may itself be waiting for the replacements.
 
         Args:
             prepare: Returns the workers to stop. Called with the recovery lock held.

@@ -211,9 +211,8 @@ class Workers:
             while blockers or running:
                 ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
                 blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
-                # Each ``stop`` call returns only when all of its workers have exited. Give a worker its own
-                # call if its dependencies are waiting to be stopped, so that unrelated workers do not delay
-                # them.
+                # If another worker's stop has to wait for this worker's exit, stop this worker in a separate
+                # task, so that its exit is noticed immediately. Stop all remaining workers in one task.
                 batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
                 running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
                 for future in wait(running, return_when=FIRST_COMPLETED).done:

@@ -178,8 +178,9 @@ class HealthMonitor:
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
         """Return the ``Directive`` (instructions for the members) to attach to a new quorum.
 
-        A directive lists the data batches that make the step fail, and specifies how to rotate the batches
-        among the members. Its presence also tells the members that the lighthouse accepts health metrics.
+        Some errors are caused by a bad batch of training data rather than by a replica. A directive lists the
+        known bad batches, and tells the members how to swap their batches when they retry a failed step. Its
+        presence also tells the members that the lighthouse accepts health metrics.
 
         Members on older ProcGuard releases do not support directives. If all members are old, return None. If
         old and new members are mixed, return an empty directive, so that the new members still send metrics.

@@ -93,11 +93,10 @@ class Launch:
         )
 
     def recovery_threshold(self, member: Member) -> int:
-        """Return a threshold: if ``member`` is below this step, it can safely restart and heal from a peer.
+        """Return the step below which ``member`` can safely restart and heal from a peer.
 
-        The threshold is the step of the most advanced healthy peer. It is one higher if that peer is
-        requesting a quorum, which proves that the peer is responsive and can also serve a member at the same
-        step.
+        A restart is safe if a healthy peer is ahead of ``member``. It is also safe if a peer is at the same
+        step and is requesting a quorum, because the request proves that the peer is not hung.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)

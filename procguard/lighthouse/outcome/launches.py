@@ -114,9 +114,9 @@ class Launches:
                 member.provenance or _NO_PROVENANCE,
                 launch.record.departures.get(member.group),
             )
-            # If the group had finished training before this restart, decide whether it still counts as
-            # finished. It does if the previous process was killed by a signal or an uncaught exception. It
-            # does not if the script exited with an error code, or if no launcher can report what happened.
+            # The group may have finished training before this restart. A crash during exit does not undo
+            # that. But if the script deliberately exited with an error, the finish is revoked. Without a
+            # launcher, the cause of the exit is unknown, so the finish is also revoked.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
         self._assign(member, launch)

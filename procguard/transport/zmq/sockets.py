@@ -192,7 +192,8 @@ def _listen_shared(host: str, port: int) -> socket.socket:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        # This unusual buffer size lets a forked child recognize the socket and close it.
+        # Mark the socket with a distinctive buffer size. A forked child finds the inherited sockets by this
+        # marker and closes them, so that they do not stay open after the parent dies.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARKER_SNDBUF_BYTES)
         listening.setblocking(False)
         listening.bind(address)
