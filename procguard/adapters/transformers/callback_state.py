@@ -5,18 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Container
-from itertools import islice
 from typing import Any
 
-import torch
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 from transformers.trainer_callback import ExportableState
 
+from procguard.adapters.torch.change_summary import summarize
 from procguard.adapters.torch.event_files import remove_own_events
-
-SAMPLED_ITEMS = 4
-SAMPLED_DEPTH = 3
 
 _log = logging.getLogger(__name__)
 
@@ -68,7 +63,7 @@ class CallbackState:
         """Warn once about each callback that has no ``state_dict`` but has changed since the first step."""
         self._has_trained = True
         for callback in tuple(self._watched):
-            now = {name: _fingerprint(value, self._parameter_ids) for name, value in vars(callback).items()}
+            now = {name: summarize(value, self._parameter_ids) for name, value in vars(callback).items()}
             initial = self._initial.setdefault(id(callback), now)
             if changed := [name for name in now if name not in initial or now[name] != initial[name]]:
                 self._watched.remove(callback)
@@ -88,23 +83,3 @@ def _has_timestamped_log_dir(callback: Any) -> bool:
     if not isinstance(callback, TensorBoardCallback):
         return False
     return callback.tb_writer is None and vars(callback).get("logging_dir", "") is None
-
-
-def _fingerprint(value: Any, ignored: Container[int], depth: int = SAMPLED_DEPTH) -> Any:
-    """Return a cheap fingerprint of ``value``. If two fingerprints differ, the value has changed.
-
-    Only the first few items of each container are inspected, and tensor data is never read.
-
-    Args:
-        ignored: the ``id()`` of each tensor to leave out.
-    """
-    if isinstance(value, (bool, int, float, str)):
-        return repr(value)  # compare as text, because NaN != NaN
-    if isinstance(value, torch.Tensor):
-        return None if id(value) in ignored else (id(value), None if value.is_inference() else value._version)
-    if isinstance(value, torch.nn.Module):
-        value = list(islice(value.parameters(), SAMPLED_ITEMS))
-    if not (depth and isinstance(value, (dict, list, tuple, set))):
-        return type(value)
-    items = islice(value.values() if isinstance(value, dict) else value, SAMPLED_ITEMS)
-    return len(value), [_fingerprint(each, ignored, depth - 1) for each in items]
