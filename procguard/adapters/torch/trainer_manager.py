@@ -153,7 +153,7 @@ class WriterElection:
         deadline = time.monotonic() + timeout.total_seconds()
         with self._manager.pause_progress("another replica writes the last checkpoint"):
             while not (self.must_write() or self._is_written()):
-                if not self._manager.hears_of_peers() or time.monotonic() > deadline:
+                if not self._manager.receives_peer_failures() or time.monotonic() > deadline:
                     return
                 time.sleep(POLL_S)
 
@@ -163,7 +163,9 @@ class WriterElection:
             if is_its and not (failures_only and notice.left_in_good_order):
                 return True
         present = [(each.replica_id, each.incarnation) for each in self._manager.members()]
-        return not self._manager.hears_of_peers() and (peer.replica_id, peer.incarnation) not in present
+        return (
+            not self._manager.receives_peer_failures() and (peer.replica_id, peer.incarnation) not in present
+        )
 
 
 class CheckpointWriter:

@@ -386,12 +386,14 @@ class Replica(StepDriver):
         """Return the notifications of peer failures and departures, oldest first."""
         return self._abort.failures()
 
-    def hears_of_peers(self) -> bool:
+    def receives_peer_failures(self) -> bool:
         """Return whether this replica currently receives notifications of peer failures.
 
         This requires ``proactive_recovery`` and a reachable lighthouse.
         """
         return self._membership.can_reuse_quorum and not self._membership.is_lighthouse_unreachable
+
+    hears_of_peers = receives_peer_failures  # deprecated name
 
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
         """Call ``callback`` on a background thread whenever a peer fails or leaves.

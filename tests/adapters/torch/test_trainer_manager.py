@@ -47,7 +47,7 @@ class FakeManager:
     def failures(self) -> list[Notice]:
         return self.notifications
 
-    def hears_of_peers(self) -> bool:
+    def receives_peer_failures(self) -> bool:
         return self.notifications_enabled
 
     def should_stop(self) -> bool:

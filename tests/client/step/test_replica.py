@@ -640,11 +640,11 @@ def test_a_replica_reports_its_quorum_members_and_whether_it_receives_failure_no
     assert replica.members() == ()
     harness.start(quorum_with(1, *synced_peers("b", "c", step=5)))
     assert [each.replica_id for each in replica.members()] == ["a", "b", "c"]
-    assert not replica.hears_of_peers()
+    assert not replica.receives_peer_failures()
     membership.can_reuse_quorum = True
-    assert replica.hears_of_peers()
+    assert replica.receives_peer_failures()
     membership.is_lighthouse_unreachable = True
-    assert not replica.hears_of_peers()
+    assert not replica.receives_peer_failures()
 
 
 def test_the_list_of_quorum_members_puts_healing_replicas_last(harness: Harness) -> None:
