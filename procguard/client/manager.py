@@ -47,9 +47,9 @@ MINUTE = timedelta(seconds=60)
 class Manager(Replica):
     """Coordinates one rank of a replica with the rest of the job.
 
-    The constructor registers with the lighthouse. Call it from the main thread, because crash detection
-    becomes slower if the calling thread exits before the process does. Once the Manager exists, an uncaught
-    ProcGuard error exits the process with a code from ``procguard.exit_codes``.
+    The constructor registers with the lighthouse. Call it from the main thread. The fastest crash detection
+    relies on a mutex that the calling thread holds, so it only works while that thread is alive. Once the
+    Manager exists, an uncaught ProcGuard error exits the process with a code from ``procguard.exit_codes``.
 
     Args:
         pg: the process group that reduces across replicas. It is reconfigured for each quorum.

@@ -146,8 +146,8 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            # The next quorum may be on hold in case this evicted member is still training in the previous
-            # one. The member's exit rules that out.
+            # This member was evicted earlier, but might have kept training in its standing quorum, which
+            # delays the next quorum. Now that it has exited, there is no need to wait.
             elif (standing := self.jobs[member.job_id].standing) is not None:
                 standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:

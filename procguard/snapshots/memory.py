@@ -1,4 +1,4 @@
-"""Computes how much memory snapshots (in-memory checkpoints) may use without triggering the OOM killer."""
+"""Computes the memory budget for snapshots (in-memory checkpoints), to avoid triggering the OOM killer."""
 
 from __future__ import annotations
 

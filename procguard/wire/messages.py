@@ -619,7 +619,11 @@ class Quorum(NamedTuple):
 
     @property
     def is_trial(self) -> bool:
-        """Whether this is a non-committing quorum, which tests a quarantined replica or serves observers."""
+        """Whether this quorum commits no step.
+
+        There are two kinds: a trial run of a quarantined replica, and a quorum that only sends the training
+        state to observers.
+        """
         return self.directive is not None and bool(self.directive.quarantine or self.directive.observers)
 
     @property
@@ -716,10 +720,11 @@ class LookedUp(NamedTuple):
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """The step below which this replica could heal from a peer. None if the lighthouse is too old to say.
+    """The step of the most advanced healthy peer. None if the lighthouse runs an earlier release.
 
-    A rank that is stuck waiting for the other ranks may give up and restart the replica. It uses this value
-    to check that the restart would lose no progress.
+    A rank that is stuck waiting for the other ranks may give up and restart its replica. It first checks that
+    ``peer_step`` exceeds its own step, so that the restart loses no progress. The lighthouse adds 1 for a
+    peer that is requesting a quorum, so that such a peer passes the check even at the same step.
     """
 
 

@@ -167,7 +167,7 @@ class BatchSchedule:
         """Serve the current step's batches again from the start."""
         self._num_fetched = 0
 
-    give_back = rewind_step  # alias for backward compatibility
+    give_back = rewind_step  # deprecated; use rewind_step
 
     def begin(self) -> None:
         """Start a step if none is in progress, and assign its batches.

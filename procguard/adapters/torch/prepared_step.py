@@ -120,8 +120,8 @@ class PreparedStep:
         """
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
             self._mismatches += 1
-            # Tolerate one mismatch, which may have a harmless cause: a peer that has finished training starts
-            # its final weight comparison while this replica is still all-reducing gradients.
+            # Tolerate the first mismatch. It can also mean that a peer has finished training, and is running
+            # a different collective to verify the final weights.
             if self._mismatches > 1:
                 raise UsageError(
                     f"the replicas updated different models in step {self._manager.current_step()}. Choose "

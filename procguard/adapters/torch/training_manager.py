@@ -320,7 +320,8 @@ class TrainingManager(VerifyingManager):
         self._state.register(key, load_state_dict, state_dict)
         if self._checkpoint_state is not None:
             self._checkpoint_state.load_registered(key)
-        self._state.load_pending_parts()  # last, because a peer's state is newer than the checkpoint
+        # State received from a peer is newer than the checkpoint, so load it last.
+        self._state.load_pending_parts()
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""

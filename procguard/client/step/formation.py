@@ -114,7 +114,10 @@ class Formation:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
-        """Encode a summary of this replica's model, data and settings as a ``Description`` for its peers."""
+        """Encode a summary of this replica's model, data and settings as a ``Description`` for its peers.
+
+        Set ``abstains`` if this replica will contribute no gradients to the step.
+        """
         return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
 
     def run(self, current: Round) -> None:

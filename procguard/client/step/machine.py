@@ -329,9 +329,10 @@ class StepMachine:
     ) -> None:
         """Make this the final round, because a stop was requested and no quorum formed in time.
 
-        The first member of the final quorum saves the final checkpoint, so this method builds a placeholder
-        quorum. If possible, the placeholder lists the surviving members of the last step. All replicas then
-        agree on the first member, and only that member saves.
+        One replica must still save the final checkpoint, and that job normally goes to a quorum's first
+        member. This method therefore builds a placeholder quorum. If possible, the placeholder lists the
+        surviving members of the last step. All replicas then agree on the first member, and only that member
+        saves.
 
         If a peer may still be training, or the stop request is job-wide, the placeholder lists only this
         replica. Several replicas may then save, but a duplicate checkpoint is better than none.

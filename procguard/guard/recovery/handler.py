@@ -440,9 +440,8 @@ class FailureHandler:
     # --- nonblocking handlers for process manager events
 
     def worker_started(self, worker_id: str) -> None:
-        # Normally, a worker's scheduled start is cleared once the worker runs. The exception is a worker
-        # adopted from a guard that crashed during shutdown: it is about to be stopped, and must then start
-        # again.
+        # If the previous guard crashed during shutdown, this guard stops the workers that it adopts, and then
+        # starts them again. Keep their scheduled starts in that case.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)

@@ -131,7 +131,7 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """True if the workers have finished successfully, and this recovery only serves ``restart: always``.
+    """True if nothing crashed: the workers exited cleanly, but are configured with ``restart: always``.
 
     Such a recovery restarts only the finished workers. If another worker crashes meanwhile, the next recovery
     handles the crash.

@@ -211,8 +211,9 @@ class Workers:
             while blockers or running:
                 ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
                 blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
-                # If another worker's stop has to wait for this worker's exit, stop this worker in a separate
-                # task, so that its exit is noticed immediately. Stop all remaining workers in one task.
+                # A ``stop`` call blocks until all of its workers have exited. If other workers are waiting
+                # for a worker to exit, stop that worker on its own thread, so that unrelated workers do not
+                # prolong the wait.
                 batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
                 running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
                 for future in wait(running, return_when=FIRST_COMPLETED).done:

@@ -144,8 +144,8 @@ class Review:
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed_quorum = last.quorum_id.packed, waiter
-        # Do not blame a member for failing to load a peer's state if another member loaded it successfully.
-        # The peer may simply have been overloaded.
+        # If one member healed and another failed to, their common source may have been too busy to serve
+        # both. Do not blame the member that failed.
         if _any_member_has_healed(job, survivors):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._record_failure_cause(job, reports, blamed, now)

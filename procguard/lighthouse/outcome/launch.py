@@ -93,7 +93,7 @@ class Launch:
         )
 
     def recovery_threshold(self, member: Member) -> int:
-        """Return the step below which ``member`` can safely restart and heal from a peer.
+        """Return a step number. Restarting ``member`` is safe if its own step is less than this number.
 
         A restart is safe if a healthy peer is ahead of ``member``. It is also safe if a peer is at the same
         step and is requesting a quorum, because the request proves that the peer is not hung.

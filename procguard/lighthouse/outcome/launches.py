@@ -114,9 +114,9 @@ class Launches:
                 member.provenance or _NO_PROVENANCE,
                 launch.record.departures.get(member.group),
             )
-            # The group may have finished training before this restart. A crash during exit does not undo
-            # that. But if the script deliberately exited with an error, the finish is revoked. Without a
-            # launcher, the cause of the exit is unknown, so the finish is also revoked.
+            # The replica's previous process may be on record as having finished training. Keep that record if
+            # the process merely crashed afterward. Change it to a failure if the script exited with an error
+            # code, or if there is no launcher to tell the two cases apart.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
         self._assign(member, launch)

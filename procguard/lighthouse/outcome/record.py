@@ -1,4 +1,4 @@
-"""Derives a job's outcome (running, finished, stopped or failed) from why its replicas left. Does no I/O.
+"""Decides whether a job is running, finished, stopped or failed, based on its departures. Does no I/O.
 
 A *departure* records why a replica group left the job, and at which step. It stops affecting the outcome once
 the job commits a later step. For example, if one replica finishes at step 90 but its peers commit step 91,
@@ -46,7 +46,8 @@ class JobRecord:
     def depart(self, departure: Departure) -> None:
         """Record a departure.
 
-        Once the job has ended, a restarted group's failure cannot change the outcome.
+        A group can be restarted although the job has already ended. If the restarted group then fails, its
+        departure is ignored, so that the job's outcome does not change.
         """
         last = self.departures.get(departure.group)
         completes = departure.reason is LeaveReason.FINISHED and departure.step >= self.step

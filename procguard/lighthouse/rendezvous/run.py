@@ -34,7 +34,7 @@ from procguard.wire.rendezvous_messages import (
 
 NO_ROUND = RoundId(0, 0)
 NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
-"""The status when no node is waiting for a new round."""
+"""The status when no node is waiting. Its reason, ``GOES_ON``, means that the current round continues."""
 
 
 class LiveNode(NamedTuple):

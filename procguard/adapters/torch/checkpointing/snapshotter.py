@@ -394,8 +394,8 @@ class Snapshotter:
             else:
                 now.append((view, data))
         # The background copy overlaps with the next forward pass, so it is unsafe for tensors that the
-        # forward pass modifies. Those tensors are not yet known at the first snapshot, so a newly allocated
-        # buffer is always filled synchronously.
+        # forward pass modifies. When a buffer is first used, those tensors may not be known yet, so copy
+        # everything synchronously.
         if blocking or is_new:
             now, later = now + later, []
         Copy(now).run()
