@@ -2,9 +2,9 @@
 
 The lighthouse server forwards the metadata as opaque bytes: ``Description.lines``, then the optional fields.
 
-Older releases compare two replicas' metadata line by line, and ignore lines that only one side has. A new
-field is therefore preceded by 32 blank lines, so that it lies beyond the end of an older peer's metadata and
-is ignored.
+Older releases compare two replicas' metadata line by line. They ignore empty lines, and lines that only one
+side has. A new field must therefore go at the end, after 32 newlines, so that it lies beyond the end of an
+older peer's metadata and is ignored.
 """
 
 from __future__ import annotations

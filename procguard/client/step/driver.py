@@ -184,8 +184,9 @@ class StepDriver:
         """Start a step, reusing the previous quorum if it is still valid.
 
         Without ``use_async_quorum``, this method blocks until the quorum has formed and this replica has
-        healed. With that option, it returns immediately. The first collective then waits for the quorum, and
-        healing completes at the end of the step.
+        healed. With that option, it normally returns immediately. The first collective then waits for the
+        quorum, and healing completes at the end of the step. It still blocks if the training loop reported an
+        error in the previous step while this replica was behind, because the stale state may be the cause.
 
         Some training loops set a value such as the learning rate during the step, and healing at the end of
         the step would overwrite that value. If the Manager detects such a loop, this method blocks whenever
@@ -617,6 +618,7 @@ class StepDriver:
         return self._membership.group_world_size == 1 and self._membership.is_lighthouse_unreachable
 
     def _in_forked_child(self) -> bool:
+        """A forked child must not take the locks that it inherited, or update its parent's status."""
         return os.getpid() != self._pid
 
     def _check_owner(self) -> None:

@@ -121,7 +121,11 @@ class Formation:
         return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
 
     def run(self, current: Round) -> None:
-        """Form the quorum of this round. Raises if the request times out or the job is misconfigured."""
+        """Form the quorum of this round.
+
+        Raises errors that another step cannot fix, such as a quorum timeout, ``JobFinished`` or
+        ``ReplicaQuarantined``.
+        """
         if self._abort.was_aborted(self._configured_quorum_id) and not self._state.progress.commit_failures:
             current.broken_quorums = 1  # after an abort, make the lighthouse assign a new quorum ID
         while True:
@@ -244,8 +248,8 @@ class Formation:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
         # After a heal, the replicas compare checksums of their states, and a mismatch requires another heal.
-        # Healing is impossible in a standing quorum, so request a single-step quorum until the checksums have
-        # been compared. (Newer lighthouses also enforce this rule.)
+        # Healing is impossible in a standing quorum. An older lighthouse cannot read the checksums and could
+        # grant a standing quorum despite a mismatch, so request single-step quorums during the comparison.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,

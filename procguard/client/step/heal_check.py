@@ -23,7 +23,10 @@ class Comparison(NamedTuple):
     """One scheduled comparison of state checksums. Both fields are sent along with the checksum."""
 
     heal_on_mismatch: bool
-    """Whether this replica should heal if its checksum differs from the majority's."""
+    """Whether this replica should heal if its checksum differs from the reference.
+
+    The reference is the most common checksum among the replicas with the lowest ``healed_at``.
+    """
     healed_at: int
     """The step at which this replica healed or resumed, or 0 if it has not done so recently."""
 

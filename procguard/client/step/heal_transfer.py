@@ -34,7 +34,7 @@ def fetch_state(
 
 
 def sharing_ranks(replica: Participant, rank: int) -> list[int]:
-    """Return the ranks that share downloads with ``rank``, including itself."""
+    """Return the ranks that share downloads with ``rank``, including itself. All compute the same list."""
     if (replica.commit_failures % BROKEN_QUORUM_MULTIPLIER + 1) % NO_SHARING_INTERVAL == 0:
         return [rank]
     hosts = [urlsplit(each.checkpoint_metadata).hostname for each in replica.ranks]

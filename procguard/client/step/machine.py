@@ -43,7 +43,7 @@ from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum
 MISMATCHES_MAX = 3
 """``UsageError`` is raised after this many steps with mismatched collectives and no commit in between."""
 FAILED_LOADS_MAX = 3
-"""How many times in a row the user's ``load_state_dict`` may fail before its error is raised."""
+"""After this many consecutive failures of the user's ``load_state_dict``, its error is raised."""
 
 _COMPLETED_FUTURE: Future[None] = Future()
 _COMPLETED_FUTURE.set_result(None)
@@ -101,7 +101,7 @@ class Round:
     can_reuse: bool = False
     """Whether this rank can reuse the last quorum. All ranks of the replica must agree."""
     allows_standing_quorum: bool = True
-    """False if the last step committed without an all-reduce. See ``StepMachine.next_round``."""
+    """False if several replicas committed the last step without an all-reduce. See ``next_round``."""
     waits_for_quorum: bool = False
     """Whether the training loop waits for the quorum, and heals, before it starts to compute."""
     may_read_state: bool = True
@@ -273,7 +273,7 @@ class StepMachine:
         return current
 
     def state_replaced(self) -> None:
-        """Record that the user has loaded a state, so the next step must request a quorum and may heal."""
+        """Record that the state was replaced or is suspect. The next step requests a quorum and may heal."""
         self._has_new_state = True
         if self.round is not None:
             self.round.has_committed = self.round.is_prestarted = False

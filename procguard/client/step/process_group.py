@@ -50,7 +50,10 @@ class ProcessGroup(ABC):
     accepts_probes = False
     """Whether peers may open and close TCP connections to ``handle()`` to test the network."""
     checks_steps = False
-    """Whether ``allreduce`` accepts an extra ``step`` keyword and checks that all ranks agree on it."""
+    """Whether ``allreduce`` accepts an extra ``step`` keyword and checks that all ranks agree on it.
+
+    If they disagree, the collective must fail with ``CollectiveMismatch``.
+    """
     confirms_steps = False
     """Whether the Manager runs a barrier (``confirm``) before each commit. Must be equal on all replicas."""
 

@@ -1,8 +1,9 @@
 """Detects diverged replicas by periodically comparing checksums of their training state.
 
 Each replica computes its checksum on the training thread at the start of a step, when the previous step's
-updates are complete. It sends the checksum with its quorum request, and the quorum lists any divergence. A
-diverged replica can then *heal* by loading a peer's state (see ``heal_plan``).
+updates are complete. It sends the checksum with its quorum request. The quorum carries all members'
+checksums, and each replica compares them. A diverged replica can then *heal* by loading a peer's state (see
+``heal_plan``).
 
 A retried step recomputes the checksum, because the replica may have healed during the failed attempt.
 """

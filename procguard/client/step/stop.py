@@ -47,7 +47,10 @@ class StopAgreement:
 
     @property
     def requested(self) -> tuple[StopScope, str]:
-        """The ``(scope, reason)`` to send to the lighthouse, or ``_NO_REQUEST`` once a stop is confirmed."""
+        """The ``(scope, reason)`` to send to the lighthouse.
+
+        ``_NO_REQUEST`` once a stop is confirmed, so that the request is not sent again if training continues.
+        """
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
     def on_step_end(self, quorum: Quorum, can_stop_alone: bool) -> bool:

@@ -50,7 +50,7 @@ class CompletedWork:
 
 
 class AwaitedFuture(Future[Any], ABC):
-    """A future that never raises and never blocks indefinitely.
+    """A future that always resolves to a value, even after a failure, and never blocks indefinitely.
 
     One object serves as both the work handle and its future. A separate handle and future would refer to each
     other, and that cycle would keep large buffers alive until the next garbage collection.

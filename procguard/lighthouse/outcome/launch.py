@@ -39,7 +39,8 @@ class Launch:
         synced_at_finish: a copy of ``synced``, taken when a replica finished training. Members in this set
             are allowed to run their remaining steps, even though the job already counts as finished.
         nodes: the last report of each launcher, by node rank.
-        notified_groups: the (node rank, group name) pairs whose launcher was told that the job has ended.
+        notified_groups: the (node rank, group name) pairs whose launcher was about to exit and knew that the
+            job had ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
         previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
             quorum.
@@ -110,6 +111,7 @@ class Launch:
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
+        # Consider the step of every rank, because rank 0 may be missing.
         step = max([member.step, *[slot.step for slot in member.slots.values()]])
         return self.peer_step(member) < max(step - 1, min(step, 1))
 

@@ -6,11 +6,13 @@ lighthouse (the quorum server).
 The *launcher*, ``procguard-run``, gives each replica a launch ID to send when it joins. If the job has
 finished or was stopped, a new ID begins a new launch. If the job is running or has failed, the replica joins
 the latest launch, whatever its ID. Nodes therefore need not agree on an ID, and a job that is resubmitted
-after a failure continues the same launch.
+after a failure continues the same launch, so that any lost steps are detected.
 
-Without a launch ID, a replica that arrives after the job has finished is ambiguous. It may have started late,
-or the user may be running the job again. The lighthouse waits for more replicas, which would indicate a new
-run. If none arrive, it rejects the replica.
+Without a launch ID, a replica that arrives after the job has finished may be late, or the user may be running
+the job again. A replica that is marked as a restart cannot begin a new run. Any other replica begins a new
+launch if its group finished the last run or never joined it. The remaining case is ambiguous: the group took
+part in the last run but did not finish. The lighthouse then waits for more replicas, which would indicate a
+new run. If none arrive, it rejects the replica.
 """
 
 from __future__ import annotations

@@ -94,7 +94,8 @@ class JobRecord:
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
             last = stated
         elif stated is None and last.reason is LeaveReason.FINISHED and report.exit_code == STOPPED:
-            # The exit code shows that the script was stopped, which overrides its claim to have finished.
+            # A signal handler exited without calling ``shutdown()``, so the departure was recorded as
+            # finished. The exit code shows that the script was stopped.
             last = last._replace(reason=LeaveReason.STOPPED)
         reason = (
             LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason
@@ -139,7 +140,10 @@ class JobRecord:
 
     @property
     def finishers(self) -> list[Departure]:
-        """The departures of the groups that completed training. Empty unless the job counts as finished."""
+        """The departures of the groups that completed training. Empty unless the job counts as finished.
+
+        A departure at step 0 counts only if its exit code is 0.
+        """
         finished = [each for each in self.departures.values() if each.reason is LeaveReason.FINISHED]
         if 0 < self.replicas <= sum(each.exit_code == DONE for each in finished):
             return finished

@@ -51,8 +51,8 @@ class Observers:
     """The observers of all jobs.
 
     Args:
-        wait_s: an observer waits for the next step boundary for at most ``wait_s`` seconds plus the duration
-            of ``EXTRA_WAIT_STEPS`` steps. This timeout is suspended during deliberate pauses in training.
+        wait_s: an observer stops waiting for a source if the job commits no step for ``wait_s`` seconds plus
+            the duration of ``EXTRA_WAIT_STEPS`` steps. Deliberate pauses in training do not count.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:

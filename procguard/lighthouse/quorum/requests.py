@@ -80,8 +80,8 @@ class QuorumRequests:
         """Handle a ``QuorumRequest``.
 
         A retried request gets the cached answer, unless the original answer may still be in transit. Each
-        participant receives a list of all participants, so answering a thousand replicas means sending a
-        gigabyte. Duplicate answers would only add to that backlog.
+        participant receives a list of all ranks, so answering a thousand replicas of eight ranks each means
+        sending nearly a gigabyte. Duplicate answers would only add to that backlog.
         """
         slot = self._members.find(peer, request.token)
         if slot is None:

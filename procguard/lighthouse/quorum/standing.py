@@ -22,7 +22,10 @@ STEP_SAMPLES_MIN = 4
 OBSERVATION_WINDOW_S = 0.4
 """How long to observe the members' progress before estimating the step time."""
 NOTIFY_INTERVALS = 5
-"""How many heartbeat intervals to allow for a ``Regroup`` to reach every member."""
+"""How many heartbeat intervals to allow for a ``Regroup`` to reach every member.
+
+The intervals are counted from the heartbeat that reported the last step.
+"""
 OBSERVATION_DELAY_S = 0.6
 """The maximum delay between the members reaching a step and the lighthouse noticing it.
 
@@ -85,7 +88,7 @@ class StandingQuorum:
             self.is_over = self.is_over or kind in CONFIRMED_EXIT_CAUSES
 
     def on_member_rejoin(self, replica_id: str, incarnation: Incarnation) -> None:
-        """Record that a member is rejoining the job as a new process incarnation, which ends this quorum."""
+        """Record that a running member has abandoned ``incarnation`` to rejoin, which ends this quorum."""
         self.is_over = self.is_over or self.has_member(replica_id, incarnation)
 
     # --- the lease
