@@ -1,13 +1,13 @@
 """Keeps faulty replicas (*members*) out of a job's quorums, and readmits them once they have recovered.
 
-A quarantine takes effect only when a new quorum forms, so it cannot split the job into two quorums. The
-quarantine lasts only while the remaining members satisfy ``min_replicas`` and one of them has the latest
-training state.
+A quarantine takes effect only when a new quorum forms. All other members are waiting for that quorum, so the
+quarantine cannot split the job into two quorums. The quarantine lasts only while the remaining members
+satisfy ``min_replicas`` and one of them has the latest training state.
 
 A quarantined member runs *trial steps* on its own, which never commit. It is checked for readmission with
 exponential backoff. To pass a check, its trial steps must succeed, and then a network *probe* must show that
 it can connect to its peers. A member gets one *strike* for entering quarantine, and another for each failed
-check. A member with too many strikes is told to exit.
+check. A member with too many strikes is told to exit, unless the job still needs its training state.
 
 Members that are quarantined for reporting errors are treated leniently, because a training loop may report an
 error just to skip a batch. They need only one successful trial step. Before being told to exit, they also get

@@ -145,7 +145,10 @@ class Stall:
     observed_s: float
     """The job's total running time when the stall began."""
     prior_loss_s: float
-    """The time that the job had already lost to earlier failures when this stall was detected."""
+    """The time already lost to failures and departures when this stall was detected.
+
+    It excludes any wait for a quorum that was still in progress at that moment.
+    """
     stack: str = ""
     stack_replica_id: str = ""
 

@@ -236,7 +236,7 @@ class IncidentLog:
         steps = max(int(self._discarded_step is not None), self._committed_step - step)
         if step < self._committed_step:
             seconds = self._productive_s(now) - self._times.seconds_at(step)
-        # All replicas discarded the step.
+        # The step was discarded, and no member of the new quorum has committed it.
         elif self._discarded_step == step:
             seconds = now - self._progress_at
         else:

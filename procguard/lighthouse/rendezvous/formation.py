@@ -21,7 +21,7 @@ from procguard.wire.rendezvous_messages import RoundReason, RoundWaiting, RunLim
 
 MISSING_SHOWN_MAX = 20
 WORKER_STOP_TIMEOUT_S = 45.0
-"""How long a round waits for nodes to stop their workers. Agents kill their workers after 30 s."""
+"""How long a round waits for nodes to stop their workers. By default, agents kill workers after 30 s."""
 
 
 class Candidate(NamedTuple):
