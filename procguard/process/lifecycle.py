@@ -6,7 +6,8 @@ and stop commands are idempotent and run in order.
 A worker has one *main process*. Descendants that outlive it are *orphans*. To stop a worker:
 
 1. Only the main process gets the stop signal, so that it can shut down its children cleanly.
-2. Once the main process has exited, the orphans get the stop signal too.
+2. Once the main process has exited, the orphans get the stop signal too. They may not have been told to stop
+   yet, because the main process may be just a shell wrapper.
 3. Whatever is still alive after ``stop_timeout_s`` gets SIGKILL.
 
 If the main process exits on its own, orphans are killed immediately, because they may hold GPU memory or a

@@ -70,6 +70,7 @@ def write_position(path: Path, position: Position) -> None:
 
 
 def position_file(path: Path) -> Path:
+    """Return the path of the position file, which is hidden so that it is not mistaken for a log."""
     return path.with_name(f".{path.name}.start")
 
 
