@@ -487,7 +487,7 @@ def _was_stopped_by_stop_all(worker: Worker) -> bool:
 class OrphanSweeper:
     """Terminates and reaps the orphans of all workers. Runs on the event loop thread.
 
-    Requests are batched, so that /proc is scanned at most once per event loop iteration.
+    Requests are batched, so that one search per event loop iteration serves all workers.
     """
 
     def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:
@@ -513,6 +513,6 @@ class OrphanSweeper:
         context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self.reap)
 
     def _managed_pids(self) -> list[int]:
-        """Return the PIDs of the children that this manager started directly, which are not orphans."""
+        """Return the PIDs of the workers' main processes and of the ``Reaper``, which are not orphans."""
         main_pids = [worker.main_pid for worker in self._workers()]
         return [pid for pid in (*main_pids, self._context().reaper.pid) if pid is not None]

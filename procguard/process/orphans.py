@@ -8,7 +8,7 @@ worker across restarts. A process belongs to a worker if it:
 - is in the session of the worker's main process, or
 - descends from such a process.
 
-The exception is the worker's monitor process, called its *listener*. The listener must outlive the worker in
+One exception is the worker's monitor process, called its *listener*. The listener must outlive the worker in
 order to report the worker's exit to the lighthouse (the coordination server).
 
 The application that embeds the supervisor may have children of its own, whose exit statuses must not be
@@ -155,7 +155,8 @@ class OrphanFinder:
         """Return the live processes of the given workers, by worker key.
 
         Args:
-            excluded: PIDs of the supervisor's own children. They and their descendants are skipped.
+            excluded: PIDs to skip, such as those of the workers' main processes. Their descendants are
+                skipped too, unless all of /proc must be scanned.
         """
         for _ in range(EXEC_ATTEMPTS_MAX):
             owners = _Owners(searches, self._without_environment)

@@ -3,8 +3,8 @@
 This implements ``on_supervisor_death: kill``. The reaper runs ``reaper_program``, and recognizes each worker
 by a unique *token* in the worker's environment.
 
-The reaper is started on first use and restarted if it exits. If the supervisor dies while the reaper is down,
-the workers keep running.
+The reaper is started on first use and restarted if it exits, up to ``STARTS_MAX`` starts in total. If the
+supervisor dies while the reaper is down, the workers keep running.
 """
 
 from __future__ import annotations

@@ -7,7 +7,8 @@ tokens to this program's stdin, one per line. When the guard exits, this program
 one of the tokens, along with its process group if it is a session leader.
 
 The line ``quit`` makes this program exit without killing anything. This program detects the guard's exit by
-watching its PID, and ignores EOF on stdin.
+watching its PID, and ignores EOF on stdin. EOF is unreliable, because a fork of the guard may hold the pipe
+open.
 
 This script runs with ``python -I -S`` for fast startup, so it may import only the standard library.
 """
@@ -29,7 +30,10 @@ QUIT = "quit"
 JOB_WIDE_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""
 KEY_LENGTH = 16
-"""The length of the token prefix that identifies a worker. The rest differs for each start."""
+"""The length of the token prefix that identifies a worker.
+
+The rest differs for each start. Only each worker's latest token is kept.
+"""
 POLL_INTERVAL_MS = 50
 """How often to check that the guard is alive if pidfds are unavailable."""
 ROUND_PAUSE_S = 0.02

@@ -1,8 +1,9 @@
 """Decides whether and when to restart a failed worker. Performs no I/O.
 
 The first restart is immediate, because most failures are transient. Later ones use exponential backoff with
-jitter. A worker gets at most ``max_restarts`` restarts in any period of ``window_s`` seconds. The backoff
-resets once the worker has stayed up for ``window_s``.
+jitter, so that workers that failed together do not restart together. A worker gets at most ``max_restarts``
+restarts in any period of ``window_s`` seconds. The backoff resets once the worker has stayed up for
+``window_s``. The backoff delay does not count as uptime, or a long delay would reset the backoff.
 
 Times come from the monotonic clock, so the caller must discard a saved history after a reboot.
 """
