@@ -140,7 +140,7 @@ class Worker:
     def configure(self, config: WorkerConfig) -> None:
         """Update the settings. Raises ``UsageError`` if they are invalid.
 
-        Stop settings, such as ``stop_signal``, apply immediately. The others apply at the next start.
+        ``stop_signal`` and ``stop_timeout`` apply immediately. The others apply at the next start.
         """
         self.stop_signal = signal_number(config.stop_signal, f"{config.worker_id}: stop_signal")
         self.config = config

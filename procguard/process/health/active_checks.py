@@ -108,7 +108,7 @@ class UrlCheck:
             self._deadline = now + self.rule.timeout_s
 
     def done(self, event: UrlCheckDone, *, count_failure: bool) -> bool | None:
-        """Record a result and return whether it succeeded, or None if the result is stale."""
+        """Record a result and return whether it succeeded, or None for a stale or unsent request."""
         if event.number != self.number or not self._request_in_flight:
             return None
         counted = self._deadline is not None

@@ -145,7 +145,11 @@ class ProcessMonitor:
         self._running: _Running | None = None
         self._next_wakeup_at = math.inf
         self._next_poll_at = -math.inf
-        """When to next check for a deleted socket file, and for suspended or dead worker processes."""
+        """When to next check for a deleted socket file, and for suspended or dead worker processes.
+
+        Only processes that send progress reports are checked. These regular wake-ups also let the monitor
+        notice that it has stalled.
+        """
         self._starting = threading.Lock()
         self._subscribed = False
         if isinstance(worker_configs, Mapping):
