@@ -122,7 +122,7 @@ class WatchedWorker:
         return self._history[-1]["started_at"] if self._history else None
 
     def failure(self, reason: Failed, at: float) -> FailureDetails:
-        """Build a failure report for the worker's most recent process."""
+        """Return the failure details for the worker's most recent process."""
         return FailureDetails(
             worker_id=self.config.worker_id,
             reason=reason,

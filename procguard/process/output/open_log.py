@@ -28,7 +28,10 @@ class OpenLog:
 
     Args:
         path: The configured log path.
-        source: The path to open: ``path`` itself, or ``/proc/PID/fd/N`` if the file is already detached.
+        source: The path to open: ``path`` itself, or ``/proc/PID/fd/N``, which works for a detached file too.
+
+    Raises:
+        OSError: ``source`` cannot be opened.
     """
 
     def __init__(self, path: Path, source: Path) -> None:
@@ -63,7 +66,8 @@ class OpenLog:
         """Copy new output from the detached file to the configured log path, and shrink the detached file.
 
         Shrinking uses ``FALLOC_FL_COLLAPSE_RANGE`` where supported. The fallback, truncation, may lose
-        concurrent writes, so it is delayed until the file has grown by more than ``slack_bytes``.
+        concurrent writes, so it is delayed until the file has grown by more than ``slack_bytes``. If
+        ``slack_bytes`` is 0, truncation is used on every file system.
         """
         status = os.fstat(self._fd)
         if self._size_when_detached is None:
@@ -91,7 +95,8 @@ class OpenLog:
         if not must_truncate and blocks > 0 and collapse_range(self._fd, start, blocks):
             self.delivered -= blocks
         # If the copy fails, a renamed file is left intact, so that the uncopied output can still be read. A
-        # deleted file is truncated regardless, which frees its disk space.
+        # file with no bytes to keep, such as a deleted file, is truncated regardless, which frees its disk
+        # space.
         elif self._copy() or keep == 0:
             os.ftruncate(self._fd, keep)
             self.delivered = keep
