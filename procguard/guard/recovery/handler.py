@@ -184,6 +184,9 @@ class FailureHandler:
     ) -> RecoveryOutcome:
         """Recover failed workers, and block until the recovery is complete.
 
+        If a checkpoint or readiness hook calls this method, the call queues the failure and returns
+        immediately.
+
         Args:
             failed_workers: IDs of the failed workers.
             pids: The PID of each failed process, if known. A worker that has since been restarted with
@@ -397,13 +400,14 @@ class FailureHandler:
         """Stop workers and then start their replacements, for a restart or a configuration reload.
 
         The recovery lock is released while the old workers exit. If a recovery takes the lock in the
-        meantime, the ``start`` callback runs on that recovery's thread. Waiting for the lock instead could
+        meantime, the ``start`` callback may run on that recovery's thread. Waiting for the lock instead could
         deadlock, because the recovery may itself be waiting for the replacements.
 
         Args:
             prepare: Returns the workers to stop. Called with the recovery lock held.
             reason: The stop reason to record for each worker.
             start: A callback that starts the replacements. Receives the workers that could not be stopped.
+                Called with the recovery lock held.
 
         Raises:
             GuardError: The guard is shutting down.
@@ -452,7 +456,7 @@ class FailureHandler:
         """Handle a worker's successful exit.
 
         A worker with ``restart: always`` is restarted. Any other worker is recorded as finished, so that it
-        is not rerun after a guard crash.
+        is not rerun after a guard crash. A finished worker does run again after a graceful guard restart.
         """
         config = self._workers.config_of(worker_id)
         if config is not None and config.restart == "always":

@@ -67,7 +67,7 @@ class WorkerView(NamedTuple):
     wanted: bool | None = None
     """True if the worker was asked to start, False if an operator stopped it, or None if neither."""
     stays_stopped: bool = False
-    """Whether an earlier recovery decided not to restart the worker."""
+    """Whether the worker has finished, or an earlier recovery decided not to restart it."""
     takes_tasks: bool = True
     """Whether the worker may receive other workers' tasks."""
     may_restart: bool = True
@@ -148,7 +148,11 @@ class Journal:
 
 
 class Decision(NamedTuple):
-    """The restarts and task moves that are decided at the end of the stop step."""
+    """The restarts and task moves that are decided at the end of the stop step.
+
+    The guard must save them in the same write that marks the step as complete. Otherwise, a crash could cause
+    them to be applied twice.
+    """
 
     journal: Journal
     moves: tuple[Move, ...]

@@ -212,13 +212,15 @@ def forget_removed_workers(
 ) -> list[str]:
     """Delete the state of removed workers that have exited, and return their IDs.
 
-    A worker counts as removed if this guard has started it before and it is missing from ``configured``. The
-    first condition protects remote workers, which start on their own and are not in the configuration file.
+    A worker counts as removed if any guard has started or stopped it before and it is missing from
+    ``configured``. The first condition protects workers that appear only in the state file, such as a remote
+    worker that has not connected yet.
 
     Args:
         state_dir: the ``ProcessManager``'s state directory, used to find the workers' processes.
-        new_owners: maps each task ID to its worker in the new configuration. A removed worker's tasks move
-            directly to these workers.
+        new_owners: maps each task ID to the stopped worker whose settings now list the task. A removed
+            worker's tasks move directly to these workers, because a recovery might start another worker
+            first, which would take the tasks.
 
     Raises:
         StateError: the change was applied in memory but could not be saved.

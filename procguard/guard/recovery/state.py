@@ -182,6 +182,9 @@ class StateManager:
     def update_if_saved(self, change: Callable[[Document], Document]) -> Document:
         """Apply a change only if it can be saved to disk. Return the new state.
 
+        Use this for changes that must not be lost in a crash, such as moving a task to another worker.
+        Without a state file, or with ``auto_save`` off, the change is applied without being saved.
+
         Raises:
             StateError: The change could not be saved and was discarded.
         """
