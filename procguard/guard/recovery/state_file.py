@@ -5,7 +5,7 @@ together.
 
 Each write fsyncs a temporary file and renames it into place. A *durable* write also fsyncs the directory,
 which is about 20x slower but protects against a power failure. Task assignments are written durably. Recovery
-progress needs no durable write, because a power failure kills the workers and makes the recovery obsolete.
+progress needs no durable write, because a power failure also kills the workers.
 
 A corrupt file is renamed, never overwritten, and a file from a newer version is left untouched. Only one
 guard may use the state file. The lock is on a separate file, because each write replaces the state file.
@@ -167,7 +167,10 @@ class StateFile:
             return None
 
     def write(self, content: bytes, durable: bool) -> None:
-        """Replace the file atomically. If that fails, raise ``StateError`` and leave the old file intact."""
+        """Replace the file atomically. Raise ``StateError`` if that fails.
+
+        A failure leaves the old file intact, unless only the final fsync of the directory fails.
+        """
         with self._wrap_os_errors("cannot be written"):
             replace_file(self.path, content, sync=True, sync_folder=durable)
 

@@ -233,7 +233,7 @@ class Launchers:
             number, effects = session.command(command)
             self._futures[worker_id, number] = future
             self._dispatch(effects)
-            if session.lost:  # the command stays queued for the lost launcher, even across a guard restart
+            if session.lost:  # starts and stops stay queued, even across a guard restart
                 self._save()
         for callback in self._command_callbacks:
             callback(worker_id)
@@ -271,10 +271,10 @@ class Launchers:
         )
 
     def _start_reconnect_timeouts(self) -> None:
-        """Give each lost launcher a deadline to reconnect. Called when any launcher connects.
+        """Give a reconnect deadline to each launcher that was lost while all workers were unreachable.
 
-        While all workers are unreachable, the guard suspects its own network and reports no failures. A
-        connection from any launcher shows that the network works again.
+        While all workers are unreachable, the guard suspects its own network and reports no failures. This
+        method is called when any launcher connects, which shows that the network works again.
         """
         now = self._clock()
         for session in self._sessions.values():

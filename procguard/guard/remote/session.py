@@ -276,6 +276,8 @@ class RemoteSession:
     def time_passed(self, now: float, *, reaches_others: bool = True) -> tuple[Effect, ...]:
         """If the launcher has timed out, mark it as lost and report its worker as failed.
 
+        A worker that had already exited is not reported.
+
         Args:
             reaches_others: whether the guard can reach other workers. If False, the failure is deferred.
         """

@@ -46,7 +46,7 @@ HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]
 class RemoteWorkers:
     """The process manager and health monitor for all remote workers. Thread-safe.
 
-    All callbacks run in order on a single background thread.
+    All event callbacks run in order on a single background thread.
 
     Args:
         directory: where to store the launchers' registrations and the copies of the workers' logs.
