@@ -266,6 +266,10 @@ class Launcher:
             self._report_result_when_done(future, start.epoch, start.number)
 
     def _report_start_failure(self, future: Future[bool]) -> None:
+        """Report the error if a start that the launcher initiated has failed.
+
+        Such a start has no command result, so the guard receives the error as a failure event.
+        """
         if (error := future.exception()) is not None:
             event = self._make_event(
                 EventKind.FAILED, text=f"could not be started: {error}"[:_TEXT_CHARS_MAX]

@@ -40,14 +40,15 @@ class Admission(Enum):
     This happens in two cases:
 
     - The lighthouse has lost contact with the holder.
-    - The sender is a restarted rank of a group whose other ranks kept running. Those ranks are in the middle
-      of training, so a new process cannot join them.
+    - The holder is rejoining, and the sender is a newly started process for one of the holder's missing
+      ranks. The other ranks are in the middle of training, so a new process cannot join them.
     """
     SUPERSEDE_AND_ADOPT = auto()
     """Mark the holder as failed, and accept the sender's newer incarnation as in ``ADOPT``.
 
-    A restarted lighthouse rebuilds its member list from the replicas that reconnect. If an old incarnation of
-    a replica reconnects before the current one, the old incarnation becomes the holder.
+    A restarted lighthouse rebuilds its member list from the replicas that reconnect. An old incarnation of a
+    replica can become the holder if its ``Hello`` arrives first, or if another replica reports a quorum that
+    included the old incarnation.
     """
     REJOIN = auto()
     """Tell the sender to join from scratch, because its incarnation is no longer valid."""

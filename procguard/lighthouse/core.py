@@ -5,8 +5,9 @@ a message.
 
 The event loop reads messages in batches. Handling a message only updates its sender's state. On the
 ``BatchEnded`` event, the core publishes each job's failures in a single notification and tries once to form a
-quorum. In one *turn*, the loop reads batches until its inbox is empty. The core checks timeouts only on the
-``TurnEnded`` event, so that a replica does not time out while its heartbeat is still queued.
+quorum. In one *turn*, the loop reads batches until its inbox is empty or a time limit expires. The core
+checks timeouts only on the ``TurnEnded`` event, so that a replica does not time out while its heartbeat is
+still queued.
 """
 
 from __future__ import annotations
