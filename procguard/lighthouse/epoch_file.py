@@ -2,8 +2,8 @@
 
 The lighthouse includes its epoch in the IDs that it assigns to replicas, so an epoch must never be reused.
 Each start uses ``max(stored + 1, wall clock in ms)``, which increases even if the clock is set back or the
-file is lost. The epoch is written before any port is bound, and the directory is locked against other
-lighthouses.
+file is lost. The epoch is written before any port is bound, so that no message carries an epoch that a crash
+could lose. The directory is locked against other lighthouses.
 
 A restarted lighthouse must wait for the previous replicas to reconnect, or it could form a second quorum
 while they are still training. To be safe, the lighthouse treats any existing epoch file as evidence of an
@@ -55,7 +55,10 @@ class EpochFile:
     corrupt_file_path: Path | None = None
     """Where the epoch file was moved if it could not be parsed."""
     save_error: StateError | None = None
-    """Set if the new epoch could not be written, which is tolerated on a restart."""
+    """Set if the new epoch could not be written, which is tolerated on a restart.
+
+    The wall clock still keeps the next start from reusing the epoch.
+    """
 
     def __init__(self, directory: Path, wall_clock_ms: int) -> None:
         self._directory = directory

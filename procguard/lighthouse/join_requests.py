@@ -237,7 +237,7 @@ class JoinRequests:
             self._send_welcome(peer, slot.member)
 
     def unsubscribed(self, topic: bytes) -> None:
-        """Handle the end of a subscription, which means that the listener has exited."""
+        """Handle the end of a subscription, which means that the listener has exited or disconnected."""
         self._subscribed_topics.pop(topic, None)
         slot = self._members.by_topic.get(topic)
         if slot is not None:

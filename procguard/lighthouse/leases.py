@@ -155,7 +155,11 @@ class Leases:
         )
 
     def _keep_suspect(self, slot: Slot, now: float) -> None:
-        """Postpone the rank's eviction, because its unreachable standing quorum may still be training."""
+        """Postpone the rank's eviction, because its unreachable standing quorum may still be training.
+
+        The postponement lasts until a member of that quorum reconnects, or until the quorum's time limit for
+        training without the lighthouse expires.
+        """
         job = self._members.jobs[slot.member.job_id]
         assert job.standing is not None
         if not job.standing.is_unreachable:

@@ -2,7 +2,7 @@
 
 A *member* is a replica group that has joined a job, with one ``Slot`` per rank. A group that restarts becomes
 a new member with a new ID, called its *incarnation*. If any rank is *suspect* (possibly failed), the member
-is suspect. If any rank fails or leaves, the member is removed.
+is suspect. If any rank fails or leaves, the whole member fails or leaves.
 
 A rank registers by sending ``Hello``. A background process or thread, the rank's *listener*, then receives
 failure notifications and sends heartbeats on the rank's behalf.
@@ -298,7 +298,7 @@ class Member:
 
     @property
     def is_rejoining(self) -> bool:
-        """Whether only some of the ranks have rejoined after an eviction or a lighthouse restart."""
+        """Whether the group is rejoining with its existing processes, and some ranks are still missing."""
         return self.prior_requests > 0 and not self.has_requested and not self.complete
 
     @property
