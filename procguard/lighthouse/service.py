@@ -9,8 +9,9 @@ the loop. The loop is designed to report failures quickly and to avoid false tim
 - A message flood cannot starve timers, because each turn reads for at most half a heartbeat interval.
   Connections are read round-robin, so a flood from one client cannot starve the heartbeats of the others.
 - If the loop itself stalls for more than a heartbeat interval (SIGSTOP, suspend, CPU starvation), the core is
-  informed before it checks timeouts, so members are not blamed. The loop wakes at least twice per interval,
-  so it detects every stall that could cause a timeout.
+  informed before it checks timeouts, so members are not blamed. A heartbeat timeout lasts at least three
+  intervals, and the loop wakes at least twice per interval, so the loop detects every stall that could cause
+  a timeout.
 - Failure notifications take priority. The message that wakes the loop may be a failure report, so the loop
   handles and answers that message before reading more. After sending, the loop briefly yields the CPU to the
   recipients. Logging comes last.
@@ -191,7 +192,11 @@ class Service:
         return False
 
     def _read_inbox(self, now: float) -> float:
-        """Drain the inbox for at most half a heartbeat interval, and return the time of the last read."""
+        """Drain the inbox for at most half a heartbeat interval, and return the time of the last read.
+
+        The caller must check timeouts against that time, because heartbeats that arrived later are still
+        unread.
+        """
         read_until = now + MAX_READ_INTERVAL_FRACTION * self._interval_s
         while True:
             count_max = NOISY_BATCH_COUNT_MAX if self._saw_invalid else BATCH_COUNT_MAX
@@ -317,7 +322,11 @@ class Service:
 
 
 class _BurstDetector:
-    """Detects heartbeat bursts, in which waking the loop for each heartbeat would be wasteful."""
+    """Detects heartbeat bursts, in which waking the loop for each heartbeat would be wasteful.
+
+    Bursts occur because members send their heartbeats together when they receive the lighthouse's periodic
+    broadcast.
+    """
 
     def __init__(self, now: float) -> None:
         self.is_active = False

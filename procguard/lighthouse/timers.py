@@ -18,7 +18,7 @@ from procguard.wire.messages import Settings
 RECONNECT_TIMEOUT_FACTOR = 2
 """The reconnect timeout after a lighthouse restart, as a multiple of the heartbeat timeout."""
 RECONNECT_WINDOW_S_MAX = 60.0
-"""Roughly the longest time that a restarted lighthouse waits for its clients to reconnect."""
+"""Roughly the longest time that a restarted lighthouse waits for clients after the first one reconnects."""
 
 
 def reconnect_timeout_s(settings: Settings) -> float:
@@ -108,7 +108,8 @@ class Timers:
 
         Thousands of clients take many seconds to reconnect, and they back off further with each retry. The
         timeout therefore grows: if clients have been reconnecting for 20 s, the lighthouse waits another 20 s
-        for the next one. It always waits at least ``timeout_s``.
+        for the next one. It waits at least ``timeout_s``. The extensions end ``RECONNECT_WINDOW_S_MAX``
+        seconds after the first reconnect.
         """
         if now > self._last_reconnect_at + self._reconnect_wait_s:
             self._first_reconnect_at = now

@@ -41,7 +41,8 @@ def abort_if_failed(job: Job, members: Sequence[Member], cutoff_time: float, out
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
     """Abort the step on members that are being drained and have waited too long for a busy peer.
 
-    To *drain* a member, an operator asks it to stop gracefully.
+    To *drain* a member, an operator asks it to stop gracefully. A member that requested its own stop does not
+    need this abort, because that member already limits how long it waits for its peers.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stop_scope and m.watchdog.waited_s(now) >= limit_s]

@@ -45,8 +45,9 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         limit_s = max(progress.pace.timeout_s(HANG_TIMEOUT_S_MIN), progress.longest_job_idle_s)
         if is_starting := progress.commits < member.health.commits_at_join + WARMUP_STEPS:
             limit_s = max(limit_s, member.health.warmup_timeout_s)
-        # If fewer than ``min_replicas`` would remain, an eviction cannot unblock the peers. In that case,
-        # give the member more time to recover, but not so much that its peers time out.
+        # If fewer than ``min_replicas`` would remain, an eviction cannot unblock the peers. The only benefit
+        # is then that the member can restart before its peers time out. So wait for at least half of the
+        # member's progress timeout.
         if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         first = member.slots[0]
@@ -71,8 +72,8 @@ def _update_healing_watchdogs(job: Job, now: float) -> None:
     """Keep ranks that are sending state to a healing peer from being treated as hung.
 
     Senders and receivers both report ``Phase.HEAL``, so the lighthouse must guess the roles. It assumes that
-    a replica in this phase is receiving if its step is behind or its heal has recently made progress. The
-    other replicas in this phase are assumed to be senders.
+    a replica in this phase is sending if another replica in this phase is at an earlier step or has recently
+    made progress in its heal. Otherwise, the replica's time in this phase counts toward its timeout.
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

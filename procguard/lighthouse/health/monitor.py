@@ -194,7 +194,7 @@ class HealthMonitor:
         return Directive(batch_shift=batches.shift, bad_batches=tuple(batches.bad.values()))
 
     def on_quorum_formed(self, job: Job, quorum: Quorum, now: float) -> None:
-        """Record a new quorum. Call this before the quorum is sent to its members."""
+        """Record a new quorum. Call this before updating ``Member.answer`` and ``Job.last_quorum``."""
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
         if quorum.directive is not None and quorum.directive.is_late:
