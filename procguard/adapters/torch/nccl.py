@@ -40,7 +40,10 @@ from procguard.system.threads import JobThread
 TORCH_TIMEOUT = timedelta(days=365)
 """Effectively disables PyTorch's timeout, because ProcGuard enforces its own."""
 LAUNCH_GRACE_S = 2.0
-"""How long an abort waits for another thread to finish launching a collective."""
+"""How long an abort waits for another thread to finish launching a collective.
+
+A launch takes longer than this only if a peer fails while NCCL is connecting.
+"""
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -228,6 +231,7 @@ def _take_launcher() -> JobThread:
 
 @contextmanager
 def _temporary_environment(values: dict[str, str]) -> Iterator[None]:
+    """Set environment variables only within this context, so that other process groups are unaffected."""
     with _environment_lock:
         before = {name: os.environ.get(name) for name in values}
         os.environ.update(values)

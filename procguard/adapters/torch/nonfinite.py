@@ -35,7 +35,7 @@ EXCLUDED, LAST_CHECK_FINITE = 0, 1
 
 - Index ``EXCLUDED``: this replica sent zeros instead of its gradients.
 - Index ``LAST_CHECK_FINITE + r``: rank ``r`` of this replica had finite gradients when they were last
-  checked. A sum of zero means that rank ``r`` had non-finite gradients in every replica.
+  checked. A sum of zero means that no replica had finite gradients on rank ``r``.
 """
 
 _log = logging.getLogger(__name__)
@@ -55,7 +55,11 @@ class FiniteCheck:
         ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
         self._can_defer = self.exclusion_enabled and (ranks_finish_together or ranks == 1)
         self.defers_allreduce = False
-        """Whether this step's all-reduce is deferred until the backward pass ends."""
+        """Whether this step's all-reduce is deferred until the backward pass ends.
+
+        All ranks of the replica must agree on this value, because a deferred step runs an extra collective
+        among them.
+        """
         self.expects_exclusion = False
         """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
         self._step = -2

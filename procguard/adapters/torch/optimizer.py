@@ -54,6 +54,8 @@ class Optimizer(torch.optim.Optimizer):
         loss(model(batch)).backward()    # averages gradients across replicas
         optimizer.step()                 # returns whether the step committed
 
+    ``zero_grad`` may also come last in the loop.
+
     ``GradScaler.step`` accepts this optimizer if the Manager has ``use_async_quorum=False``. If the gradients
     overflow, the step still commits, but no replica updates its weights.
 

@@ -101,7 +101,8 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
     members = max((group.mesh_info.mesh.mesh.flatten().tolist() for group in groups), key=len)
     if len(members) > 1:
         infos = [p._module_info for each in groups for p in each.fsdp_params]
-        # Read the parameters from the modules, because FSDP's ``sharded_param`` references can be stale.
+        # Read the parameters from the modules, because FSDP's ``sharded_param`` references are stale after
+        # weights are loaded by assignment. The next forward pass refreshes the references.
         _require_managed("fully_shard", model, [getattr(each.module, each.param_name) for each in infos])
     return Parallelism(members.index(rank), len(members))
 

@@ -156,11 +156,12 @@ class PreparedOptimizer(Optimizer):
         shared.optimizers.append(self)
 
     def step(self, closure: Any = None) -> bool:
-        """Update the weights if the step commits, and return whether they were updated.
+        """Update the weights if the step commits, and return whether it committed.
 
         With several optimizers, the last one to call ``step`` in an iteration triggers the commit. The
-        earlier optimizers update their weights provisionally, and these updates are rolled back if the commit
-        fails. The provisional updates are skipped if the step is already known not to commit.
+        earlier optimizers update their weights provisionally, and return True if they did so. These updates
+        are rolled back if the commit fails. The provisional updates are skipped if the step is already known
+        not to commit.
         """
         if "found_inf" in self.__dict__ and (scaler := _calling_scaler()) is not None:
             self._prepared_step.discovered.use_scaler(scaler)
