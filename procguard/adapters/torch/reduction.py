@@ -308,7 +308,8 @@ class Reduction:
         wanted: dict[Hashable, torch.Tensor] = {}
         for number, bucket in enumerate(self._buckets):
             # Unused parameters normally have their ``.grad`` set to None. Skip this in a warm-up step (a
-            # local step before the replica joins the job), where every parameter looks unused.
+            # local step before the replica joins the job), where every parameter looks unused but the
+            # training loop still expects gradients.
             if (
                 bucket.may_have_unused(contributed=not self.is_non_participant)
                 and not self._manager.is_rehearsing()

@@ -4,9 +4,10 @@ A resumed script repeats its setup, such as weight initialization. After a mid-e
 repeats the code at the top of the epoch, such as a learning rate decay. The checkpoint already includes these
 effects, so they must not apply twice.
 
-Before the first step, this module restores the weights. It also reverts any changes that the training loop
-made to the hyperparameters or to the script's additional state (see ``Manager.register_state_dict_fn``). It
-does not reload the whole checkpoint, because the script's setup may have changed hyperparameters on purpose.
+Before the first step, this module restores the weights. It also reverts the changes that repeated code in the
+training loop made to the hyperparameters or to the script's additional state (see
+``Manager.register_state_dict_fn``). It does not reload the whole checkpoint, because the script's setup may
+have changed hyperparameters on purpose.
 """
 
 from __future__ import annotations
@@ -145,6 +146,7 @@ def _first_bytes(tensor: torch.Tensor) -> bytes:
 
 
 def _host_copy(path: str, value: Any) -> Any:
+    """Copy a value. Tensors other than DTensors go to the CPU, like those received from a peer."""
     if isinstance(value, torch.Tensor):
         return value.detach().clone() if is_dtensor(value) else value.detach().to("cpu", copy=True)
     return value.copy() if hasattr(value, "__array_interface__") else value

@@ -38,7 +38,10 @@ class StreamSchedule(BatchSchedule):
     """A ``BatchSchedule`` that takes the current epoch from the stream's read position."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """The next step's number and starting position. The number is None after a manual reset of the stream."""
+    """The next step's number and starting position.
+
+    After a manual reset of the stream, the number is None, which matches any step.
+    """
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
@@ -78,7 +81,8 @@ class StreamSchedule(BatchSchedule):
 class StreamSource:
     """Reads and collates this rank's batches.
 
-    See ``ElasticLoader`` for the arguments. A ``BatchPosition`` identifies one micro-batch of the job.
+    ``seed_collate_fn`` seeds the random number generators for each call of ``collate_fn``. See
+    ``ElasticLoader`` for the other arguments. A ``BatchPosition`` identifies one micro-batch of the job.
     """
 
     def __init__(
@@ -316,7 +320,8 @@ def exchange(
     """All-gather the updates, keyed by lane, across all replicas. Returns None if the step has failed.
 
     Each rank fills in its own lanes and leaves zeros in the others, so a ``MAX`` all-reduce acts as an
-    all-gather. A replica can take part even if it does not know the read position yet.
+    all-gather. A replica can take part even if it does not know the read position yet, because it does not
+    need that position to know the number and sizes of the collectives.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in local_updates.items():
