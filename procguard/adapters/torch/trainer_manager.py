@@ -74,7 +74,7 @@ def process_group_for(device: torch.device) -> TorchProcessGroup:
 
 
 def resume(manager: Manager, saved: dict[str, int]) -> None:
-    """Load a saved ``Manager.state_dict``, and mark the state as older than that of any running peer.
+    """Load a saved ``Manager.state_dict``, and mark it as older than a running peer's at the same step.
 
     A checkpoint omits some state, such as which layers the framework's callbacks have unfrozen. This replica
     must therefore heal from a running peer even if both are at the same step.
@@ -109,6 +109,10 @@ class WriterElection:
 
     All replicas hold the same state until the next commit, so any member can take over from the writer.
     Takeover requires a confirmed exit, because a writer that dropped out of the quorum may still be running.
+    The exception is when this replica receives no failure notifications. A writer that is missing from the
+    quorum then counts as exited.
+
+    Create the election when there is output to write, because the constructor records the quorum's members.
 
     Args:
         is_written: returns whether the output is complete. Even a graceful exit may leave it incomplete.
@@ -136,8 +140,8 @@ class WriterElection:
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logging and for saving the final model.
 
-        That is the case if every earlier member of the quorum has failed. An earlier member that left the job
-        gracefully is assumed to save the model itself.
+        That is the case if this replica has written the output, or if every earlier member of the quorum has
+        failed. An earlier member that left the job gracefully is assumed to save the model itself.
         """
         return self.has_written or all(
             self._has_exited(each, failures_only=True) for each in self._earlier_members

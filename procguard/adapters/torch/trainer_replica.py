@@ -115,7 +115,8 @@ class TrainerReplica:
     def _needs_prepared_model(self) -> bool:
         """Whether the job needs ``PreparedModel``, which supports several ranks and ``global_batch_size``.
 
-        Other jobs use ProcGuard's ``DistributedDataParallel``, which also works with peers on older releases.
+        Other jobs use ProcGuard's ``DistributedDataParallel``, which is compatible with peers on the previous
+        release.
         """
         return self.ranks > 1 or self.global_batch_size is not None
 

@@ -292,7 +292,10 @@ class TrainingManager(VerifyingManager):
             self._watch_lighthouse(was_unreachable=False)
 
     def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
-        """Poll the lighthouse, and request a checkpoint as soon as it becomes unreachable."""
+        """Poll the lighthouse, and request a checkpoint as soon as it becomes unreachable.
+
+        Polling continues on another thread, so it works even while training waits for a quorum.
+        """
         if self._snapshots is not None and self._checkpoint_state is not None:
             is_unreachable = self._membership.is_lighthouse_unreachable
             if is_unreachable and not was_unreachable and self._is_checkpoint_writer:

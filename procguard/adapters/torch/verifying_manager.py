@@ -64,8 +64,9 @@ class VerifyingManager(Manager):
     def gather_between_steps(self, values: Sequence[float]) -> list[list[float]] | None:
         """All-gather ``values`` across the replicas that took part in the last step.
 
-        Returns one row per replica, ordered by replica rank. Returns None before the first step, after a step
-        that did not commit, or if a peer fails.
+        Each rank exchanges values with the same rank of the other replicas. Returns one row per replica,
+        ordered by replica rank. Returns None before the first step, after a step that did not commit, or if a
+        peer fails.
         """
         current = self._round
         if current is None or current.formed.exception() is not None or current.plan is None:
@@ -138,8 +139,8 @@ class VerifyingManager(Manager):
     def _compare_with_peer(self, current: Round, healed_at: int) -> None:
         """Log how the local state differs from a peer's state, and decide whether to load the peer's state.
 
-        The peer's state is loaded if the entries named in ``essential`` differ by more than rounding errors.
-        It is never loaded if the peer has NaN or infinite values in these entries.
+        The peer's state is loaded only if the entries named in ``essential`` differ by more than rounding
+        errors. It is never loaded if the peer has NaN or infinite values in these entries.
         """
         check, step = self._heal_check, self._committed_step()
         assert check is not None
