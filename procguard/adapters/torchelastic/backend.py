@@ -41,7 +41,10 @@ _log = logging.getLogger(__name__)
 
 BACKEND = "procguard"
 AGENT_SEARCH_DEPTH = 10
-"""The number of stack frames to search for the torchrun agent that called this handler."""
+"""The number of stack frames to search for the torchrun agent that called this handler.
+
+The agent may not be the direct caller, because PyTorch's decorators add frames.
+"""
 REMAINING_RESTARTS_ATTR = "_remaining_restarts"
 
 

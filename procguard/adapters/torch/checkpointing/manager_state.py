@@ -151,6 +151,7 @@ class ManagerState:
         return transform({name: saved}, keep_local_value)[name]
 
     def _samples_consumed(self) -> int | None:
+        """Return the data position in samples, so that it stays valid if the number of ranks changes."""
         if (sampler := self._sampler) is None:
             return None
         progress, fixed = self._state.progress, sampler.global_batch
@@ -175,8 +176,9 @@ class ManagerState:
 def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:
     """Convert a sample count to a count of per-replica batches, normally rounding down.
 
-    An epoch can end in the middle of a batch, so rounding down could move the data position back into an
-    epoch that is already complete. In that case, round up.
+    Here, a batch means all the samples that one replica trains on in one step. An epoch can end in the middle
+    of a batch, so rounding down could move the data position back into an epoch that is already complete. In
+    that case, round up.
     """
     shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
     return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

@@ -122,7 +122,7 @@ class Snapshotter:
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
         self._is_symmetric = all(ranks.gather(model.is_distributed_over(ranks.size)))
-        """False with pipeline parallelism, where resuming requires an unchanged world size."""
+        """False if the ranks may hold different pipeline stages. Resuming then needs the same world size."""
         self._capturer = Capturer(model, ranks.rank)
         self._layout: tuple[list[ShardSpec], tuple[Chunk, ...], int] | None = None
         self._volatile: set[str] = set()
@@ -139,7 +139,7 @@ class Snapshotter:
         self._last_commit_vote = 0
         """The value of ``_num_votes`` at the last successful step. It makes the IDs of snapshots unique."""
         self._cost_s: float | None = None
-        """How long the last snapshot delayed training. None if that included allocating the buffer."""
+        """How long the last snapshot delayed training. None if its buffer was used for the first time."""
         self._disk = DiskStatus(self.directory, STALL_S)
 
     def _connect(self, job: Job | None) -> None:
@@ -519,7 +519,8 @@ class Snapshotter:
         if has_failed:
             step = None
         elif wait_for_ranks and self._votes is not None:
-            # Wait until all ranks have voted. A rank votes only after completing its previous snapshot.
+            # Wait until all ranks have voted. After a successful step, a rank votes only after completing its
+            # previous snapshot.
             self._votes()
         max_wait_s = FINAL_STALL_S if wait_for_ranks and step is not None else 0.0
         if (

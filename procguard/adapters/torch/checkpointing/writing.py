@@ -1,4 +1,4 @@
-"""Writes checkpoints on background threads, so that a hung disk cannot block training.
+"""Writes checkpoints on background threads, so that a hung disk cannot block training indefinitely.
 
 Each rank *stages* its part of a checkpoint by writing it to a temporary location. The last rank to finish
 *publishes* the checkpoint, which makes it visible to readers.
