@@ -73,6 +73,7 @@ class AbortableGroup:
         self._lock = threading.RLock()
         self._quorum = TorchQuorum(QuorumConfig(-1, 0, ()), 0.0)
         self._last_aborted_quorum_id = -1
+        """Quorum IDs only increase, so every quorum up to this ID counts as aborted."""
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
         self.allreduce_count = 0

@@ -227,6 +227,7 @@ class _HeartbeatTransport(ZmqMemberTransport):
 
 
 def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:
+    """Check that the lighthouse responds, by querying a random job ID that does not exist."""
     transport = ZmqMemberTransport(endpoint.address.host, endpoint.address.port, endpoint.keys)
     request = SnapshotRequest(secrets.token_hex(TOKEN_BYTES))
     with closing(Observer(transport)) as observer:

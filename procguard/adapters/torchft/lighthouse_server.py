@@ -101,6 +101,9 @@ class _ServerThread:
     """Runs the lighthouse loop.
 
     It holds no reference to the ``LighthouseServer``, so that the server object can be garbage collected.
+
+    The *epoch* is the number that distinguishes restarts of the lighthouse. It comes from the clock, because
+    no earlier value is stored on disk.
     """
 
     def __init__(self, transport: ZmqLighthouseTransport, options: LighthouseOptions) -> None:

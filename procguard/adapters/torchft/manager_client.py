@@ -71,7 +71,8 @@ class ManagerClient:
     def register_rank(self, group_rank: int, process_group: Abortable | None = None) -> None:
         """Register this rank with the lighthouse.
 
-        Call this early, so that a crash during startup is detected too. torchft has no such method.
+        Call this early, so that a crash during startup is detected too. Call it from the main thread, so that
+        crashes are detected sooner. torchft has no such method.
 
         Args:
             group_rank (int): Rank of this process in its replica group.

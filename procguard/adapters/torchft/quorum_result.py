@@ -4,9 +4,9 @@ To *heal* is to load state from an up-to-date replica. Replicas are compared by 
 where ``committed_in`` is the ID of the quorum that committed the step. The step alone is not enough: if one
 replica commits a step and the others retry it in a new quorum, their weights may differ.
 
-At step 0, every replica is reported as up to date, even those that are about to load their initial state from
-a peer. This matches torchft, and matters because training scripts scale their learning rate by the number of
-up-to-date replicas.
+Before the job's first commit, every replica is reported as up to date, even those that are about to load
+their initial state from a peer. This matches torchft, and matters because training scripts scale their
+learning rate by the number of up-to-date replicas.
 """
 
 from __future__ import annotations

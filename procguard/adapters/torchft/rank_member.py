@@ -42,7 +42,7 @@ from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
 QUORUM_REUSE_INTERVAL_MAX_S = 5.0
-"""The previous quorum is reused only if ``quorum`` calls are at most this far apart.
+"""A new quorum is reusable only if it was requested at most this long after the previous ``quorum`` call.
 
 With infrequent calls, as in LocalSGD, replicas can drift minutes apart. Reusing the quorum would make them
 wait for each other inside a collective, which could time out. A new quorum request acts as a barrier with its
@@ -243,8 +243,8 @@ class RankMember:
 class RoundCounter:
     """Generates round numbers. A round is one attempt at a step: a quorum request, then a commit vote.
 
-    Ranks that make the same calls get the same numbers without communicating. A call that fails does not
-    advance the counter, so a rank that retries stays in sync with the others.
+    Ranks that make the same calls get the same numbers without communicating. The retry of a failed call gets
+    the same number, so a rank that retries stays in sync with the others.
     """
 
     def __init__(self) -> None:
