@@ -4,7 +4,9 @@ Progress is measured by the reports that the training script sends, usually one 
 sends none, every collective, send or receive counts as progress.
 
 A *round* lasts from one (re)start of the workers to the next. The timeout only triggers a restart while it is
-*armed*: normally from the first step until training ends.
+*armed*: normally from the first step until training ends. There is one exception. If the other replicas have
+continued without this replica, the script can request a fallback timeout, which triggers a restart even if
+the regular timeout cannot.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ class StepWatch:
         self._startup_s = 0.0
         """The longest time that any round has taken to make its first progress."""
         self._timed_out_step, self._retry_timeout_s = -inf, 0.0
-        """A step that timed out may have been merely slow, so it is retried with a longer timeout."""
+        """A step that timed out may have been merely slow, so its retry gets a longer automatic timeout."""
         self._begin(clock(), expects_reports=False)
 
     def _begin(self, now: float, *, expects_reports: bool) -> None:
@@ -107,7 +109,10 @@ class StepWatch:
 
     @property
     def overdue_s(self) -> float:
-        """The workers' idle time if it exceeds the timeout, else 0. Always 0 before a round's first step."""
+        """The workers' idle time if it exceeds the timeout, else 0.
+
+        Always 0 before a round's first step or collective.
+        """
         with self._lock:
             idle_s = self._idle_s(self._now())
             return idle_s if self._count and idle_s > self._timeout_s() else 0.0
@@ -179,9 +184,10 @@ class StepWatch:
                     self._watchdog.step(Signal.RESUME, now, pid)
 
     def local_idle_s(self) -> tuple[float, bool]:
-        """Return this node's idle time, and whether that time exceeds a quarter of the timeout.
+        """Return this node's idle time, and whether to request the idle times of the other nodes.
 
-        Hang detection uses the minimum idle time across all nodes. This node's idle time is:
+        Hang detection uses the minimum idle time across all nodes. The other nodes' times are requested if
+        this node's time is finite and exceeds a quarter of the timeout. This node's idle time is:
 
         - Infinity if all local workers are waiting for peers, so that the other nodes determine the minimum.
         - 0 if a worker has explicitly paused the timeout.
