@@ -153,8 +153,8 @@ def _print_table(
 def report(**options: Any) -> None:
     """Print a failure report in Markdown.
 
-    The report lists failures, their causes, and their cost. With a guard, it includes the last output of each
-    failed worker. Example: procguard report > report.md
+    The report lists failures, their causes, and their cost. With a guard, it includes the last output of the
+    most recently failed workers. Example: procguard report > report.md
     """
     sources = find_sources(options)
     failure_data = query_sources(sources)
@@ -168,7 +168,10 @@ def report(**options: Any) -> None:
 
 
 def _newest_reports(guard: FailureSource, failures: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return one report per worker, for its latest failure. ``failures`` must be sorted newest first."""
+    """Return the latest report of each of the most recently failed workers.
+
+    ``failures`` must be sorted newest first.
+    """
     newest: dict[str, str] = {}
     for failure in failures:
         newest.setdefault(failure["worker_id"], failure["id"])

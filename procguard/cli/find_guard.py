@@ -36,12 +36,12 @@ START_HINT = "Start one with `procguard --config FILE`"
 def find_guard(config: str | None = None, socket: str | None = None) -> Path:
     """Return the socket path of the guard to connect to.
 
-    If an option or the environment selects a guard, return that guard's path, even if the guard is not
+    If ``--socket`` or the environment selects a guard, return that guard's path, even if the guard is not
     running. If no guard is selected, return the path of the only running guard.
 
     Raises:
         UsageError: The options conflict, or several guards are running and none is selected.
-        GuardUnreachable: No guard is running.
+        GuardUnreachable: No guard is running, or none is running with the ``--config`` file.
     """
     found = specified_guard(config, socket) or sole_running_guard()
     if found:

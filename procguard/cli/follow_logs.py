@@ -1,7 +1,7 @@
 """``procguard logs``: prints and follows a worker's log files, like ``tail -F``.
 
-The CLI reads the files directly and only asks the guard (the process supervisor) for their paths. It opens
-only regular files, so a read never blocks.
+The CLI reads the files directly and only asks the guard (the process supervisor) for their paths, which keeps
+the load off the guard. The CLI reads only regular files, so a read never blocks.
 
 Two kinds of log rotation are supported:
 
@@ -131,7 +131,10 @@ class RotatingFile:
         return b"".join(lines)
 
     def read(self) -> bytes:
-        """Return the output written since the previous call, or ``b""`` if there is none."""
+        """Return the output written since the previous call, or ``b""`` if there is none.
+
+        A large amount of output is spread over several calls.
+        """
         if self._fd is None and not self._open():
             return b""
         assert self._fd is not None
