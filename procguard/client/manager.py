@@ -84,8 +84,8 @@ class Manager(Replica):
             failed peer. If False, collectives block until they fail or time out. Default:
             ``PROCGUARD_PROACTIVE_RECOVERY``, or True.
         progress_timeout: mark this replica as failed if its training code makes no progress for this long.
-            With "auto", the timeout is at least 15 seconds and at least ten times the usual step time, and
-            runs only while other replicas are waiting for this one.
+            With "auto", the timeout is at least 15 seconds and normally at least ten times the usual step
+            time, and runs only while other replicas are waiting for this one.
         check_state_every: compare checksums of the replicas' states every N committed steps; 0 disables the
             check. Use the same value on all replicas.
         on_divergence: "report" shows diverged replicas in ``divergences()``, the log and ``procguard

@@ -1,7 +1,8 @@
 """Combines a Manager's arguments and environment variables into validated options.
 
 For timeouts and retries, environment variables take precedence, so that operators can tune them without
-changing code. For the lighthouse address, the job ID and the replica ID, arguments take precedence.
+changing code. For the lighthouse address, the job ID and the replica ID, arguments take precedence, because
+the script knows its own identity.
 """
 
 from __future__ import annotations
@@ -75,7 +76,8 @@ class ManagerOptions:
     def progress_timeout_s(self) -> float:
         """The progress timeout in seconds, or 0 if it is disabled.
 
-        An "auto" timeout adapts to the step time and is capped at ``timeout``, so the cap is returned.
+        An "auto" timeout adapts to the step time, so ``timeout`` is returned instead. That value caps the
+        "auto" timeout only if the replica can be restored from its snapshots or checkpoints.
         """
         limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
         return 0.0 if limit is None else limit.total_seconds()

@@ -99,7 +99,8 @@ class Reporter:
 
     The guard's heartbeat protocol has no message for a pause. To keep the guard's timeout from expiring, a
     background thread sends heartbeats during each pause. The thread also sends heartbeats while a Manager is
-    making progress or waiting for peers.
+    making progress or waiting for peers. The thread never sends the process's first heartbeat, which would
+    arm the guard's timeout.
     """
 
     def __init__(self) -> None:

@@ -52,7 +52,7 @@ def _print_and_exit(kind: type[BaseException], error: BaseException, traceback: 
     if hasattr(sys, "ps1"):  # do not exit an interactive session
         return
     code = code_for(error)
-    # Force an exit only if the exception is really uncaught, in which case the interpreter has set
+    # Start the exit watchdog only if the exception is really uncaught, in which case the interpreter has set
     # sys.last_value. A program may also call sys.excepthook directly and keep running.
     if getattr(sys, "last_value", None) is error and not sys.flags.inspect:
         with suppress(RuntimeError):  # starting the watchdog thread can fail

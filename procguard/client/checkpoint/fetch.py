@@ -1,8 +1,8 @@
 """Downloads the training state from a peer (the *source*) over HTTP, so that this replica can catch up.
 
-Timeouts limit inactivity rather than total time, because the state can be arbitrarily large. Another thread
-can abort the fetch at any time. Aborting uses ``socket.shutdown`` because ``socket.close`` does not interrupt
-a blocked connect or receive. DNS lookups cannot be interrupted, but sources normally advertise IP addresses.
+Timeouts limit inactivity rather than total time, because the state can be very large. Another thread can
+abort the fetch at any time. Aborting uses ``socket.shutdown`` because ``socket.close`` does not interrupt a
+blocked connect or receive. DNS lookups cannot be interrupted, but sources normally advertise IP addresses.
 
 A failed fetch is not retried here. The Manager decides whether to retry, and from which source.
 """
@@ -214,6 +214,7 @@ def _bracketed(host: str) -> str:
 
 
 def _memory_bytes() -> int:
+    """Return this machine's physical memory, which is the upper limit for the size of a state."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
