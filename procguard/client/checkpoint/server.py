@@ -134,7 +134,8 @@ class CheckpointSource:
     def withdraw(self, timeout_s: float) -> None:
         """Stop serving the state, and wait for the running transfers to finish.
 
-        If no transfer makes progress for ``timeout_s``, all remaining transfers are canceled.
+        If no transfer makes progress for ``timeout_s``, all remaining transfers are canceled. Their receivers
+        reject the incomplete state.
         """
         with self._changed:
             self._published = None

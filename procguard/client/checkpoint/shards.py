@@ -87,9 +87,9 @@ def _is_optimizer_state(value: Any) -> bool:
 class Unpacker:
     """Converts a state received from a peer back into DTensors.
 
-    A GPU may have no room for a second copy of the state, so this rank's existing shards and optimizer
-    tensors are overwritten in place. Otherwise ``Optimizer.load_state_dict`` would allocate the new tensors
-    before it frees the old ones.
+    A GPU may have no room for a second copy of the state, so the shards and optimizer tensors that are
+    already on the GPU are overwritten in place. Otherwise ``Optimizer.load_state_dict`` would allocate the
+    new tensors before it frees the old ones.
 
     Args:
         local_state: this rank's current state, flattened into a mapping from key path to value.

@@ -25,7 +25,10 @@ Arrays with the same ID are identical. Small arrays and ``bytes`` objects are ne
 
 
 def manifest_of(encoded: Encoded) -> Manifest:
-    """Build a manifest. The Nth array with a given digest gets the ID ``<digest>-<N>``."""
+    """Build a manifest. The Nth array with a given digest gets the ID ``<digest>-<N>``.
+
+    The counter keeps equal arrays within one state distinct.
+    """
     manifest: Manifest = []
     seen: Counter[int] = Counter()
     with encoded.use_cuda_stream():

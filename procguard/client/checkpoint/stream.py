@@ -14,7 +14,7 @@ Integers are big-endian. A *buffer* is the contents of one array (NumPy or torch
 value as a tagged list:
 - ``["tuple", ...]``, ``["dict", key, value, ...]``: a container.
 - ``["bytes"]``, ``["ndarray", "<f4", [2, 3], False]``: a value whose contents are in the next buffer.
-- ``["str", bytes]``: a string with lone surrogates.
+- ``["str", bytes]``, ``["int", bytes]``: a string with lone surrogates, or an int that exceeds 64 bits.
 - ``["same", 3]``: another reference to the array in buffer 3. Tied weights are thus sent once and stay tied.
 
 Buffers are sent and received without copying, except that noncontiguous and GPU arrays are staged in host

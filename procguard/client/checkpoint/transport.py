@@ -139,7 +139,7 @@ class HTTPTransport:
             self._source.publish(publication)
 
     def await_transfers(self, count: int, timeout: timedelta) -> None:
-        """Wait until ``count`` peers have fetched the state, or all transfers stall for ``timeout``."""
+        """Wait until ``count`` transfers have succeeded or failed, or all transfers stall for ``timeout``."""
         active_at = time.monotonic()
         while not self._source.wait_for_transfers(count, POLL_S):
             if self._source.last_progress_at > active_at:

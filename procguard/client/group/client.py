@@ -4,12 +4,13 @@ Calls block and retry until they are answered. They are serialized by a lock, an
 them with ``GroupClient.abort``. The server's address can change when the server restarts. If requests go
 unanswered, the client asks the lighthouse (the job's quorum server) for the current address.
 
-If the lighthouse evicts the replica, each rank rejoins the job during its next call. If some ranks fail to
-rejoin, the calls of the other ranks raise an error, which causes the whole replica to restart. A restart
-discards the replica's in-memory training state, so the wait for the missing ranks has two possible limits:
+If the lighthouse evicts the replica, each rank rejoins the job during its next call, as a side effect of that
+address lookup. If some ranks fail to rejoin, the calls of the other ranks raise an error, which causes the
+whole replica to restart. A restart discards the replica's in-memory training state, so the wait for the
+missing ranks has two possible limits:
 
 - If another replica is *ahead* (at a later step), the restarted replica can load that replica's state. The
-  call then raises after ``REJOIN_WAIT_S``.
+  call then normally raises after ``REJOIN_WAIT_S``. ``slow_rank_timeout_s`` can extend this wait.
 - If no replica is ahead, a restart could lose training progress, so the call waits for its full timeout.
 
 A *round* is one attempt at a training step. An *incarnation* is an ID that changes with each rejoin.
