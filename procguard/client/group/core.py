@@ -107,7 +107,10 @@ class GroupCore:
             self._incarnation, self._wait_reason = incarnation, None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
-        """Handle a rank's message, which arrived on the connection ``peer``."""
+        """Handle a rank's message, which arrived on the connection ``peer``.
+
+        A message is ignored if its incarnation is lower than the one with which this server started.
+        """
         if message.group_rank < self._size:
             if isinstance(message, Vote):
                 if message.incarnation >= self._first_incarnation:
@@ -285,7 +288,12 @@ class GroupCore:
             self._commit_decision = known
 
     def _fail_undecided_round(self, round_number: int) -> None:
-        """Fail an undecided earlier round. A rank that has started a later round will never vote in it."""
+        """Fail an undecided earlier round. A rank that has started a later round will never vote in it.
+
+        Call ``_adopt_decision`` first. If the rank's request carries no decision for the earlier round, the
+        rank never voted in that round. No rank can then have committed the step, so failing the round is
+        safe.
+        """
         decided = self._commit_decision.round if self._commit_decision else 0
         if decided < self._vote_round < round_number:
             self._decide(False)

@@ -25,8 +25,9 @@ CACHED_ANSWERS_MAX = 32
 def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return the ``host:port`` addresses that accept no TCP connection in ``CONNECT_ATTEMPTS`` tries.
 
-    A busy or paused peer still counts as reachable, because its kernel completes the TCP handshake. An
-    address that does not resolve is skipped.
+    A busy or paused peer still counts as reachable, because its kernel completes the TCP handshake. A pause
+    of this process cannot cause a failure either, because the attempts continue in the kernel. An address
+    that does not resolve is skipped.
     """
     targets = {address: found for address in addresses if (found := _resolve(address))}
     with selectors.PollSelector() as selector:

@@ -169,7 +169,7 @@ class LighthouseClient:
 
         Raises:
             QuorumTimeout: no quorum formed in time.
-            QuorumAbandoned: a graceful stop was requested while this replica was waiting for the quorum.
+            QuorumAbandoned: a graceful stop was requested, and no quorum formed soon enough.
             LighthouseRejected: the lighthouse no longer accepts this process as a member.
             UsageError: ``leave`` was called before or during the wait.
         """

@@ -65,7 +65,8 @@ class ListenerProcess:
         program: the Python source to run.
         arguments: the program's command-line arguments. A new topic is appended to them.
         watched: the file descriptors through which the listener monitors the trainer.
-        secret: the authentication keys, if any. A pipe carries them, so other processes cannot read them.
+        secret: the authentication keys, if any. A pipe carries them, so other processes cannot read them. The
+            listener does not read the key file, which may have changed since the trainer read it.
 
     Raises:
         OSError: the process could not be started.

@@ -120,7 +120,7 @@ class ListenerLoop:
         if now >= self._session.next_deadline():
             self._perform(self._session.time_passed(self._poll_trainer(now), now))
         # If the other replicas have continued without this trainer, the trainer may be hung. Notify the local
-        # process supervisor, which restarts the trainer if it does not recover.
+        # process supervisor, which may restart the trainer if it does not recover.
         if self._session.is_left_behind:
             ProgressChannel().send(Report(os.getpid(), is_left_behind=True))
 

@@ -6,7 +6,7 @@ evict the trainer. A fallback listener therefore runs in a thread whenever the l
 
 The trainer's *failure-handling thread* polls each listener's socket (its *link*). That thread also polls the
 listener's pidfd, because a forked child can keep the link open after the listener exits. Starting or stopping
-a listener can block, so both are delegated to a background executor.
+a listener can block, so that thread delegates both to a background executor.
 
 An *incarnation* is one period of the replica's membership in the job, from joining until eviction or exit.
 """
@@ -172,6 +172,7 @@ class ListenerSupervisor:
         self.send(joined)
 
     def start(self) -> None:
+        """Start the failure-handling thread. Call this once the trainer has joined."""
         self._thread.start()
 
     def in_quorum(self, message: InQuorum, requested_at: float = -inf) -> None:
