@@ -94,7 +94,8 @@ UNKNOWN_INCARNATION = Incarnation(0, 0)
 TERMINATION_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 """A trainer that is killed by one of these signals is reported as having left, rather than as failed.
 
-SIGTERM followed by SIGKILL counts as a failure, because the exit status shows only SIGKILL.
+The exit still counts as a failure if the trainer had an uncaught exception. SIGTERM followed by SIGKILL also
+counts as a failure, because the exit status shows only SIGKILL.
 """
 
 
@@ -190,7 +191,8 @@ class HeartbeatSender:
         """Make the next heartbeat due immediately. Called when a beacon arrives.
 
         All listeners receive a beacon at the same time, so their heartbeats arrive in one burst and wake the
-        lighthouse only once.
+        lighthouse only once. This method does nothing if a heartbeat was just sent, or if the heartbeat
+        interval exceeds ``ALIGNED_INTERVAL_S_MAX``.
         """
         was_just_sent = now - self._sent_at < self.interval_s / 10
         if self.due_at < inf and not was_just_sent and self.interval_s <= ALIGNED_INTERVAL_S_MAX:
@@ -345,7 +347,8 @@ class Session:
                 yield _log(logging.INFO, text)
                 yield self._register(now)
             case HelloWanted() if self.state is SessionState.REPORTING_EXIT and report is not None:
-                # Register first, because the lighthouse does not accept exit reports from unknown members.
+                # Register first, because a restarted lighthouse does not accept a ``Leave`` from an unknown
+                # member.
                 yield ToLighthouse(self._hello_with_claim())
                 yield ToLighthouse(report)
             case Rejoin() if message.incarnation == self._claim.incarnation:
@@ -532,7 +535,7 @@ def _exit_report(hello: Hello, claim: Claim, cause: Cause, step: int, uncaught: 
         if claim.incarnation == UNKNOWN_INCARNATION:  # cannot send Leave without an incarnation
             return Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))
         return Leave(hello.token, claim.incarnation, step)
-    if cause.signal in TERMINATION_SIGNALS and not uncaught:  # an uncaught exception is always a failure
+    if cause.signal in TERMINATION_SIGNALS and not uncaught:  # a signal after an exception is still a failure
         cause = Cause(CauseKind.LEFT, signal=cause.signal)
     cause = cause._replace(text=cause.text or uncaught)
     return Obituary(hello.job_id, hello.token, hello.process, cause, step)

@@ -47,7 +47,7 @@ def connect(
         lighthouse: the lighthouse's address.
         lighthouse_source: the flag or environment variable that set ``lighthouse``, for error messages.
         address: this node's address. Default: the local address that routes to the lighthouse.
-        keep_alive_s: this node's heartbeat timeout. 0 uses the lighthouse's default.
+        keep_alive_s: a lower bound on the heartbeat timeout of every node in the run. 0 sets no bound.
         is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique. False if node
             0 hosts the lighthouse, in which case node 0 is also ``MASTER_ADDR``.
 
