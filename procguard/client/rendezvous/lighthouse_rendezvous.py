@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 LISTENER_TIMEOUT_S = 5.0
 REJECTION_RETRY_S = 5.0
-"""How long to keep retrying after the lighthouse has rejected this node.
+"""How long to keep retrying after the lighthouse has rejected this node, in addition to ``keep_alive_s``.
 
 The requested node rank may belong to a crashed node that the lighthouse has not evicted yet.
 """
@@ -71,7 +71,7 @@ class NodeOptions(NamedTuple):
     needs_node_0: bool = False
     """Whether every round must include node 0, because the workers use that node as ``MASTER_ADDR``."""
     keep_alive_s: float = 0.0
-    """This node's heartbeat timeout. 0 uses the lighthouse's default."""
+    """A lower bound on the heartbeat timeout of every node in the run. 0 sets no bound."""
     replica: HostedReplica | None = None
     """Set if this run's workers form one replica group of a fault-tolerant training job."""
 
