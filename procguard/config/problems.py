@@ -1,7 +1,8 @@
 """Formats configuration errors as one-line messages that give the location, key, value and fix.
 
 For example: ``train.yaml, line 3: workers[1].max_restarts = 'x' must be an integer``. Pydantic's errors are
-translated to this form, so that users never see a traceback or a class name. This module does no I/O.
+translated to this form, so that users never see a traceback or a class name. An error about an unknown key
+names the section by its model's ``title``, such as "a worker". This module does no I/O.
 """
 
 from __future__ import annotations

@@ -27,8 +27,8 @@ DEFAULT_OUTAGE_S = 10.0
 OUTAGE_S_MAX = 35.0
 """The longest lighthouse (quorum server) outage that the demo accepts.
 
-Replicas can keep training for 45 s after their last contact with the lighthouse. The demo leaves a margin,
-because that contact may be several seconds before the outage begins.
+Replicas can keep training for 45 s after the lighthouse last renewed their quorum lease. The demo leaves a
+margin, because that renewal may be several seconds before the outage begins.
 """
 REQUIRED_PACKAGES = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
 """Maps the import names of the ``procguard[demo]`` dependencies to their pip package names."""

@@ -40,8 +40,7 @@ def generate_faults(
 ) -> tuple[Fault, ...]:
     """Return ``num_kills`` SIGKILL faults and then one SIGSTOP, never targeting a replica twice in a row.
 
-    If ``ranks > 1``, the kills alternate between a nonzero rank and rank 0, and there is no SIGSTOP. Only a
-    single-rank replica can rejoin after a suspension without being restarted.
+    If ``ranks > 1``, the kills alternate between a nonzero rank and rank 0, and there is no SIGSTOP.
     """
     faults: list[Fault] = []
     kinds = [Kind.KILL] * num_kills + [Kind.STOP] * (ranks == 1)

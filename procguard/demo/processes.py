@@ -1,7 +1,8 @@
 """Manages the child processes of ``procguard demo``: a lighthouse (the quorum server) and the replicas.
 
 ``Processes.close`` kills all descendants of the demo, and finds them by an inherited environment variable.
-Each child also exits automatically if the demo process dies.
+Without this cleanup, each replica's monitor process would outlive the replica by a few seconds. Each child
+also exits automatically if the demo process dies.
 """
 
 from __future__ import annotations
