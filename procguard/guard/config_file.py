@@ -1,6 +1,7 @@
 """Validates the configuration file of a guard (the process supervisor), and the Python packages it needs.
 
-Startup, reload and ``procguard check-config`` all use this module, so they accept the same files.
+Reload and ``procguard check-config`` both call ``checked``. Startup makes the same checks separately. All
+three must accept the same files.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ def checked(
     warn: Callable[[Problem], object] = lambda warning: None,
 ) -> tuple[GuardConfig | None, list[Problem]]:
     """Load ``file``, and return the configuration and its validation errors, if any.
+
+    The file is valid only if there are no errors. A configuration may be returned even if there are errors.
 
     Args:
         for_other_machine: If True, do not check that programs and paths exist on this machine.

@@ -8,7 +8,8 @@
 This class owns the lifecycle of the guard's components. Startup and recovery run on background threads.
 
 ``run`` returns when the guard is told to stop, when recovery fails permanently, or when all workers have
-exited and none will restart. A guard without workers runs until it is stopped.
+exited and none will restart. A guard that has no workers, or that has workers on other machines, runs until
+it is stopped.
 """
 
 from __future__ import annotations
@@ -481,7 +482,7 @@ class ProcGuard:
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGHUP and not self._terminal.hung_up:
-            # A SIGHUP before initialization needs no reload, since startup will read the configuration.
+            # A SIGHUP before initialization is ignored, even if startup has already read the configuration.
             if self._initialized:
                 self._jobs.call(self._reload_by_signal)
             return

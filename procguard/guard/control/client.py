@@ -107,7 +107,10 @@ class ControlClient:
         return connection
 
     def _check_server_user(self, guard: Peer) -> None:
-        """Reject a server that another user runs, since anyone can create a socket in a shared directory."""
+        """Reject a server that another user runs, since anyone can create a socket in a shared directory.
+
+        The check is skipped if the server or the client runs as root.
+        """
         if guard.uid not in (0, os.geteuid()) and os.geteuid() != 0:
             raise GuardError(
                 f"the socket {self.path} is served by another user ({user_name(guard.uid)}), so the "
