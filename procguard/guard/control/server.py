@@ -98,7 +98,10 @@ class ControlServer:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop listening. A command in progress continues, but gets no response."""
+        """Stop listening. A command in progress continues, but gets no response.
+
+        The socket file is removed, unless another file has replaced it.
+        """
         if self._listener is None or self._closing.is_set():
             return
         self._closing.set()

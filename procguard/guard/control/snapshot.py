@@ -56,8 +56,7 @@ class WorkerSnapshot:
     """One worker's status.
 
     ``reasons`` explains ``state`` and ``health`` in words. ``restarts`` counts the restarts in a sliding
-    window of ``restart_window_s``, and is only updated when the worker fails. ``max_restarts`` is the limit
-    per window.
+    window of ``restart_window_s``, as of the worker's last failure. ``max_restarts`` is the limit per window.
     """
 
     worker_id: str

@@ -3,13 +3,16 @@
 A recovery has up to five steps: checkpoint, stop the workers, restart them, wait until they are ready, and
 call the ``after_restart`` hook. Its progress is saved in a *journal*, so that a restarted guard can continue.
 
-Failed steps are retried, up to ``max_recovery_attempts`` attempts in total. If the last attempt fails, the
-affected worker stays stopped. With ``stop_all_on_failure``, the whole job stays stopped.
+Failed steps are retried, up to ``max_recovery_attempts`` attempts in total, each limited by
+``recovery_timeout``. If the last attempt fails, a worker that could not be stopped or started is not
+restarted, but a worker that is merely not ready keeps running. With ``stop_all_on_failure``, the whole job
+stays stopped in both cases.
 
-A worker cannot restart until the workers in its ``depends_on`` are ready. Recoveries and operator commands
-run one at a time. If a command or a new failure arrives while a worker is waiting for a dependency, the
-current recovery *defers* that worker and finishes without it. A follow-up recovery later runs the worker's
-remaining steps. Workers are never deferred with ``stop_all_on_failure``.
+Before a worker restarts, it waits a limited time for the workers in its ``depends_on`` to be ready.
+Recoveries and an operator's start and restart commands run one at a time. If such a command or a new failure
+arrives while a worker is waiting for a dependency, the current recovery *defers* that worker and finishes
+without it. A follow-up recovery later runs the worker's remaining steps. Workers are never deferred with
+``stop_all_on_failure``. A recovery that restarts a worker after a clean exit ignores that setting.
 
 A failed worker's *tasks* (units of work) can be reassigned, but only if the reassignment can be saved.
 Otherwise a guard crash could leave a task on two workers. The rest of a recovery works even on a full disk.

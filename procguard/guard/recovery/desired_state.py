@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 _TERMINAL_STATES = (WorkerState.FINISHED, WorkerState.FAILED)
-"""The states of a worker that exited on its own. A worker that was asked to exit is ``STOPPED``."""
+"""The states of a worker that has ended. ``STOPPED`` is excluded, because an operator may restart it."""
 _INACTIVE_STATES = (WorkerState.STOPPED, *_TERMINAL_STATES)
 
 
@@ -87,7 +87,7 @@ class DesiredState:
         return self._workers.stop_in_order(worker_ids, StopReason.OPERATOR)
 
     def is_wanted(self, worker_id: str) -> bool:
-        """Return True unless an operator has stopped the worker."""
+        """Return True unless an operator has stopped the worker, or a configuration reload has removed it."""
         record = self._state.document.workers.get(worker_id)
         return record is None or record.wanted is not False
 
@@ -226,8 +226,9 @@ class DesiredState:
 
         Forget which workers have finished, so that the next guard runs the whole job again.
 
-        If the job is still running, also mark every wanted worker as due to start. The next guard starts
-        marked workers normally, whereas it may treat an unmarked dead worker as crashed.
+        If the job is still running, also mark every wanted worker as due to start, unless it has failed
+        permanently. The next guard starts marked workers normally, whereas it may treat an unmarked dead
+        worker as crashed.
         """
         now = self._clock.now()
         has_live_workers = any(view.is_alive for view in self._workers.views().values())

@@ -1,7 +1,8 @@
 """The queue of reported worker failures, and the outcome of a recovery.
 
 In a *recovery*, the supervisor stops and restarts workers after a failure. One recovery can handle several
-failure reports, which then all receive the same outcome.
+failure reports, which then all receive the same outcome. A report is ignored if the worker is already running
+as a new process.
 
 Clean exits of ``restart: always`` workers use the same queue. They are handled separately from failures, and
 never cause other workers to be stopped.
@@ -27,7 +28,7 @@ class OutcomeKind(str, Enum):
     """How a recovery ended."""
 
     RECOVERED = "recovered"
-    """All workers that should run are running."""
+    """All workers that should run are running, or will start later."""
     DEGRADED = "degraded"
     """The recovery completed, but at least one worker was not restarted."""
     GAVE_UP = "gave_up"
@@ -36,8 +37,8 @@ class OutcomeKind(str, Enum):
     JOINED = "joined"
     """The report has joined the queue, and the outcome of its recovery is not known yet.
 
-    Reporting a failure normally blocks until the recovery ends. A callback that runs inside a recovery would
-    deadlock if it waited, so it receives this result immediately.
+    ``FailureHandler.handle_failure`` normally blocks until the recovery ends. A callback that runs inside a
+    recovery would deadlock if it waited, so it receives this result immediately.
     """
     INTERRUPTED = "interrupted"
     """The supervisor is shutting down. It finishes the recovery when it is restarted."""
