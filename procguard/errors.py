@@ -117,7 +117,7 @@ class NodeUnfit(AgentError):
 
 
 class ChildFailedError(AgentError):
-    """Workers failed and the restart limit was reached.
+    """Workers failed and will not be restarted, for example because the restart limit was reached.
 
     Attributes:
         failures: A mapping from global rank to ``ProcessFailure``.
@@ -147,7 +147,7 @@ class CollectiveError(ProcGuardError):
     """A collective operation failed.
 
     Attributes:
-        quorum_id: The ID of the quorum in which the operation ran.
+        quorum_id: The ID of the quorum in which the operation ran, packed into one integer.
     """
 
     def __init__(self, message: str, quorum_id: int) -> None:

@@ -51,9 +51,10 @@ class Accelerator(accelerate.Accelerator):
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines ``len()`` of the training loader. It also
-            affects an LR scheduler that is prepared together with that loader. If ``replicas`` is above 1,
-            the scheduler advances ``N * num_processes`` times per step, where N is the number of replicas in
-            the step. Pass the scheduler and its optimizer to the same ``prepare`` call.
+            affects an LR scheduler that is prepared before the replica joins the job. If ``replicas`` is
+            above 1, the scheduler advances ``N * num_processes`` times per step, where N is the number of
+            replicas in the step. With ``global_batch_size``, N is always ``replicas``. Pass the scheduler and
+            its optimizer to the same ``prepare`` call.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -388,7 +389,7 @@ class Accelerator(accelerate.Accelerator):
         self._writer.on_healed()
 
     def _on_writer_election(self, replica_index: int) -> None:
-        """Record this replica's index among the live replicas. Index 0 writes checkpoints and logs."""
+        """Record whether this replica writes checkpoints and logs. It does if ``replica_index`` is 0."""
         self._is_writer = replica_index == 0
 
     @property
