@@ -225,6 +225,7 @@ class _Acceptor:
             self._selector.register(sock, selectors.EVENT_READ, partial(self._read_greeting, connection))
 
     def _read_greeting(self, connection: _Connection) -> None:
+        """Read from a connection, unless an earlier event in the same ``poll`` call has dropped it."""
         if connection not in self._connections:
             return
         if connection.greeting is not None:

@@ -113,7 +113,10 @@ class LighthouseAdapter(CommunicationAdapter):
         self._heartbeat_at: dict[str, float] = {}
         self._last_ended_incarnation: dict[str, Incarnation] = {}
         self._last_alive: dict[str, tuple[Process, ...]] = {}
-        """Maps each replica ID to its processes. Contains only replicas that were alive when last seen."""
+        """Maps each replica ID to its processes.
+
+        Omits replicas that had failed or left in the last snapshot.
+        """
         self._transport_lost = False
         self._has_first_snapshot = False
         self._failure_callback: FailureCallback | None = None
@@ -396,6 +399,10 @@ class LighthouseAdapter(CommunicationAdapter):
                 _log.exception("The failure callback failed for %s", [at.worker_id for at in failures])
 
     def _process_of(self, notice: Notice) -> Process:
+        """Return the process that a failure notification refers to, according to the last snapshot.
+
+        A PID from another PID namespace is meaningless to the guard, so it is replaced with 0 (unknown).
+        """
         member = self._members().get(notice.replica_id)
         if member is None or member.incarnation != notice.incarnation or not member.ranks:
             return UNKNOWN_PROCESS
