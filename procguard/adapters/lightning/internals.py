@@ -145,7 +145,10 @@ class TrainingLoops:
                 counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
 
     def rewind_step(self) -> None:
-        """Remove a failed step's ``zero_grad`` calls from Lightning's progress counters."""
+        """Remove a failed step's ``zero_grad`` calls from Lightning's progress counters.
+
+        This keeps the counters equal on all replicas.
+        """
         optimizer = self._epoch.automatic_optimization.optim_progress.optimizer
         optimizer.zero_grad.load_state_dict(
             self._step_start_counters[OPTIMIZER_PROGRESS_KEY]["optimizer"]["zero_grad"]

@@ -307,7 +307,10 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _ends_schedule(self) -> bool:
-        """Whether this is the last step of the LR schedule. Training then stops, even if data remains."""
+        """Whether this is the last step of the LR schedule. Training then stops, even if data remains.
+
+        Data remains if fewer replicas took part than expected.
+        """
         return bool(self._trainer.global_step + 1 == self._lr_schedule_steps != self._trainer.max_steps)
 
     @property
