@@ -125,5 +125,8 @@ class ReadAhead:
         self._in_flight.clear()
 
     def pop_arrived(self) -> BatchPosition:
-        """Return the position of the batch that the ``DataLoader`` has just yielded. Call once per batch."""
+        """Return the position of the batch that the ``DataLoader`` has just yielded. Call once per batch.
+
+        This relies on the ``DataLoader`` yielding batches in the order in which they were requested.
+        """
         return self._in_flight.popleft()

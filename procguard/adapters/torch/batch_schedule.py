@@ -213,6 +213,10 @@ class BatchSchedule:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
     def is_serving_step(self) -> bool:
+        """Return whether a step is in progress and this rank has fetched a batch for it.
+
+        A step that has not fetched a batch yet does not count, because it may belong to the next epoch.
+        """
         return (
             self._num_fetched > 0
             and self.manager.is_in_step()

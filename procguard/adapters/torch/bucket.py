@@ -1,10 +1,11 @@
 """Gradient buckets for ProcGuard's DDP wrapper.
 
 As with PyTorch's ``gradient_as_bucket_view=True``, gradients are views of a flat tensor that is reduced in
-place and reused across steps. The flat tensor is reallocated in two cases:
+place and reused across steps. The flat tensor is reallocated in three cases:
 
 - A reduction was aborted, so the backend may still be writing to the tensor.
 - The training loop still holds a gradient from an earlier backward pass, which must not be overwritten.
+- The parameters are sharded. The bucket then drops the tensor after every reduction, to save memory.
 
 Gradients are identified by ``data_ptr``, because user code may replace ``parameter.grad`` or its data.
 """
@@ -182,7 +183,8 @@ def keep_freed_memory() -> None:
 
     Every step allocates and frees temporary gradients. Without the cache, page faults cost about 10% of the
     step time. When a large block (up to 32 MiB) is freed, glibc sets its cache limit to twice the size of
-    that block; see ``M_MMAP_THRESHOLD`` in mallopt(3). This function allocates and frees a 32 MiB block.
+    that block; see ``M_MMAP_THRESHOLD`` in mallopt(3). This function allocates and frees a block of almost 32
+    MiB. The block is never written, so it uses no physical memory.
     """
     torch.empty(LARGEST_BLOCK_BYTES, dtype=torch.uint8)
 

@@ -14,7 +14,7 @@ SAMPLED_DEPTH = 3
 
 
 def summarize(value: Any, ignored: Container[int], depth: int = SAMPLED_DEPTH) -> Any:
-    """Return a fingerprint of ``value``. If two fingerprints differ, the value has changed.
+    """Return a fingerprint of ``value``, to compare with a later one.
 
     Only the first few items of each container are inspected, and tensor data is never read.
 

@@ -26,12 +26,15 @@ from typing import Any, NamedTuple
 from procguard.errors import without_frames
 
 WAIT_S = 0.05
-"""The timeout of each blocking call into PyTorch. Interpreter shutdown may be delayed by this much."""
+"""The longest single wait for an operation. Interpreter shutdown may be delayed by this much."""
 BRIEF_WAIT_S = 0.005
 """The timeout of ``wait_briefly``. It limits how long that function can delay an abort."""
 POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
 POLL_GROWTH = 1.2
-"""The factor by which the polling interval grows after each poll, up to ``POLL_S_MAX``."""
+"""The factor by which the polling interval grows after each poll, up to ``POLL_S_MAX``.
+
+With this factor, polling adds at most about a fifth to an operation's duration.
+"""
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0
@@ -58,12 +61,15 @@ class Operation(NamedTuple):
     is_released: Callable[[], bool]
     """Whether the backend has released the operation's tensors. Must not release the GIL.
 
-    After a timeout, this becomes true later than ``has_ended``.
+    After a timeout, this may become true later than ``has_ended``.
     """
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
     are_inputs_ready: Callable[[], bool] = lambda: False
-    """Whether the GPU has finished all earlier work. The ``STALL_S`` timer starts once this is true."""
+    """Whether the GPU has finished all earlier work. The ``STALL_S`` timer starts once this is true.
+
+    From then on, any host call that waits for the GPU may be blocked by this operation.
+    """
 
 
 class CompletionWatcher:

@@ -112,6 +112,7 @@ class DistributedDataParallel(nn.Module):
         self._initially_frozen = [
             weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad
         ]
+        """The references are weak, so that a parameter is freed if the model drops it."""
         self._averaged = [parameter for parameter in parameters if parameter.requires_grad]
         """The parameters that were trainable at construction or are trainable now.
 
@@ -343,6 +344,10 @@ class DistributedDataParallel(nn.Module):
             _owners[parameter] = weakref.ref(self)
 
     def _track_unfrozen_parameters(self) -> None:
+        """Start or stop averaging the initially frozen parameters whose ``requires_grad`` has changed.
+
+        ``_averaged`` must stay in the model's order, because gradients arrive in the reverse of that order.
+        """
         frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
         changed = [each for each in frozen if each.requires_grad is not (id(each) in self._bucket_slots)]
         changed = [each for each in changed if wrapper_of(each) in (None, self)]
