@@ -142,7 +142,8 @@ class ElasticLoader:
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of the next loop over this loader.
 
-        That loop yields no batches if the job has already completed ``epoch``, as can happen after a restart.
+        That loop yields no batches if the job has already completed ``epoch`` without this process, as can
+        happen after a restart.
         """
         self.sampler.set_epoch(epoch)
 

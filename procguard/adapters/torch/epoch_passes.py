@@ -89,7 +89,7 @@ class EpochPasses:
             manager.verify_final_weights()
 
     def run_pass(self, *, is_next_call: bool) -> Generator[BatchPosition, None, None]:
-        """Run one pass, and yield the position of each batch in the dataset."""
+        """Run one pass, and yield the position of each batch in the job's data."""
         schedule, manager, token = self._schedule, self._manager, object()
         schedule.end_updates()
         if is_next_call and schedule.is_serving_step() and schedule.has_all_batches:
@@ -147,7 +147,7 @@ class EpochPasses:
         if not self._has_training_manager:
             current.epoch, current.is_in_later_epoch = epoch, False
         elif manager.is_rehearsing():
-            # A replica that joins the job starts with a warm-up step, during which its peers may reach a
+            # A replica that joins the job may start with a warm-up step, during which its peers may reach a
             # later epoch. Its script would still be in the old epoch, which matters if, say, the loss depends
             # on the epoch. Keep this replica's gradients out of the average until it commits a step.
             manager.abstains = current.withholds_gradients = True

@@ -39,6 +39,7 @@ class FinalWeights:
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
         self._names = {id(each): name for name, each in model.named_parameters()}
         self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]
+        """The underlying PyTorch optimizers. Accelerate passes them in wrappers."""
         self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
         self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]

@@ -5,7 +5,7 @@ records the order in which its buckets become ready. Later steps sort the bucket
 across the replicas.
 
 A recovering replica does not need to restore the order. Its arrival starts a new quorum, in which all
-replicas measure the order again.
+replicas measure the order again. A replica that misses a commit also causes a new quorum.
 """
 
 from __future__ import annotations

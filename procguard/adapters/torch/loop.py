@@ -118,9 +118,9 @@ class Loop:
     device: Any = "cpu"
     """The device for tensors that are passed to collectives."""
     commits: int = 0
-    """The number of steps committed since this process started. Only ``TrainingManager`` updates it."""
+    """The number of steps that this process has committed. Only ``TrainingManager`` updates it."""
     script_tracks_progress: bool = False
-    """Whether the script has read the job's step or epoch, presumably to resume its loop from that value."""
+    """Whether the script has read or set the job's step or epoch, presumably to resume its loop there."""
     is_in_iteration: bool = False
     """Whether the body of ``for step in manager.steps(...)`` is running. That iterator starts each step."""
     uses_managed_counter: bool = False
@@ -199,7 +199,10 @@ def begin_step(manager: Any) -> None:
 
 
 def backward_must_start_step(manager: Any) -> bool:
-    """Return whether no step has started yet, as in loops that call ``zero_grad`` after ``backward``."""
+    """Return whether no step has started yet, as in loops that call ``zero_grad`` after ``backward``.
+
+    Always False unless the script uses ProcGuard's ``Optimizer`` wrapper.
+    """
     return loop_of(manager).has_optimizer and not manager.is_in_step()
 
 
