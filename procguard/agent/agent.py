@@ -176,7 +176,7 @@ class LocalElasticAgent:
 
     @property
     def failure_message(self) -> str:
-        """The reason for the job's failure, as broadcast to all nodes. Empty if there was no broadcast."""
+        """The reason for the job's failure, which may refer to another node. Empty if none is known."""
         return self._calls.failure_reason or self._no_restart_reason
 
     told_to_all = failure_message  # deprecated; use failure_message

@@ -205,7 +205,7 @@ class ReportFailure:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Notify the other nodes that this node is leaving the job."""
+    """Notify the other nodes that this node is leaving, before they see its workers disconnect."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,8 @@ agree to apply it. A replica that is behind *heals* by loading a peer's state.
 
 On the last micro-batch of a step, ``training_step`` blocks until the step commits, and retries with a new
 quorum if necessary. Trainer therefore never sees a failed step, and its gradient clipping, optimizer,
-scheduler and callbacks work unchanged.
+scheduler and callbacks work unchanged. Each retry loads the batches that the new quorum assigns to this
+replica.
 """
 
 from __future__ import annotations
@@ -146,7 +147,8 @@ class ProcGuardTrainer(BaseTrainer):
             manager, partial(is_complete, manager), self._set_replica_index, all_ranks=replica.ranks > 1
         )
         # ElasticLoader shards the training data, so Accelerate must not shard it again. Make
-        # ``prepare_data_loader`` a no-op until Trainer has prepared the training loader.
+        # ``prepare_data_loader`` a no-op until Trainer has prepared the training loader, which it prepares
+        # before any other loader.
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         persistent = self.args.dataloader_persistent_workers
         # Disable persistent DataLoader workers, which keep their RNG state between evaluations. A healed
@@ -256,7 +258,8 @@ class ProcGuardTrainer(BaseTrainer):
                 self.manager.allreduce(count).wait()
             else:
                 # Trainer's token count is a total over this replica's ranks. Convert it to a per-rank count
-                # for ``loss_divisor``, and convert the result back to a total.
+                # for ``loss_divisor``, and convert the result back to a total, because Trainer multiplies the
+                # loss by the number of ranks.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         return self._remaining_batches[: self.args.gradient_accumulation_steps], count
