@@ -119,9 +119,9 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 def lighthouse_ports(port: int) -> tuple[int, ...]:
     """Return the preferred port and the fallback port for a job's embedded lighthouse.
 
-    The preferred port is ``port + PORT_OFFSET``. A lighthouse also binds the next port, so two jobs with
-    consecutive values of ``port`` compete for one port, and one job must fall back. To keep the fallbacks
-    from colliding too, even and odd values of ``port`` use different offsets.
+    The preferred port is normally ``port + PORT_OFFSET``. A lighthouse also binds the next port, so two jobs
+    with consecutive values of ``port`` compete for one port, and one job must fall back. To keep the
+    fallbacks from colliding too, even and odd values of ``port`` use different offsets.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

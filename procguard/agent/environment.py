@@ -31,7 +31,10 @@ def assign_ranks(round_: Round, local_world_size: int) -> list[Worker]:
 def worker_environment(
     spec: WorkerSpec, round_: Round, worker: Worker, run_id: str, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the variables to set on top of ``inherited``. Raises ``UsageError`` if the worker has no GPU."""
+    """Return the variables to set on top of ``inherited``.
+
+    With ``--virtual-local-rank``, raises ``UsageError`` if ``CUDA_VISIBLE_DEVICES`` lists too few GPUs.
+    """
     environment = {
         "RANK": worker.global_rank,
         "LOCAL_RANK": worker.local_rank,

@@ -197,7 +197,10 @@ def _split_names(text: str) -> list[str]:
 
 
 def shutdown_timeout(given: float | None, environment: Mapping[str, str]) -> float:
-    """Return the seconds between the stop signal and SIGKILL. Raises ``UsageError`` for an invalid value."""
+    """Return the seconds between the stop signal and SIGKILL.
+
+    Raises ``UsageError`` if ``given`` is None and ``TORCH_ELASTIC_SHUTDOWN_TIMEOUT`` is set to a non-number.
+    """
     if given is not None:
         return given
     text = environment.get(TIMEOUT_VARIABLE) or SHUTDOWN_TIMEOUT_S

@@ -71,7 +71,7 @@ class Preparation:
         ``variables`` are added to each worker's environment.
 
         Raises:
-            UsageError: there are too few visible GPUs, or the entrypoint cannot be pickled.
+            UsageError: ``--virtual-local-rank`` finds too few GPUs, or the entrypoint cannot be pickled.
             OSError: a directory cannot be created.
         """
         return [

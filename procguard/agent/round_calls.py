@@ -117,7 +117,7 @@ class RoundCalls:
             return
         if not succeeded:
             if self._rendezvous.cancel_reason():
-                return  # ``RoundCanceled`` has already been posted
+                return  # the ``on_canceled`` callback posts ``RoundCanceled``
             self._exit_barrier_timed_out = True
             _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
         self._post(core.OthersFinished())

@@ -93,7 +93,7 @@ class WorkerMonitor:
     def on_hang(self, hang: Hang, workers: Workers) -> core.WorkerHangs | None:
         """Handle the timeout of a single worker.
 
-        Return an event for the agent, unless a warning is enough.
+        Return an event for the agent, unless a warning is enough or the process belongs to no running worker.
 
         If the timeout is a timer set with torch's ``FileTimerClient``, also send the worker that timer's
         signal.
