@@ -68,8 +68,8 @@ class WorkerRunner:
     def adopt(self, record: RunRecord) -> frozenset[int]:
         """Adopt the workers of a crashed agent, and return the local ranks that have not succeeded yet.
 
-        If the local world size has changed or the ``WorkerSpec`` has a custom ``rdzv_handler``, the workers
-        are terminated instead. The result is empty if no worker was adopted.
+        If the local world size has changed or the ``WorkerSpec`` has a ``rdzv_handler``, the workers are
+        terminated instead. The result is empty if no worker was adopted.
         """
         spec, round_ = self._state.group.spec, record.round
         size = round_.nodes[round_.group_rank].local_world_size

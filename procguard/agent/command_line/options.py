@@ -65,7 +65,7 @@ class CommandLine:
     """The parsed command line.
 
     ``options`` is keyed by names such as ``nproc_per_node``. ``given`` names the options that were set
-    explicitly.
+    explicitly or by ``--from-slurm``.
     """
 
     script: str

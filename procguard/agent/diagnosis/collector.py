@@ -91,8 +91,8 @@ class Collector:
     def capture_before_stop(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
         """Query the workers one last time before they are terminated.
 
-        Workers that ``capture`` already found waiting for other ranks are skipped. If a query fails, the
-        worker's earlier state is kept.
+        If ``is_stalled`` is True, workers that ``capture`` already found waiting for other ranks are skipped.
+        If a query fails, the worker's earlier state is kept.
         """
         if self._is_stopping:
             return
@@ -145,7 +145,8 @@ class Collector:
             pause_s = min(2 * pause_s, MAX_BACKOFF_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._stopped_for_hang or not is_final)
-        # If training has stalled and the diagnosis found no culprit, report where each rank is stuck.
+        # Unlike a worker's exit or its own timer, the progress timeout does not identify a rank. If that
+        # timeout has expired and the diagnosis has no summary, report where the ranks are stuck.
         has_timed_out = self._is_progress_overdue and (self._stopped_for_hang or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

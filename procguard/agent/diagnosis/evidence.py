@@ -52,8 +52,9 @@ class Call(msgspec.Struct, frozen=True):
     Attributes:
         number: The call's sequence number in its process group.
         tensors: A description of the input tensors, including their shapes.
-        is_unusual: No earlier call by this rank in this process group had the same ``name`` and ``tensors``.
-            When ranks make mismatched calls, an unusual call is more likely to be the wrong one.
+        is_unusual: This rank has earlier recorded calls in this process group, and none of them had the same
+            ``name`` and ``tensors``. When ranks make mismatched calls, an unusual call is more likely to be
+            the wrong one.
     """
 
     number: int

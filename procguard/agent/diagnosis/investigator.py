@@ -88,8 +88,8 @@ class Investigator:
     def capture_before_stop(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
         """Capture the workers' states before the agent terminates them because of a failure on any node.
 
-        If a worker died of SIGKILL, the cause is external (such as the OOM killer). The surviving workers
-        cannot explain that failure, so they are not queried.
+        If a worker died of SIGKILL, the surviving workers are not queried, because that would delay the
+        restart.
         """
         if self._collector and (has_failed or REMOTE_FAILURE_MARKER in because):
             self._has_failed = True
