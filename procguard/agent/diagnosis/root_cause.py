@@ -1,8 +1,10 @@
 """Identifies the ranks that caused a hang or failure (the culprits) from the states of all ranks. No I/O.
 
-A rank is blamed only if it failed with an error of its own, called a different collective than its peers, or
-never entered an operation in which its peers are blocked (a ``Blockage``). Waiting or losing a connection is
-not evidence against a rank. An *aborted* rank died of a SIGABRT from a native thread, such as Gloo's.
+A rank is blamed only if it failed with an error of its own, called a different collective than its peers, is
+still busy after its peers have finished, or never entered an operation in which its peers are blocked (a
+``Blockage``). Waiting or losing a connection is not evidence against a rank. If no rank is blamed, the
+summary names only the ranks that sent no report. An *aborted* rank died of a SIGABRT from a native thread,
+such as Gloo's.
 """
 
 from __future__ import annotations
@@ -134,7 +136,7 @@ def _credibility(states: States, ranks: Collection[int], call: Call | None) -> t
 
     1. All of its ranks caught an exception, which may have made them skip a collective.
     2. It has fewer ranks.
-    3. Its call differs, in type or shape, from all of its earlier calls in this process group.
+    3. Its call differs, in type or shape, from all of its earlier recorded calls in this process group.
     """
     has_raised = all(states[rank].cause for rank in ranks if rank in states)
     return not has_raised, len(ranks), not (call and call.is_unusual)
@@ -234,7 +236,7 @@ def _blame_stragglers(states: States, blockages: Sequence[Blockage], is_stalled:
     if len(idle) == len(states):
         if running and len(states) == 1:
             return _blame(states, {running[0].rank: "made no progress"})
-        # Blame a rank that is in interpreter shutdown only if no rank is still running Python code.
+        # Blame an exiting rank that has no Python code left to run only if no other rank is still working.
         last = [state for state in running if state.stack or not state.is_exiting] or running
         faults = {state.rank: "is still running after the others have finished" for state in last}
         return _blame(states, faults) if 0 < len(last) < len(states) else None
@@ -356,7 +358,8 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
         )
         for (fault, now), group in findings.items()
     ]
-    # If a culprit finished early, mention any exception that it caught, which may have made it skip a batch.
+    # If the first culprit finished early, mention any exception that it caught, which may have made it skip a
+    # batch.
     first = states[min(faults)]
     if (
         first.has_departed

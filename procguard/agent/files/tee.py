@@ -71,7 +71,7 @@ class _Source:
 
 
 class Tee:
-    """Follows all files on one background thread, so a blocked console never blocks the caller."""
+    """Follows all files on one background thread. If the console blocks, flushing and closing time out."""
 
     def __init__(self) -> None:
         self._requests: SimpleQueue[_Source | threading.Event] = SimpleQueue()

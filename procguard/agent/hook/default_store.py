@@ -84,8 +84,8 @@ class DefaultStore:
         def try_serve(store: Any, given: dict[str, Any]) -> bool:
             """Start the store's server in this process, as a fallback if the agent does not host it.
 
-            Return False if this process already serves another store on the same port. As under torchrun, the
-            new store then becomes a client of that server.
+            Return False if the port is in use and this process has opened a store on it before. As under
+            torchrun, the new store then becomes a client of the existing server.
             """
             try:
                 initialize(store, **given)
@@ -124,8 +124,9 @@ class DefaultStore:
     def _next_init_number(self, world_size: int) -> int:
         """Return a number for this ``init_process_group`` call: 0 for the first, 1 for the second, etc.
 
-        The number becomes a key prefix, so that a new process group does not read stale addresses from the
-        store. The counter is in a file, because a worker may be a shell script that runs several programs.
+        Calls are counted separately for each local rank and world size. The number becomes a key prefix, so
+        that a new process group does not read stale addresses from the store. The counter is in a file,
+        because a worker may be a shell script that runs several programs.
         """
         with suppress(OSError), open(f"{self._prefix}.uses-{world_size}", "ab") as uses:
             count = uses.tell()

@@ -29,7 +29,10 @@ else:
 
 CHAIN_MAX = 8
 RECENT_S = 60.0
-"""The maximum age at which a logged exception is still considered a possible cause of a failure."""
+"""The maximum age at which a logged exception is still considered a possible cause of a failure.
+
+This limit does not apply to a hang during training.
+"""
 TEXT_CHARS_MAX = 8_000
 
 CollectiveProgress = dict[str, tuple[int, int]]
