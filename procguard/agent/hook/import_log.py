@@ -20,7 +20,8 @@ SYS_PATH_KEY = "=sys.path"
 SEEDED_KEY = "=random.seed"
 """Pseudo environment variable that is set once the script may have seeded ``random``.
 
-If a module is imported after that point and draws random numbers, the standby must not preload it.
+If a module is imported after that point and draws random numbers, it affects the script's results. The
+standby must not preload such a module.
 """
 FRESHLY_SEEDED_STATE = 0x80000000, 624
 """The first word and the position of the Mersenne Twister state right after ``random.seed()``."""

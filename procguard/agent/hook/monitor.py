@@ -34,8 +34,9 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # Send the first report before the script runs. That report makes the agent reset its hang detection
-        # for this process, which discards any state from before an ``os.exec*`` call.
+        # A program can pause the agent's hang detection. After an ``os.exec*`` call, the first report cancels
+        # any pause that the previous program left. Send that report before the script runs, so that it cannot
+        # cancel the script's own pauses.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

@@ -7,8 +7,9 @@ The launcher reports the state of its groups to the lighthouse (the quorum serve
 with the *job record*, which holds the job's progress and whether it has ended. If the lighthouse is
 unreachable, the launcher falls back on the last record that it received.
 
-A job with several training phases can appear to be finished between two phases. If training then continues,
-the launcher restarts the groups that had stopped. Until then, those groups are *parked*.
+A job can appear to have ended and then continue, for example if one replica leaves early or the script has
+several training phases. A group that stops because the job appears to have ended is therefore *parked*. The
+launcher restarts a parked group if the job continues.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class AgentStatus(NamedTuple):
     """The latest status that an agent and its workers have reported to the launcher."""
 
     attempt: int = 0
-    """How many times the agent has started its workers."""
+    """The number of the agent's current attempt to run its workers, counted from 1."""
     step: int | None = None
     """The latest training step since the workers last started."""
     has_final_result: bool = False
@@ -154,7 +155,10 @@ class Supervision:
         self._lost_steps_at_start = self._lost_steps_logged = 0
         self._log_late_at: float | None = None
         self.forbids_restarts = False
-        """Whether the agents are forbidden to restart failed workers. True once the job has ended."""
+        """Whether the agents are forbidden to restart failed workers, because the job has ended.
+
+        If training has finished, restarts are allowed until a replica exits successfully.
+        """
 
     def observe(self, name: str, status: AgentStatus) -> None:
         group = self._groups[name]

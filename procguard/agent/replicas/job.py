@@ -23,7 +23,7 @@ from procguard.errors import UsageError
 
 MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
-"""A ``--max-restarts`` value that an agent never reaches. Used when its supervisor enforces the limit."""
+"""A ``--max-restarts`` value that an agent never reaches. Used if ``Job.reset_on_progress`` is set."""
 JOB_LEVEL_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),

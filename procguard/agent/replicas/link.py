@@ -19,7 +19,7 @@ STATUS_PATH_VARIABLE = "PROCGUARD_REPLICA_STATUS"
 BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
 """Environment variable that limits consecutive restarts without progress, in place of ``--max-restarts``."""
 FINISHED_MARKER = "finished"
-"""The supervisor creates this file when the job has ended, so that agents stop restarting workers."""
+"""While this file exists, the job counts as ended and agents do not restart their workers."""
 
 
 class SupervisorLink:
