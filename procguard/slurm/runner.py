@@ -25,7 +25,7 @@ class Runner:
         variables: the environment for all replicas. Each also gets ``REPLICA_GROUP_ID`` and
             ``NUM_REPLICA_GROUPS``.
         interval_s: the polling interval.
-        cancel_on_exit: whether to cancel the jobs on Ctrl-C or SIGTERM.
+        cancel_on_exit: whether to cancel the jobs on Ctrl-C, SIGTERM or SIGHUP.
     """
 
     def __init__(

@@ -181,8 +181,9 @@ class CheckpointDirectory:
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
         """Delete leftover staging files of steps before ``before_step``.
 
-        Each file's name contains a unique ID. If the ID starts with ``prefix``, the file is deleted
-        immediately. Any other file is deleted once it has been unchanged for ``ABANDONED_AFTER_S``.
+        Each file's name contains the ID of the snapshot that was being written. If the ID starts with
+        ``prefix``, the file is deleted immediately. Any other file is deleted once it has been unchanged for
+        ``ABANDONED_AFTER_S``.
         """
         for name in _names(self._staging):
             if (match := _STAGED.fullmatch(name)) and int(match[1]) < before_step:

@@ -132,8 +132,8 @@ def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
 def _is_container(value: Any, flatten_all_dicts: bool = True) -> bool:
     """Whether ``torch.distributed.checkpoint`` flattens the value instead of storing it as one object.
 
-    A dict is always flattened. A list is flattened if any of its items is. A tuple is flattened only if it
-    contains a tensor at some depth.
+    A dict is always flattened. A list is flattened if any of its items is a tensor or is flattened. A tuple
+    is flattened only if it contains a tensor at some depth.
     """
     if isinstance(value, TensorNode):
         return True

@@ -3,8 +3,8 @@
 A *snapshot* is an in-memory checkpoint. A *slot* is a shared memory buffer for one snapshot of one rank. The
 *keeper* owns the slots, and runs in the ``procguard-run`` launcher.
 
-Trainers receive the slots' file descriptors over a Unix socket, and then write to the slots directly. The
-messages are JSON:
+Trainers receive the slots' file descriptors over a Unix socket in a private directory, and then write to the
+slots directly. The messages are JSON:
 
     keeper:   {"protocol": 1, "node": ID}
     trainer:  {"directory": PATH, "ranks": N}
@@ -203,7 +203,7 @@ class KeeperLink:
     def slots(self, directory: Path, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
         """Return the slots of each rank on this node.
 
-        ``on_restart`` is called on another thread before the launcher stops the trainers to restart them.
+        ``on_restart`` is called on another thread when the launcher is about to restart the trainers.
         """
         _send(self._socket, {"directory": str(directory), "ranks": ranks})
         slots = [[Slot(each) for each in _receive(self._socket)[1]] for _ in range(ranks)]

@@ -52,7 +52,8 @@ class Schedule:
     Args:
         buffers: the indices of the snapshot buffers, oldest first.
         snapshot_every: the number of steps between snapshots. If None, snapshots are as frequent as
-            ``OVERHEAD`` allows. If 0, they are taken only for checkpoints.
+            ``OVERHEAD`` allows. If 0, they are taken only for checkpoints. With any setting, the first steps
+            also fill each buffer once.
         saved_at: when the newest checkpoint was written, or else when the job started.
     """
 

@@ -46,9 +46,10 @@ class Deadlines(Generic[K]):
         return self._heap[0][0] if self._heap else inf
 
     def due(self, now: float) -> Iterator[K]:
-        """Remove and yield the expired keys one at a time, in deadline order.
+        """Remove and yield the expired keys one at a time.
 
-        A key that the caller removes during iteration is not yielded.
+        A postponed key may be yielded before a key with an earlier deadline. A key that the caller removes
+        during iteration is not yielded.
         """
         while self._heap and self._heap[0][0] <= now:
             when, _, key = heapq.heappop(self._heap)
