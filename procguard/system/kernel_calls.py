@@ -59,7 +59,8 @@ def pidfd_from_parent(pidfd: int) -> int:
     if _is_emulated(pidfd):
         with contextlib.suppress(ProcessLookupError):
             reopened = _poller().open(os.getppid())
-            # If the old pidfd is already readable, the parent has exited, so keep that pidfd.
+            # If the old pidfd is already readable, the parent has exited, and ``getppid`` may have returned
+            # another process. Keep the old pidfd in that case.
             if not select.select([pidfd], [], [], 0)[0]:
                 os.dup2(reopened, pidfd, inheritable=False)
             os.close(reopened)

@@ -3,7 +3,8 @@
 A background thread writes the lines, so that a terminal paused with Ctrl-S or an unread pipe cannot block the
 server. If the bounded queue is full, lines are dropped, and their count is logged later.
 
-Messages can quote untrusted text, such as replica names, so control characters are escaped.
+Messages can quote untrusted text, such as replica names, so the text and JSON styles escape control
+characters.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal, polled_process
 
 PF_EXITING = 0x4
-"""The kernel sets this task flag at the very start of process exit (linux/sched.h)."""
+"""This task flag is set when exit begins, before robust mutexes are released (linux/sched.h)."""
 
 _FIRST_FIELD = 3  # the first field after the command name, which may contain spaces and parentheses
 _PARENT, _SESSION, _FLAGS, _THREADS, _START_TIME, _RSS, _START_CODE, _EXIT_STATUS = (

@@ -37,13 +37,17 @@ class Signal(Enum):
     PAUSE = auto()
     RESUME = auto()
     LEAVE = auto()
-    """Exclude the rank from the ``Watchdog``'s check of whether all ranks are waiting."""
+    """Exclude the rank from the ``Watchdog``'s check of whether all ranks are waiting.
+
+    Send this event if the rank has exited or does not report its waits.
+    """
 
 
 class Watchdog:
     """Measures the time since any rank last made progress.
 
-    The timer is suspended while a rank is paused, and while all ranks are waiting for peers.
+    The timer is suspended while a rank is paused, and while all ranks are waiting for peers. After a
+    suspension, the timer restarts from zero.
     """
 
     __slots__ = ("_idle_since", "_paused", "_ranks", "_waiting", "_waiting_since", "is_armed")

@@ -11,7 +11,10 @@ import platform
 import struct
 
 SLICE_NS = 500_000
-"""In benchmarks of 0.1, 0.5, 1 and 2 ms slices, 0.5 ms delivered failure notifications fastest."""
+"""The slice must be shorter than the default, but long enough to report a failure within one slice.
+
+In benchmarks of 0.1, 0.5, 1 and 2 ms slices, 0.5 ms delivered failure notifications fastest.
+"""
 
 _MCL_CURRENT, _MCL_ONFAULT = 1, 4
 _SCHED_SETATTR_NUMBERS = {"x86_64": 314, "aarch64": 274}

@@ -174,7 +174,8 @@ class MemberTransport(Protocol):
     def send_one_way(self, frame: bytes) -> bool:
         """Send a frame that needs no reply. Returns False if it was dropped.
 
-        It uses the pub/sub connection if there is one, to avoid head-of-line blocking behind requests.
+        It uses the pub/sub connection if there is one, so that a lost packet on the request connection cannot
+        delay the frame.
         """
         ...
 

@@ -16,7 +16,10 @@ import stat
 from contextlib import suppress
 
 MARKER_SNDBUF_BYTES = 98_746
-"""The send buffer size that marks a socket. It fits most messages, and is below Linux's 208 KiB cap."""
+"""The send buffer size that marks a socket.
+
+It fits most messages, and is below Linux's default 208 KiB cap.
+"""
 
 
 def _close_inherited() -> None:

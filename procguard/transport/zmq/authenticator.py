@@ -2,7 +2,8 @@
 
 This is a handler for ZAP, the ZeroMQ Authentication Protocol (http://rfc.zeromq.org/spec/27). libzmq sends it
 a request during each CURVE handshake, and stalls the connection until it replies. The handler runs in the
-server's main loop, because a separate thread could hang or complicate forking.
+server's main loop, because a separate thread could hang or complicate forking. It keeps no state for rejected
+clients.
 
 libzmq authenticates a connection only once. To enforce later revocations, the handler sets the connection's
 ZAP user ID to the client's public key, which the transport checks on incoming messages.
