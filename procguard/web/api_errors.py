@@ -55,7 +55,8 @@ _STATUSES: tuple[tuple[type[Exception], int, str], ...] = (
 def as_api_error(error: Exception, status: int | None = None) -> ApiError:
     """Convert an exception to an ``ApiError``. By default, ``status`` depends on the exception's type.
 
-    A message of the form "problem; suggested fix" is split into ``what`` and ``remedy``.
+    A message of the form "problem; suggested fix" is split at its last semicolon into ``what`` and
+    ``remedy``.
     """
     why = ""
     if status is None:

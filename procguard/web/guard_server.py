@@ -23,7 +23,8 @@ def guard_server(
     Args:
         remote: The API through which ``procguard-worker`` processes on other machines reach the guard.
         directory: The guard's state directory.
-        has_started: Returns whether the guard has finished starting up.
+        has_started: Returns whether the guard has taken control of its workers. Some workers may not have
+            started yet.
 
     Raises:
         ConfigError: The key for authenticating to the lighthouse (the quorum server) cannot be read.

@@ -5,8 +5,8 @@ The lighthouse (the server that forms quorums) and each of its clients have a ke
 in advance, and the lighthouse accepts only public keys on its allow-list, so neither side can be
 impersonated.
 
-Keys are 32 bytes, represented as 64 hexadecimal digits. No ``repr`` includes a secret. File I/O is in
-``key_files``.
+Keys are 32 bytes, represented as 64 hexadecimal digits. No ``repr`` includes a secret. File I/O is in the
+separate module ``key_files``, because a trainer's monitor process inherits its key and reads no key file.
 """
 
 from __future__ import annotations

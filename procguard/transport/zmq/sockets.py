@@ -113,7 +113,7 @@ def open_socket(context: Context, kind: int, options: Options, keys: Options | N
 
 
 class BindErrorHints(NamedTuple):
-    """Suggested fixes to append to bind errors. Each server has its own, naming its CLI options."""
+    """Suggested fixes to append to bind errors. Each server has its own, because their options differ."""
 
     in_use: str
     port: str
