@@ -192,7 +192,8 @@ class ClientCodec(Generic[M]):
 def _strip_unknown_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
     """Drop the fields that a newer release has appended to a message or to its nested tuples.
 
-    This allows rolling upgrades. It is several times slower than normal decoding, so it is only a fallback.
+    This allows rolling upgrades, provided that existing fields never change position. This function is
+    several times slower than normal decoding, so it is only a fallback.
     """
     values = _unpack(frame)
     return _pack([*values[:_HEADER_LENGTH], *_known_fields(values[_HEADER_LENGTH:], kind)])

@@ -25,7 +25,7 @@ HEARTBEAT_BODY_BYTES_MAX = 1 << 23
 """Heartbeats from remote workers get a higher limit, because they may carry several failure reports."""
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
-"""The path of the readiness probe. A request without a token gets only a status code, and no body."""
+"""The path of the readiness probe. An unauthorized request gets only a status code, and no body."""
 _LOG_UPLOAD = re.compile(r"/api/workers/[^/]+/logs/[^/]+")
 
 

@@ -27,7 +27,8 @@ class HealthRoutes:
 
     Args:
         snapshots: The guard's cached status, or None for a standalone lighthouse.
-        has_started: Returns whether the guard has finished starting up.
+        has_started: Returns whether the guard has taken control of its workers. Some workers may not have
+            started yet.
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class HealthRoutes:
         return Healthy()
 
     async def readyz(self) -> Healthy:
-        """Readiness probe. Returns 503 if not ready. Without a token, the response has no body.
+        """Readiness probe. Returns 503 if not ready. An unauthorized request gets no response body.
 
         A guard (process supervisor) is ready while it supervises its workers. A server that runs without a
         guard is ready while it can reach the lighthouse (quorum server).
