@@ -2,13 +2,14 @@
 
 Each replica appends its checksum to the ``data`` field of its quorum request. The lighthouse (the quorum
 server) and every replica then run the same comparison, so they agree on which replicas must *heal*, that is,
-load their state from a peer. Replicas that are behind or send no checksum are not compared.
+load their state from a peer. Replicas that are behind or send no checksum are not compared. A release without
+checksum support ignores the appended checksum.
 
 There are two kinds of check:
 
 - A *periodic check* trusts a strict majority. Without a majority, no replica heals.
-- A *verification* runs after a replica has healed, in case the state was corrupted in transit. It trusts the
-  replicas that have gone longest without healing.
+- A *verification* runs after a replica has healed, in case the script has state that the heal did not copy.
+  It trusts the replicas that have gone longest without healing.
 """
 
 from __future__ import annotations

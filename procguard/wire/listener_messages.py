@@ -61,7 +61,10 @@ class UncaughtError(NamedTuple):
 
     text: Text
     exit_code: UInt63 | None = None
-    """The expected exit code. If given, the listener reports the crash without waiting for the exit."""
+    """The expected exit code, given only if other threads delay the exit.
+
+    The listener then reports the crash without waiting for the exit.
+    """
 
 
 class StopListener(NamedTuple):
@@ -69,7 +72,10 @@ class StopListener(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """From the listener: it is sending heartbeats and has subscribed to failure notifications."""
+    """From the listener: it is sending heartbeats and has subscribed to failure notifications.
+
+    It will miss no later notification.
+    """
 
 
 class PeerNotices(NamedTuple):

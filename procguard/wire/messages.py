@@ -12,7 +12,8 @@
 - A *quarantined* replica is suspected of being faulty. It runs trial steps alone, which never commit.
 
 Messages are named tuples, so two messages of different types can compare equal. Every field's annotation must
-declare its bounds, which ``codec`` enforces. No message carries wall-clock time.
+declare its bounds, which ``codec`` enforces. No message carries wall-clock time, because the clocks of two
+hosts are never compared.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ BROKEN_QUORUM_MULTIPLIER = (1 << 32) + 1
 """Packs two counters into the single field ``Participant.commit_failures``.
 
 The field holds ``failed_commits + broken_quorums * BROKEN_QUORUM_MULTIPLIER``. A quorum is *broken* if it is
-invalidated before its step begins. If the field is nonzero, the next quorum gets a new ID.
+invalidated before its step begins. If the field is nonzero, the next quorum gets a new ID. A broken quorum
+also makes the replica heal from a different peer, as a failed commit does. Unlike a failed commit, a broken
+quorum does not count as a lost step.
 """
 STOP_DEADLINE_S = 5.0
 """How long a stopping replica waits for its peers. Well below the 30 s grace period of many schedulers."""
@@ -233,7 +236,7 @@ class QuorumClaim(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """Sent by a member that reconnects, in order to keep its existing incarnation."""
+    """Sent by a member that reconnects, to keep its existing incarnation. It never creates a new one."""
 
     incarnation: Incarnation
     quorum: QuorumClaim | None
@@ -262,8 +265,8 @@ class Hello(NamedTuple):
 
     If the process is reconnecting, ``claim`` describes the membership that it wants to keep.
 
-    Only a listener sets ``topic``, to a private ZeroMQ topic that it subscribes to. The lighthouse detects a
-    disconnected listener by the loss of that subscription.
+    ``topic`` is the private ZeroMQ topic that the rank's listener subscribes to, or empty. The lighthouse
+    detects a disconnected listener by the loss of that subscription.
     """
 
     job_id: Name
@@ -575,7 +578,7 @@ class BadBatch(NamedTuple):
     number: UInt63
     text: Text
     is_certain: bool
-    """True if the failures were traced to this batch. False if repeated failures are the only evidence."""
+    """True if the failures were traced to this batch. False if the batch is only suspected."""
 
 
 @optional_fields("loss", "observers")
@@ -590,7 +593,10 @@ class Directive(NamedTuple):
     """Rotates the batches among the replicas on a retry, to distinguish a bad batch from a bad replica."""
     bad_batches: tuple[BadBatch, ...] = ()
     lost_step: UInt63 = 0
-    """If this quorum rolls training back, the highest step that the job had reached. Otherwise 0."""
+    """The highest step that the job had reached, if this quorum starts from an earlier step. Otherwise 0.
+
+    If ``is_late`` is set, this is the step at which the job ended.
+    """
     is_late: bool = False
     """Whether this quorum's members joined after the job had already ended. If so, they must not train."""
     loss: Text = ""

@@ -18,7 +18,8 @@ PREFIX = "X_PROCGUARD_PROGRESS="
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """A progress report. Each one holds the sender's full status, so lost reports need not be resent.
 
-    The JSON keys must stay compatible with earlier releases.
+    A process with a ``Manager`` reports each step and each wait for peers. The JSON keys must stay compatible
+    with earlier releases.
 
     Attributes:
         step: the step that has just completed.

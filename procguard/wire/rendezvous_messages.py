@@ -122,9 +122,9 @@ class NodeReport(NamedTuple):
 NOTES_PREFIX = "procguard/notes/"
 """The prefix of the store keys through which nodes share *notes*, such as the state of their workers.
 
-Each node has one note per key, and notes outlive the round. A SET works like a non-blocking all-gather: it
-replaces the sender's note, and returns the nonempty notes of all nodes. A lighthouse that is too old to
-support notes performs an ordinary SET.
+Each node has one note per key, and notes outlive the round. A SET of a single key works like a non-blocking
+all-gather: it replaces the sender's note, and returns the nonempty notes of all nodes. A lighthouse that is
+too old to support notes performs an ordinary SET.
 """
 
 

@@ -179,7 +179,10 @@ class CostView(NamedTuple):
     training_ratio: Fraction | None
     """The effective training time ratio, ``1 - seconds_lost / observed_s``; None before the first quorum."""
     seconds_settled: Seconds | None = None
-    """``seconds_lost`` without the provisional cost of any ongoing outage. This value never decreases."""
+    """``seconds_lost`` without the provisional cost of any ongoing outage. This value never decreases.
+
+    None if the lighthouse is from an earlier release.
+    """
 
 
 class RunView(NamedTuple):
@@ -210,6 +213,7 @@ class ThroughputSample(NamedTuple):
     """The steps that were committed in one interval."""
 
     age_s: Seconds
+    """Time since the end of the interval."""
     duration_s: Seconds
     """Always positive."""
     steps: UInt63
