@@ -76,8 +76,9 @@ class ManagerOptions:
     def progress_timeout_s(self) -> float:
         """The progress timeout in seconds, or 0 if it is disabled.
 
-        An "auto" timeout adapts to the step time, so ``timeout`` is returned instead. That value caps the
-        "auto" timeout only if the replica can be restored from its snapshots or checkpoints.
+        With ``progress_timeout="auto"``, the lighthouse derives the limit from the step time. This property
+        then returns the collective timeout, which the lighthouse uses as an upper bound if the replica saves
+        snapshots or checkpoints.
         """
         limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
         return 0.0 if limit is None else limit.total_seconds()

@@ -40,8 +40,9 @@ class Admission(Enum):
     This happens in two cases:
 
     - The lighthouse has lost contact with the holder.
-    - The holder is rejoining, and the sender is a newly started process for one of the holder's missing
-      ranks. The other ranks are in the middle of training, so a new process cannot join them.
+    - Only some of the holder's ranks have reconnected, and the sender is a new process in place of one of the
+      others. The reconnected ranks have training state that the new process lacks, so they cannot form one
+      replica.
     """
     SUPERSEDE_AND_ADOPT = auto()
     """Mark the holder as failed, and accept the sender's newer incarnation as in ``ADOPT``.

@@ -728,9 +728,9 @@ class LookedUp(NamedTuple):
     peer_step: UInt63 | None = None
     """The step of the most advanced healthy peer. None if the lighthouse runs an earlier release.
 
-    A rank that is stuck waiting for the other ranks may give up and restart its replica. It first checks that
-    ``peer_step`` exceeds its own step, so that the restart loses no progress. The lighthouse adds 1 for a
-    peer that is requesting a quorum, so that such a peer passes the check even at the same step.
+    A rank compares this value with its own step before it gives up waiting and restarts its replica. If a
+    peer is ahead, the restart loses no progress. A peer at the same step is just as good, provided that it is
+    not hung. A quorum request proves that, so the lighthouse reports a requesting peer as one step further.
     """
 
 

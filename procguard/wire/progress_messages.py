@@ -27,7 +27,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         paused: 1 if the process has suspended the progress timeout.
         waiting: 1 if the process is waiting for a peer.
         is_healing: the process is sending model and optimizer data to a peer, or loading such data.
-        is_state: the report is only a state update (running, paused or waiting), rather than progress.
+        is_state: the report was sent because ``paused`` or ``waiting`` may have changed, and does not count
+            as progress.
         restart_timeout_s: if the other replicas continue without the sender, the sender is restarted after
             this long without progress. 0 disables the restart. None if the process has no ``Manager``.
         is_done: every ``Manager`` in the process has shut down.

@@ -47,7 +47,10 @@ class NodeOffer(NamedTuple):
     """The requested group rank, or None for any."""
     limits: RunLimits
     keep_alive_s: Seconds = 0.0
-    """The node's heartbeat timeout, or 0 to use the lighthouse's own timeouts."""
+    """A lower bound for the heartbeat timeouts of all nodes in the run.
+
+    The largest value of any node applies.
+    """
     replica: HostedReplica | None = None
 
 

@@ -129,8 +129,8 @@ class EpochPasses:
     def _should_continue(self, current: _Pass) -> bool:
         """Return whether the pass should start another step.
 
-        A joining replica may begin with a warm-up step that never commits. Its pass then continues until a
-        step commits, even if the job has reached a later epoch.
+        A joining replica may begin with a local dry run, whose update is discarded. Its pass then continues
+        until it has completed a real step, even if the job has reached a later epoch.
         """
         if self._schedule.epoch != current.epoch and not current.withholds_gradients:
             return False

@@ -42,7 +42,7 @@ from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
 QUORUM_REUSE_INTERVAL_MAX_S = 5.0
-"""A new quorum is reusable only if it was requested at most this long after the previous ``quorum`` call.
+"""If two ``quorum`` calls are further apart than this, the second call requests a single-use quorum.
 
 With infrequent calls, as in LocalSGD, replicas can drift minutes apart. Reusing the quorum would make them
 wait for each other inside a collective, which could time out. A new quorum request acts as a barrier with its

@@ -145,8 +145,8 @@ class Collector:
             pause_s = min(2 * pause_s, MAX_BACKOFF_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._stopped_for_hang or not is_final)
-        # Unlike a worker's exit or its own timer, the progress timeout does not identify a rank. If that
-        # timeout has expired and the diagnosis has no summary, report where the ranks are stuck.
+        # The progress timeout applies to the whole job, so it does not point to a rank. If it has expired and
+        # the diagnosis found nothing, report where the ranks are stuck.
         has_timed_out = self._is_progress_overdue and (self._stopped_for_hang or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

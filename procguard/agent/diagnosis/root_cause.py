@@ -236,7 +236,7 @@ def _blame_stragglers(states: States, blockages: Sequence[Blockage], is_stalled:
     if len(idle) == len(states):
         if running and len(states) == 1:
             return _blame(states, {running[0].rank: "made no progress"})
-        # Blame an exiting rank that has no Python code left to run only if no other rank is still working.
+        # Prefer to blame ranks that are still working. Blame ranks that are merely exiting as a last resort.
         last = [state for state in running if state.stack or not state.is_exiting] or running
         faults = {state.rank: "is still running after the others have finished" for state in last}
         return _blame(states, faults) if 0 < len(last) < len(states) else None

@@ -34,9 +34,9 @@ class Monitor:
     def start(self) -> None:
         fd = self._listen()
         self._patch_exec()
-        # A program can pause the agent's hang detection. After an ``os.exec*`` call, the first report cancels
-        # any pause that the previous program left. Send that report before the script runs, so that it cannot
-        # cancel the script's own pauses.
+        # This process may have paused the agent's hang detection and then called ``os.exec*``. The first
+        # report after the exec clears such a stale pause. Send it before the script starts, when there is no
+        # new pause to lose.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

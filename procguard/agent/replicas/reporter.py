@@ -17,7 +17,7 @@ ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
 LEGACY_PROBE_THRESHOLD = 3
-"""Assume an old lighthouse version if it answers this many status requests but no report.
+"""If the lighthouse answers this many status requests while ignoring all reports, assume that it is old.
 
 Old versions ignore reports, but all versions answer status requests (*probes*). ``Reporter`` sends both, to
 distinguish an old lighthouse from an unreachable one.

@@ -4,9 +4,9 @@ Progress is measured by the reports that the training script sends, usually one 
 sends none, every collective, send or receive counts as progress.
 
 A *round* lasts from one (re)start of the workers to the next. The timeout only triggers a restart while it is
-*armed*: normally from the first step until training ends. There is one exception. If the other replicas have
-continued without this replica, the script can request a fallback timeout, which triggers a restart even if
-the regular timeout cannot.
+*armed*: normally from the first step until training ends. A script that uses ProcGuard's ``Manager`` can also
+set a second timeout, which needs no arming. It applies if the job's other replicas have continued training
+without this node's workers.
 """
 
 from __future__ import annotations

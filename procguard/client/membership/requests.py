@@ -112,9 +112,9 @@ class Requests:
         self.group_address = ""
         """The address of this replica group's rank 0. Set by ``lookup``."""
         self.peer_step: int | None = None
-        """The step of the most advanced healthy peer, or None if unknown. Set by ``lookup``.
+        """The step that a peer could restore this replica to, or None if unknown.
 
-        The lighthouse adds 1 to the step of a peer that is requesting a quorum.
+        See ``LookedUp.peer_step``.
         """
         self.group_loss_cause: Cause | None = None
         """Set if a rank has exited or left, in which case the replica group cannot rejoin."""

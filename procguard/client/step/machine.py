@@ -329,8 +329,8 @@ class StepMachine:
     ) -> None:
         """Make this the final round, because a stop was requested and no quorum formed in time.
 
-        One replica must still save the final checkpoint, and that job normally goes to a quorum's first
-        member. This method therefore builds a placeholder quorum. If possible, the placeholder lists the
+        One replica must still save the final checkpoint, which is normally done by the first member of the
+        quorum. This method therefore builds a placeholder quorum. If possible, the placeholder lists the
         surviving members of the last step. All replicas then agree on the first member, and only that member
         saves.
 

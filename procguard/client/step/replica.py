@@ -466,7 +466,8 @@ class Replica(StepDriver):
         self._state.cache_peer_state(None)
         self._state_replaced()
         if self._catch_up_quorum is not None and peers_of(self._catch_up_quorum):
-            # The peers are already training. Warm up locally, so as not to stall them, and then heal.
+            # The loaded state has replaced the one that ``catch_up`` fetched, so this replica must heal
+            # again. First run a local warm-up step, so that its startup costs do not stall the peers.
             self._rehearsal_quorum = self._catch_up_quorum
 
     def require_alike(self, description: str) -> Callable[[], None]:

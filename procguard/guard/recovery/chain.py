@@ -11,8 +11,11 @@ stays stopped in both cases.
 Before a worker restarts, it waits a limited time for the workers in its ``depends_on`` to be ready.
 Recoveries and an operator's start and restart commands run one at a time. If such a command or a new failure
 arrives while a worker is waiting for a dependency, the current recovery *defers* that worker and finishes
-without it. A follow-up recovery later runs the worker's remaining steps. Workers are never deferred with
-``stop_all_on_failure``. A recovery that restarts a worker after a clean exit ignores that setting.
+without it. A follow-up recovery later runs the worker's remaining steps. Workers are never deferred in a
+recovery that stops all workers (``stop_all_on_failure``).
+
+A worker with ``restart: always`` is also restarted by a recovery after a clean exit. Such a recovery never
+stops the other workers.
 
 A failed worker's *tasks* (units of work) can be reassigned, but only if the reassignment can be saved.
 Otherwise a guard crash could leave a task on two workers. The rest of a recovery works even on a full disk.

@@ -444,8 +444,9 @@ class FailureHandler:
     # --- nonblocking handlers for process manager events
 
     def worker_started(self, worker_id: str) -> None:
-        # If the previous guard crashed during shutdown, this guard stops the workers that it adopts, and then
-        # starts them again. Keep their scheduled starts in that case.
+        # This handler clears the worker's scheduled start, and also runs for workers adopted from a previous
+        # guard. If that guard crashed during shutdown, its workers are about to be stopped and restarted, so
+        # keep their scheduled starts.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)

@@ -218,9 +218,9 @@ def forget_removed_workers(
 
     Args:
         state_dir: the ``ProcessManager``'s state directory, used to find the workers' processes.
-        new_owners: maps each task ID to the stopped worker whose settings now list the task. A removed
-            worker's tasks move directly to these workers, because a recovery might start another worker
-            first, which would take the tasks.
+        new_owners: maps each task ID to the worker that receives it in the new configuration, and that has
+            not started yet. A removed worker's tasks move directly to these workers, because a recovery might
+            start another worker first, which would take the tasks.
 
     Raises:
         StateError: the change was applied in memory but could not be saved.

@@ -101,8 +101,8 @@ def quarantined_because_of(job: Job, name: str) -> list[Member]:
 def assign_blame(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return the members to blame for a failed step, based on their reports and on known bad links."""
     cleared = {member.replica_id: quarantined_because_of(job, member.replica_id) for member in members}
-    # Either end of a bad link could be at fault. Break the tie by how many replicas are already in quarantine
-    # for failing to reach each end.
+    # Either end of a bad link could be at fault. To break such ties, sort the members by how many quarantined
+    # replicas have failed to reach them. A higher count makes a member more suspect.
     names = sorted(cleared, key=lambda name: len(cleared[name]))
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(

@@ -39,8 +39,8 @@ class Launch:
         synced_at_finish: a copy of ``synced``, taken when a replica finished training. Members in this set
             are allowed to run their remaining steps, even though the job already counts as finished.
         nodes: the last report of each launcher, by node rank.
-        notified_groups: the (node rank, group name) pairs whose launcher was about to exit and knew that the
-            job had ended.
+        notified_groups: (node rank, group name) pairs. A pair is added when the group's launcher reports that
+            it is exiting because the job has ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
         previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
             quorum.

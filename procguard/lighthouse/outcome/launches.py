@@ -9,10 +9,12 @@ the latest launch, whatever its ID. Nodes therefore need not agree on an ID, and
 after a failure continues the same launch, so that any lost steps are detected.
 
 Without a launch ID, a replica that arrives after the job has finished may be late, or the user may be running
-the job again. A replica that is marked as a restart cannot begin a new run. Any other replica begins a new
-launch if its group finished the last run or never joined it. The remaining case is ambiguous: the group took
-part in the last run but did not finish. The lighthouse then waits for more replicas, which would indicate a
-new run. If none arrive, it rejects the replica.
+the job again. The lighthouse decides by the replica's history:
+
+- If the replica reports that it was restarted after a failure, it is late.
+- If the replica finished the last launch or was not part of it, a new launch begins.
+- If the replica was part of the last launch but did not finish, the lighthouse waits for more replicas, whose
+  arrival would indicate a new launch. If none arrive, it rejects the replica.
 """
 
 from __future__ import annotations
@@ -116,9 +118,10 @@ class Launches:
                 member.provenance or _NO_PROVENANCE,
                 launch.record.departures.get(member.group),
             )
-            # The replica's previous process may be on record as having finished training. Keep that record if
-            # the process merely crashed afterward. Change it to a failure if the script exited with an error
-            # code, or if there is no launcher to tell the two cases apart.
+            # The replica's previous process may be on record as having finished training. If it was then
+            # killed, for example by a signal, the training still counts as finished. If the script itself
+            # returned an error code, it has declared failure. Without a launcher, these cases look the same,
+            # so assume a failure.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
         self._assign(member, launch)

@@ -94,8 +94,8 @@ class JobRecord:
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
             last = stated
         elif stated is None and last.reason is LeaveReason.FINISHED and report.exit_code == STOPPED:
-            # A signal handler exited without calling ``shutdown()``, so the departure was recorded as
-            # finished. The exit code shows that the script was stopped.
+            # A script that exits without giving a reason is recorded as finished. Here, the exit code shows
+            # that it was stopped, as when a signal handler calls ``sys.exit()``.
             last = last._replace(reason=LeaveReason.STOPPED)
         reason = (
             LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason

@@ -41,7 +41,10 @@ class OpenLog:
         self.delivered = status.st_size if status.st_nlink else 0
         """The offset of the first byte that still has to be copied to the configured log path."""
         self._size_when_detached: int | None = None
-        """The file's size when it was detached, or None while attached. A renamed file keeps these bytes."""
+        """The file's size when it was detached, or None while attached.
+
+        A renamed file is never shrunk below this size, so that it keeps its earlier content.
+        """
         close_in_children(self)
 
     @classmethod
