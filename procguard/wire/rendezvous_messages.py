@@ -49,7 +49,7 @@ class NodeOffer(NamedTuple):
     keep_alive_s: Seconds = 0.0
     """A lower bound for the heartbeat timeouts of all nodes in the run.
 
-    The largest value of any node applies.
+    The largest value of any node applies. If all are 0, the lighthouse's own timeouts apply.
     """
     replica: HostedReplica | None = None
 

@@ -230,6 +230,11 @@ class EpochPasses:
         self._missed_epochs -= skips
         if skips and self._resumed is not None:
             self._resumed.on_epoch_skipped()
+        elif skips and self._manager.steps_begun() and not self._manager.is_rehearsing():
+            # The script's end-of-epoch code, such as ``scheduler.step()``, also runs after an empty pass. The
+            # Manager undoes such changes only until its first step starts, and inspecting a batch starts one.
+            # After that, heal again.
+            self._manager.distrust_state()
         return skips
 
     def _peers_may_have_finished(self, current: _Pass) -> bool:

@@ -50,7 +50,7 @@ def assert_matches(job, script, ranks=1, **options):
         ("plain", 1, {}),
         ("plain", 1, {"loop": "range", "dies_at": 12}),
         ("ddp", 2, {"checkpoint_dir": "checkpoints"}),
-        pytest.param("fsdp", 2, {"loop": "range"}, marks=chaos),
+        ("fsdp", 2, {"loop": "range"}),
         pytest.param("plain", 2, {"loop": "range", "checkpoint_dir": "checkpoints"}, marks=chaos),
     ],
 )
