@@ -730,7 +730,8 @@ class LookedUp(NamedTuple):
 
     A rank compares this value with its own step before it gives up waiting and restarts its replica. If a
     peer is ahead, the restart loses no progress. A peer at the same step is just as good, provided that it is
-    not hung. A quorum request proves that, so the lighthouse reports a requesting peer as one step further.
+    not hung. A peer that is requesting a quorum cannot be hung, so the lighthouse adds 1 to its step to make
+    it count as ahead.
     """
 
 

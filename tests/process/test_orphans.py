@@ -135,7 +135,7 @@ def test_zombie_children_of_the_host_program_that_are_not_orphans_are_not_reaped
 def test_orphan_that_was_seen_running_is_reaped_after_it_exits_even_if_it_is_a_session_leader(
     finder: OrphanFinder, tmp_path: Path
 ) -> None:
-    """``OrphanFinder`` remembers a running orphan, and therefore still recognizes it as a zombie."""
+    """``OrphanFinder`` remembers each orphan, so it still knows the orphan after it becomes a zombie."""
     pids = tmp_path / "pids"
     script = f"setsid sh -c 'echo $$ > {pids}; read x < {tmp_path}/gate' & exit 0"
     os.mkfifo(tmp_path / "gate")

@@ -96,10 +96,10 @@ class TrainState:
 
         The shuffle seed is optional, so it cannot have its own key. It shares the key ``committed_in``:
 
-        - Without a seed, the value is the ID of the quorum that committed the last step. This ID breaks ties
-          between replicas at the same step.
+        - Without a seed, the value is the ID of the quorum that committed the last step. Among replicas at
+          the same step, those with a lower ID heal from one with the highest ID.
         - With a seed, the value is the seed's bitwise complement, which is negative. The quorum ID is
-          restored as 0, so running peers win such a tie.
+          restored as 0, so a restored replica heals from any running peer at the same step.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved

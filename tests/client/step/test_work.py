@@ -100,7 +100,7 @@ def test_the_finish_callback_runs_before_the_result_becomes_visible() -> None:
     assert harness.errors == []
 
 
-def test_waiting_on_an_incomplete_works_future_enters_the_wait_context_manager() -> None:
+def test_waiting_on_the_future_of_incomplete_work_enters_the_wait_context_manager() -> None:
     """The Manager uses this context manager to report that it is blocked in a collective."""
     harness = Harness()
     with pytest.raises(TimeoutErrors):
