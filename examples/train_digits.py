@@ -66,9 +66,7 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
         manager.start_quorum()  # 1: request a quorum in the background
         gradients = model.gradients(*data.batch(manager.current_step(), rank_seed))
         time.sleep(step_time_s)
-        stop_flag = np.array(
-            [float(len(received_signals))]
-        )  # the allreduce shares this flag with all replicas
+        stop_flag = np.array([float(len(received_signals))])  # shared with all replicas by the allreduce
         manager.allreduce([*gradients.values(), stop_flag]).wait()  # 2: aborts if a peer fails
         committed = manager.should_commit()  # 3: check that the step succeeded
         if committed:

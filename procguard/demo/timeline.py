@@ -260,7 +260,11 @@ class RunHistory:
                 if len(incident.resumed_at) == len(incident.survivors):
                     self._add_milestone(max(incident.resumed_at.values()), Stage.RESUMED, incident)
         elif name not in incident.resumed_at:
-            incident.lost[name] += 1
+            # If one survivor commits a step that the others discard, the others must heal from it. The job
+            # does not repeat the steps that they miss while healing.
+            is_behind = any(self.steps.get(peer, 0) > entry.step for peer in incident.survivors)
+            if not (is_behind and incident.lost[name]):
+                incident.lost[name] += 1
         else:
             self._unexplained_lost_steps[entry.step][name] += 1
 

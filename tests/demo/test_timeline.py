@@ -164,6 +164,18 @@ def test_a_step_that_fails_on_all_replicas_without_an_injected_fault_counts_as_o
     assert history.steps_lost == 1
 
 
+def test_a_step_that_a_survivor_misses_while_healing_from_another_survivor_is_not_lost() -> None:
+    """Replica 0 commits the step in which the fault occurs, but replica 1 discards it and falls behind."""
+    history, incident = after_fault(STOP)
+    history.add_entry(StepFinished("0", 2.01, 11, True, 5))
+    history.add_entry(StepFinished("0", 3.0, 11, False, 5))
+    history.add_entry(StepFinished("1", 3.0, 10, False, 5))
+    history.add_entry(StepFinished("1", 3.1, 10, False, 5))
+    assert incident.steps_lost == 1
+    history.add_entry(StepFinished("0", 3.1, 11, False, 5))
+    assert incident.steps_lost == 2, "an up-to-date survivor's steps still count"
+
+
 def test_steps_that_fail_before_all_replicas_have_started_training_do_not_count_as_lost() -> None:
     history = RunHistory("012", proactive=True)
     history.add_entry(StepFinished("0", 1.1, 0, False, 0))
