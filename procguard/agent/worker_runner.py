@@ -46,9 +46,8 @@ class WorkerRunner:
     ) -> None:
         self._options, self._state, self.preparation = options, state, preparation
         self._events, self._post = events, post
-        self.snapshots = stack.enter_context(
-            closing(SnapshotKeeper())
-        )  # holds the workers' in-memory checkpoints, so it must outlive the workers
+        # Holds the workers' in-memory checkpoints, so it must outlive the workers
+        self.snapshots = stack.enter_context(closing(SnapshotKeeper()))
         self.workers = stack.enter_context(
             closing(Workers(preparation.directory, post, options.on_agent_death))
         )

@@ -89,9 +89,8 @@ def _admit_without_incarnation(hello: Hello, live: Member | None) -> Admission:
         return Admission.JOIN
     if _is_same_process(hello, live):
         return Admission.RESUME
-    gathering = (
-        bool(live.slots) and not live.has_requested
-    )  # a group requests a quorum only after all of its ranks have joined
+    # A group requests a quorum only after all of its ranks have joined
+    gathering = bool(live.slots) and not live.has_requested
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
         # A restarted rank must not join ranks that are in the middle of training. To detect a restart,

@@ -83,10 +83,11 @@ def _keys(store: Store, rank: int) -> list[str]:
     if hasattr(store, "list_keys"):
         return list(store.list_keys())
     devices = range(max(1, len(check_gloo_interfaces())))  # older PyTorch cannot list a store's keys
+    # NCCL uses the key "0"; the other keys are Gloo's
     known = [
         "0",
         *(f"{device}/{name}" for device in devices for name in (f"rank_{rank}", rank)),
-    ]  # NCCL uses the key "0"; the other keys are Gloo's
+    ]
     return [key for key in known if store.check([key])]
 
 

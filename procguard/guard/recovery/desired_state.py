@@ -272,9 +272,8 @@ class DesiredState:
             [w for w, view in views.items() if view.is_alive and view.wanted is False], StopReason.OPERATOR
         )
         still_running = [w for w, view in views.items() if view.is_alive and view.wanted is not False]
-        self.create_tasks(
-            [w for w in still_running if views[w].wanted is None]
-        )  # in case the state file was lost
+        # In case the state file was lost
+        self.create_tasks([w for w in still_running if views[w].wanted is None])
         self._update_records(
             still_running, lambda record: replace(record, left_out="", exhausted=False, start_due=None)
         )

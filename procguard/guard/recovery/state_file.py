@@ -131,9 +131,8 @@ class StateFile:
                 f"{self.path}: in use by another guard (pid {error.pid}); stop that guard, or use a "
                 "different state.state_file"
             ) from None
-        close_in_children(
-            self
-        )  # close the lock file in forked children, so that the lock cannot outlive this process
+        # Close the lock file in forked children, so that the lock cannot outlive this process
+        close_in_children(self)
 
     @property
     def lock_exists(self) -> bool:

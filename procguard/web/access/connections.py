@@ -95,9 +95,8 @@ class BoundedProtocol(HttpToolsProtocol):
         self._in_head = False
         # Check the header size here too, because ``data_received`` only checks incomplete headers.
         if len(self.url) + sum(len(name) + len(value) + 4 for name, value in self.headers) > HEAD_BYTES_MAX:
-            raise ValueError(
-                "the request headers are too large"
-            )  # uvicorn turns the ValueError into a 400 response
+            # Uvicorn turns the ValueError into a 400 response
+            raise ValueError("the request headers are too large")
         super().on_headers_complete()
 
     def on_message_complete(self) -> None:

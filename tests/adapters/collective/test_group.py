@@ -360,9 +360,8 @@ def test_a_forked_child_closes_the_groups_sockets_and_the_parents_group_keeps_wo
     ours = sockets() - before
     assert ours and not any(os.get_inheritable(fd) for fd in ours)
     with warnings.catch_warnings():
-        warnings.simplefilter(
-            "ignore", DeprecationWarning
-        )  # the test deliberately forks a multithreaded process
+        # The test deliberately forks a multithreaded process
+        warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child == 0:
         try:

@@ -134,8 +134,7 @@ def test_prefetching_switches_to_the_right_batches_when_the_number_of_replicas_c
     assert read(3) == [1, 3, 5]
     ahead.seek(BatchPosition(3), 2, {})  # batches 3 and 5 are already requested, so batch 7 is next
     assert read(1) == [7]
-    ahead.seek(
-        BatchPosition(4), 1, {BatchPosition(6): "kept"}
-    )  # one replica remains, and it needs batch 4 next
+    # One replica remains, and it needs batch 4 next
+    ahead.seek(BatchPosition(4), 1, {BatchPosition(6): "kept"})
     assert read(4) == [4, 5, 6, 7]
     assert [ahead.pop_arrived().share for _ in range(4)] == [1, 3, 5, 7]

@@ -76,9 +76,8 @@ def test_at_step_0_one_replica_is_the_source_and_the_others_heal_but_still_count
     assert (a.heal, b.heal) == (False, True)
     assert a.recover_dst_replica_ranks == [1]
     assert (a.max_replica_rank, b.max_replica_rank, a.max_world_size) == (0, 1, 2)
-    assert (
-        result_for(both, "a", rank=1).recover_src_replica_rank == 1
-    )  # the source differs for each rank of a replica
+    # The source differs for each rank of a replica
+    assert result_for(both, "a", rank=1).recover_src_replica_rank == 1
 
 
 def test_with_init_sync_off_replicas_skip_healing_at_step_0_but_a_lagging_replica_still_heals() -> None:

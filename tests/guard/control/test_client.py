@@ -113,9 +113,8 @@ def test_request_to_a_slow_guard_times_out_and_the_next_request_succeeds(directo
         with pytest.raises(GuardUnreachable, match=rf"pid {os.getpid()} .* within 0.05 s"):
             client.ask("stop", ids=["w0"])
         client.timeout_s = DEADLINE_S
-        assert (
-            client.ask("status")["recovery"] is None
-        )  # The client reconnects after a timeout, so it cannot read the late response.
+        # The client reconnects after a timeout, so it cannot read the late response.
+        assert client.ask("status")["recovery"] is None
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"{}\n", b"\xff\n", b"[[\n"])

@@ -71,10 +71,11 @@ def test_exit_status_of_a_reaped_process_is_unknown_without_a_pidfd() -> None:
         child.wait()
         assert from_pid(child.pid).event == Ended(True, "exited with unknown status")
         known = from_pid(child.pid, pidfd).event
+        # Before Linux 6.15, a pidfd does not give the exit status of a reaped process.
         assert known in (
             Ended(False, "exit code 0"),
             from_pid(child.pid).event,
-        )  # Before Linux 6.15, a pidfd does not give the exit status of a reaped process.
+        )
         os.close(pidfd)
 
 

@@ -116,9 +116,8 @@ def test_a_new_key_file_is_removed_if_the_allow_list_cannot_be_updated(
 
 def test_add_key_leaves_no_empty_key_file_if_the_write_fails(keys: Keys) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(
-        resource.RLIMIT_FSIZE, (0, hard)
-    )  # simulates a full disk: files can be created but not written
+    # Simulates a full disk: files can be created but not written
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard))
     try:
         with pytest.raises(ConfigError, match="File too large"):
             add_key(keys.directory, KeyIdentity(MEMBER, "c"))
