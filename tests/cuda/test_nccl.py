@@ -110,7 +110,7 @@ def test_abort_unblocks_a_collective_that_waits_to_connect_to_a_late_peer(ranks,
     group, _ = ranks.warm() if size == LARGE else ranks.connected(2)
     trainer = ranks.start(lambda: group.allreduce([full(0, 1, size)]).wait())
     # Wait until the rank is blocked in the barrier that precedes NCCL's connection setup.
-    until(group._ring._quorum.head)
+    until(group._ring._quorum.next_task)
     assert not trainer.done()
     group.abort(1)
     assert isinstance(trainer.exception(DEADLINE_S), CollectiveAborted)
