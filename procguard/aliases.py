@@ -62,9 +62,20 @@ RENAMED = {
     "ctrl_c": {"as_ever": "restore_default", "Working": "Interruptible"},
     "config.schema": {"Broken": "Violation"},
     "guard.process.exits": {"killed_late": "with_timeout_note"},
+    "guard.process.log_file": {"LogFile.settle": "reconcile"},
+    "guard.process.pid_file": {"PidFile.withdraw": "remove_temp_file"},
+    "guard.health.monitor_settings": {"checked_config": "validate_config"},
+    "guard.health.notify_socket": {
+        "UnclaimedDatagrams": "UnmatchedDatagrams",
+        "UnmatchedDatagrams.claim": "pop_matching",
+    },
+    "guard.health.reports": {"machine": "host_load_and_memory", "FailureReports.listed": "latest_summaries"},
+    "guard.health.rules": {"HealthTable.due": "next_deadline", "WorkerHealth.due": "next_deadline"},
+    "guard.health.url_checks": {"ask": "check_health", "checked_url": "parse_health_url"},
+    "guard.stop_signals": {"Terminal.look": "poll"},
     "utils.logger": {"written_log": "log_output"},
 }
-"""For each old module path, maps the old names of its classes and functions to their current names."""
+"""For each old module path, maps old class, function and method names to the current ones."""
 
 
 class _AliasLoader(Loader):
@@ -77,7 +88,9 @@ class _AliasLoader(Loader):
             contents = vars(import_module(f"procguard.{target}"))
             vars(module).update({name: value for name, value in contents.items() if name[0] != "_"})
         for old, new in RENAMED.get(alias, {}).items():
-            setattr(module, old, getattr(module, new))
+            class_name, _, name = old.rpartition(".")
+            owner = getattr(module, class_name) if class_name else module
+            setattr(owner, name, getattr(owner, new))
 
 
 def find_alias(name: str) -> ModuleSpec | None:

@@ -281,7 +281,7 @@ class ProcGuard:
         self._is_under_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         with contextlib.ExitStack() as at_exit:
             # Keep the signal handlers during close(), so that a second signal can force-kill the workers
-            at_exit.enter_context(stop_signals(self._on_signal, handle_if_ignored=(signal.SIGHUP,)))
+            at_exit.enter_context(stop_signals(self._on_signal, although_ignored=(signal.SIGHUP,)))
             at_exit.callback(self.close)
             self._get_config()
             self.setup_logging()

@@ -383,7 +383,7 @@ class ProcessManager:
                 loop = EventLoop("procguard-processes", self._sweeper.sweep)
                 self._cached_context = WorkerContext(
                     loop=loop,
-                    records=self._records,
+                    book=self._records,
                     log_files=LogFiles(),
                     reaper=Reaper(loop),
                     oom=OomWatch(),

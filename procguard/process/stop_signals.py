@@ -17,19 +17,19 @@ _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 
 @contextlib.contextmanager
 def stop_signals(
-    callback: Callable[[int], None],
+    told: Callable[[int], None],
     numbers: Collection[int] = _DEFAULT_SIGNALS,
     *,
-    handle_if_ignored: Collection[int] = (),
+    although_ignored: Collection[int] = (),
 ) -> Iterator[None]:
-    """Within this context, pass each received signal to ``callback`` on a helper thread.
+    """Within this context, pass each received signal to ``told`` on a helper thread.
 
     The callback cannot run in the signal handler, which may interrupt code that holds a lock. This context
     manager is a no-op outside the main thread.
 
     Args:
         numbers: The signals to handle. Those that are currently ignored, as under ``nohup``, stay ignored.
-        handle_if_ignored: The signals in ``numbers`` to handle even if they are currently ignored.
+        although_ignored: The signals in ``numbers`` to handle even if they are currently ignored.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -38,14 +38,14 @@ def stop_signals(
 
     def dispatch() -> None:
         while number := received.get():
-            callback(number)
+            told(number)
 
     dispatcher = threading.Thread(target=dispatch, name="procguard-signals", daemon=True)
     dispatcher.start()
     before = {}
     for number in signal.valid_signals():
         is_ignored = signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_PYTHON
-        if is_ignored and number not in handle_if_ignored:
+        if is_ignored and number not in although_ignored:
             # Replace SIG_IGN with a no-op handler. SIG_IGN survives exec, so workers would inherit it and
             # miss their stop signal, whereas exec resets a handler to the default.
             before[number] = signal.signal(number, lambda number, frame: None)

@@ -93,7 +93,7 @@ class WorkerContext:
     """
 
     loop: EventLoop
-    records: RecordBook
+    book: RecordBook
     log_files: LogFiles
     orphans: OrphanFinder
     reaper: Reaper
@@ -200,7 +200,7 @@ class Worker:
     @property
     def key(self) -> str:
         """The prefix that all of this worker's tokens share."""
-        return self._context.records.key_of(self.config.worker_id)
+        return self._context.book.key_of(self.config.worker_id)
 
     def adopt(self, record: Record | None, live_processes: list[tuple[str, ProcessId]]) -> bool:
         """Adopt the worker from a previous guard, and return whether its main process is still running.
@@ -375,7 +375,7 @@ class Worker:
         self._watch(process, record)
 
     def _spawn_and_write_record(self) -> tuple[MainProcess, Record]:
-        config, records = self.config, self._context.records
+        config, records = self.config, self._context.book
         pid_file = self._configured_pid_file()
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
             if pid_file:
@@ -420,7 +420,7 @@ class Worker:
             if self.config.on_supervisor_death == "kill":
                 self._context.reaper.add(self._token)
             if record is None or record.pid is None:
-                self._context.records.write(self._record_of(process))
+                self._context.book.write(self._record_of(process))
         self._handle_event(lifecycle.Spawned())
 
     def _handle_pending_exit(self) -> None:
@@ -461,7 +461,7 @@ class Worker:
             _log.log(level, "%s left %s terminated%s", self._name, what, hint)
         self._process = self.orphan_search = self._pid_file = None
         self._release_log_files()
-        self._context.records.remove(self._name)
+        self._context.book.remove(self._name)
         self._update_status()
 
     def _find_main_process(

@@ -113,6 +113,11 @@ def test_old_module_paths_keep_the_old_names_of_renamed_classes_and_functions():
     )
 
 
+def test_old_module_paths_keep_the_old_names_of_renamed_methods():
+    pid_file = import_module("procguard.guard.process.pid_file").PidFile
+    assert pid_file.withdraw is pid_file.remove_temp_file
+
+
 def test_old_module_paths_can_be_imported_in_a_new_interpreter():
     code = "from procguard import status; import " + ", ".join(f"procguard.{name}" for name in ALIASES)
     subprocess.run(

@@ -64,7 +64,7 @@ class AbortableGroup:
         gloo_class: torchft's ``ProcessGroupGloo``.
 
     Attributes:
-        allreduce_count: the number of all-reduces started so far.
+        begun: the number of all-reduces started so far.
     """
 
     def __init__(self, pg: Any, gloo_class: Any) -> None:
@@ -76,7 +76,7 @@ class AbortableGroup:
         """Quorum IDs only increase, so every quorum up to this ID counts as aborted."""
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
-        self.allreduce_count = 0
+        self.begun = 0
         pg.reconfigure = partial(self._reconfigure, pg.reconfigure)
         if isinstance(self._innermost, gloo_class):
             self._innermost._create_pg = partial(self.run_abortably, self._innermost._create_pg)
@@ -131,7 +131,7 @@ class AbortableGroup:
             raise without_traceback(self._quorum.error)
 
     def _allreduce(self, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
-        self.allreduce_count += 1
+        self.begun += 1
         return original(*arguments, **kwargs)
 
     def _errored(self, original: Callable[[], Any]) -> Any:
@@ -186,7 +186,7 @@ class NativeGroup:
     The all-reduces of a native group cannot be counted, so every step requests a new quorum.
     """
 
-    allreduce_count = 0
+    begun = 0
 
     def __init__(self, pg: Any) -> None:
         self._pg = pg

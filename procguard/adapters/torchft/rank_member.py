@@ -53,7 +53,7 @@ own timeout.
 class Abortable(Protocol):
     """A process group wrapper whose collectives can be aborted by quorum ID."""
 
-    allreduce_count: int
+    begun: int
     """The number of all-reduces started so far."""
 
     def abort(self, quorum_id: int) -> None:
@@ -76,7 +76,7 @@ class _EnteredQuorum(NamedTuple):
 
     quorum: Quorum
     result: QuorumResult
-    allreduce_count: int
+    begun: int
     joined_at: float
 
 
@@ -130,9 +130,9 @@ class RankMember:
         with self._lock:
             membership, machine, last = self._member(), self._machine, self._entered
             membership.check_group()
-            allreduce_count = self._collectives.allreduce_count if self._collectives is not None else 0
+            begun = self._collectives.begun if self._collectives is not None else 0
             if machine.round is not None and last is not None:
-                machine.round.has_reduced = allreduce_count > last.allreduce_count
+                machine.round.has_reduced = begun > last.begun
             if request.commit_failures or request.step != self._origin.step:
                 machine.state_replaced()
             terms = QuorumTerms(settings=request._replace(step=0, checkpoint_metadata=""))
@@ -152,7 +152,7 @@ class RankMember:
                 result = compute_quorum_result(
                     quorum, self._group.replica_id, self._group_rank, request.init_sync
                 )
-            self._entered = _EnteredQuorum(quorum, result, allreduce_count, self._clock())
+            self._entered = _EnteredQuorum(quorum, result, begun, self._clock())
             self._origin.enter(quorum, result)
             return result
 

@@ -181,7 +181,7 @@ class Liveness:
 def stacks_of(pid: int) -> str:
     """Return a stack dump from py-spy or faulthandler, falling back to the thread states in ``/proc``."""
     found = take_stacks(pid, [(pid, STACK_SIGNAL)])
-    return found.text or f"({found.tool_or_error})\n{json.dumps(threads(pid), indent=1)}"
+    return found.text or f"({found.by})\n{json.dumps(threads(pid), indent=1)}"
 
 
 def _make_pipe(path: Path) -> tuple[Path, int]:

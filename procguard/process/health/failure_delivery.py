@@ -201,4 +201,4 @@ class _ReportContent:
 def _capture_stacks(failure: FailureDetails) -> dict[str, Any]:
     assert failure.pid is not None
     stacks = take_stacks(failure.pid, failure.stack_signals)
-    return {"stacks": stacks.text, "stacks_by": stacks.tool_or_error, "threads": threads(failure.pid)}
+    return {"stacks": stacks.text, "stacks_by": stacks.by, "threads": threads(failure.pid)}

@@ -62,16 +62,16 @@ class MonitorSettings:
         )
 
 
-def validate_config(worker_id: str, config: WorkerConfig | Mapping[str, Any] | None) -> WorkerConfig:
+def validate_config(worker_id: str, given: WorkerConfig | Mapping[str, Any] | None) -> WorkerConfig:
     """Build a ``WorkerConfig``, using defaults for None. Raises ``UsageError`` for invalid settings.
 
     No command is required, because the worker may be remote or already running.
     """
-    if isinstance(config, WorkerConfig):
-        return config
-    if config is not None and not isinstance(config, Mapping):
+    if isinstance(given, WorkerConfig):
+        return given
+    if given is not None and not isinstance(given, Mapping):
         raise UsageError(
-            f"{worker_id}: {config!r} is not a worker configuration; pass a mapping of worker settings, or "
+            f"{worker_id}: {given!r} is not a worker configuration; pass a mapping of worker settings, or "
             "{}"
         )
-    return parse_worker(worker_id, {"command": ("-",), **(config or {})})
+    return parse_worker(worker_id, {"command": ("-",), **(given or {})})

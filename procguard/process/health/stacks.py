@@ -37,7 +37,7 @@ class Stacks(NamedTuple):
     """Stack traces and the name of the tool that collected them, or empty text and an error message."""
 
     text: str
-    tool_or_error: str
+    by: str
 
 
 def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stacks:

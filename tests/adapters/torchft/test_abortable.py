@@ -414,7 +414,7 @@ class Native:
 def test_a_native_pytorch_group_is_not_patched_and_is_aborted_through_its_own_abort_method() -> None:
     abortable = make_abortable(Native(), Group)
     abortable.abort(1)
-    assert (Native.aborts, abortable.allreduce_count) == (["aborted"], 0)
+    assert (Native.aborts, abortable.begun) == (["aborted"], 0)
     assert isinstance(make_abortable(Group(), Group), AbortableGroup)
     group = torch.distributed.ProcessGroup(0, 1)
     assert not isinstance(make_abortable(group, Group), AbortableGroup)

@@ -38,7 +38,7 @@ class AbortRecorder:
 
     def __init__(self) -> None:
         self.quorums: list[int] = []
-        self.allreduce_count = 0
+        self.begun = 0
         self.news = threading.Condition()
 
     def abort(self, quorum_id: int) -> None:
@@ -400,7 +400,7 @@ def test_a_quorum_of_several_replicas_is_reused_only_if_the_previous_step_ran_a_
         caching_groups.clients[name, 0].register_rank(0, group)
     caching_groups.together(a=4, b=4)
     for step, collectives in ((4, 0), (5, 1)):
-        group.allreduce_count += collectives
+        group.begun += collectives
         for name in "ab":
             assert caching_groups.vote(name, 0, step, True).result(60)
         before = formation(caching_groups)

@@ -44,7 +44,7 @@ def test_stacks_are_collected_by_sending_the_signal_that_the_worker_registered_w
     with process(HANGS.format(signal=STACK_SIGNAL), output=log) as worker:
         until(lambda: "hanging" in log.read_text())
         taken = take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)])
-        assert taken.tool_or_error == "faulthandler"
+        assert taken.by == "faulthandler"
         assert "the_place_where_it_hangs" in taken.text
         assert "hanging" not in taken.text
         assert worker.poll() is None
@@ -58,7 +58,7 @@ def test_stack_dump_signal_is_not_sent_to_a_worker_that_has_no_handler_for_it(
         until(lambda: state_letter_of(worker.pid) == "S")
         taken = take_stacks(worker.pid, [(worker.pid, signum)])
         assert (taken.text, worker.poll()) == ("", None)
-        assert f"process {worker.pid} wrote no stack trace after signal {signum}" in taken.tool_or_error
+        assert f"process {worker.pid} wrote no stack trace after signal {signum}" in taken.by
 
 
 def test_faulthandler_stacks_are_not_collected_if_stderr_is_not_a_regular_file() -> None:
@@ -72,7 +72,7 @@ def test_error_explains_that_py_spy_is_not_installed_and_the_worker_has_no_stack
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid)
         assert taken.text == ""
-        assert taken.tool_or_error.startswith(
+        assert taken.by.startswith(
             "py-spy is not installed; the worker did not call procguard.client.stack_dumps"
         )
 
@@ -81,7 +81,7 @@ def test_py_spy_is_preferred_over_faulthandler(tmp_path: Path, monkeypatch: pyte
     fake_py_spy(tmp_path, monkeypatch, 'echo "stacks of $*"')
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid, [(worker.pid, signal.SIGKILL)])
-        assert (taken.tool_or_error, taken.text) == ("py-spy", f"stacks of dump --pid {worker.pid}\n")
+        assert (taken.by, taken.text) == ("py-spy", f"stacks of dump --pid {worker.pid}\n")
 
 
 @pytest.mark.parametrize("command", ["train.py --key SECRET", "-c import os\nSECRET = 1\n"])
@@ -116,8 +116,8 @@ def test_failing_or_hanging_py_spy_falls_back_to_faulthandler(
     log = tmp_path / "err"
     with process(HANGS.format(signal=STACK_SIGNAL), output=log) as worker:
         until(lambda: "hanging" in log.read_text())
-        assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).tool_or_error == "faulthandler"
-        assert "py-spy could not read its processes" in take_stacks(worker.pid).tool_or_error
+        assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).by == "faulthandler"
+        assert "py-spy could not read its processes" in take_stacks(worker.pid).by
 
 
 def test_long_stacks_are_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
