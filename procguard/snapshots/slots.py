@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Job, Part, missing_tensor
+from procguard.system.kernel_calls import memfd_create
 
 SLOTS_MAX = 3
 DATA_START = 4096
@@ -52,7 +53,7 @@ class Slot:
     """One snapshot buffer. Only the rank that owns it writes to it."""
 
     def __init__(self, descriptor: int | None = None) -> None:
-        self.descriptor = os.memfd_create("procguard-snapshot") if descriptor is None else descriptor
+        self.descriptor = memfd_create("procguard-snapshot") if descriptor is None else descriptor
 
     def reserve(self, size: int, spare_bytes: Callable[[], int]) -> None:
         """Preallocate ``size`` bytes, because running out of memory during a copy would cause SIGBUS.
