@@ -50,7 +50,7 @@ def test_a_temporary_dns_failure_for_the_lighthouse_host_is_retried(monkeypatch)
         return answer
 
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
-    assert local_address_toward("lighthouse", 1, DEADLINE_S) == "127.0.0.1" and not answers
+    assert local_address_toward("localhost", 1, DEADLINE_S) == "127.0.0.1" and not answers
 
 
 def test_a_replica_listens_only_on_ports_in_the_configured_port_range(monkeypatch):

@@ -14,7 +14,6 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from math import inf
 from typing import NoReturn
 
@@ -38,6 +37,7 @@ from procguard.errors import (
     ReplicaGroupLost,
     UsageError,
 )
+from procguard.system.addresses import address_toward
 from procguard.system.deadlines import SuspensionDetector
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
@@ -377,19 +377,15 @@ def _probe(host: str, port: int) -> str:
 
 
 def local_address_toward(host: str, port: int, timeout_s: float = 0.0) -> str:
-    """Return the local address that routes to ``host``, without sending anything.
+    """Return the address at which the other clients of the lighthouse on ``host`` can reach this host.
 
     Raises:
         LighthouseUnreachable: ``host`` is still unresolvable or unroutable after ``timeout_s``.
     """
     deadline = time.monotonic() + timeout_s
     while True:
-        problem = "no route"
         try:
-            for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
-                with suppress(OSError), socket.socket(family, kind, protocol) as probe:
-                    probe.connect(address)
-                    return str(probe.getsockname()[0])
+            return address_toward(host)
         except OSError as error:
             problem = str(error)
         if time.monotonic() >= deadline:
