@@ -11,12 +11,14 @@ import io
 import os
 import re
 import shutil
+import stat
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Annotated, Any, BinaryIO
 from uuid import uuid4
 
 import msgspec
@@ -28,10 +30,13 @@ from procguard.snapshots.format import FORMAT, Chunk, Damaged, Part, missing_ten
 from procguard.system.files import opened
 
 MANIFEST = "manifest.json"
+MANIFEST_BYTES_MAX = 16 << 20
+"""The manifest has about 20 bytes per rank."""
 STAGING = ".procguard-staging"
 ABANDONED_AFTER_S = 3600.0
 SYNC_BYTES = 256 << 20
 """Call ``fsync`` after this many bytes, so that a slow disk makes steady progress instead of looking hung."""
+_PIECE_BYTES = 1 << 20
 _PUBLISHED = re.compile(r"step-(\d{9,})\.dcp")
 _STAGED = re.compile(r"(\d+)-(.*)")
 
@@ -39,11 +44,14 @@ ReadChunk = Callable[[Chunk], Iterable[bytes | memoryview]]
 """Yields a chunk's bytes. It may raise at any point, even after the last byte, to abort the write."""
 
 
-class _Manifest(msgspec.Struct):
+class _Versioned(msgspec.Struct):
     format: int
+
+
+class _Manifest(_Versioned):
     step: int
     time: float
-    parts: dict[int, int]
+    parts: Annotated[dict[int, int], msgspec.Meta(min_length=1)]
     """The CRC-32 of each rank's index file."""
 
 
@@ -79,14 +87,14 @@ class CheckpointDirectory:
         """Return the verified parts of a checkpoint, and the Unix time at which it was published.
 
         Raises:
-            Damaged: an index is missing or has changed.
+            Damaged: the manifest or an index is missing, malformed or has changed.
             UsageError: a later release wrote the checkpoint in a format that this one does not know.
         """
         place = self.dir_of(step)
         try:
-            sealed = msgspec.json.decode((place / MANIFEST).read_bytes(), type=_ManifestEnvelope)
-            _verify(MANIFEST, bytes(sealed.checkpoint), sealed.crc32)
-            if (version := msgspec.json.decode(sealed.checkpoint)["format"]) != FORMAT:
+            sealed = msgspec.json.decode(_read_manifest(place / MANIFEST), type=_ManifestEnvelope)
+            _verify(MANIFEST, [bytes(sealed.checkpoint)], sealed.crc32)
+            if (version := msgspec.json.decode(sealed.checkpoint, type=_Versioned).format) != FORMAT:
                 raise UsageError(
                     f"{place} has checkpoint format {version}, but this release reads format {FORMAT}; "
                     "upgrade ProcGuard"
@@ -94,10 +102,9 @@ class CheckpointDirectory:
             manifest = msgspec.json.decode(sealed.checkpoint, type=_Manifest)
             parts = []
             for rank, crc32 in sorted(manifest.parts.items()):
-                content = (place / _index_file(rank)).read_bytes()
-                _verify(_index_file(rank), content, crc32)
+                content = _read_index(place / _index_file(rank), crc32)
                 parts.append(msgspec.json.decode(content, type=Part))
-        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError) as error:
+        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise Damaged(str(error)) from None
         return parts, manifest.time
 
@@ -245,8 +252,37 @@ def _names(path: Path) -> list[str]:
         return []
 
 
-def _verify(name: str, content: bytes, crc32: int) -> None:
-    if zlib.crc32(content) != crc32:
+@contextmanager
+def _regular_file(path: Path) -> Iterator[BinaryIO]:
+    """Open a file of a checkpoint. A pipe or a device in its place could be read indefinitely."""
+    with opened(path, os.O_RDONLY) as descriptor:
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            raise Damaged(f"{path.name} is not a regular file")
+        with open(descriptor, "rb", closefd=False) as file:
+            yield file
+
+
+def _read_manifest(path: Path) -> bytes:
+    with _regular_file(path) as file:
+        content = file.read(MANIFEST_BYTES_MAX + 1)
+    if len(content) > MANIFEST_BYTES_MAX:
+        raise Damaged(f"{path.name} is larger than {MANIFEST_BYTES_MAX >> 20} MiB")
+    return content
+
+
+def _read_index(path: Path, crc32: int) -> bytes:
+    """An index holds the user's values and has no size limit, so verify it before loading it into memory."""
+    with _regular_file(path) as file:
+        _verify(path.name, iter(partial(file.read, _PIECE_BYTES), b""), crc32)
+        file.seek(0)
+        return file.read()
+
+
+def _verify(name: str, pieces: Iterable[bytes], crc32: int) -> None:
+    found = 0
+    for piece in pieces:
+        found = zlib.crc32(piece, found)
+    if found != crc32:
         raise Damaged(f"{name} does not match its checksum")
 
 

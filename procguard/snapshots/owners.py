@@ -20,8 +20,10 @@ import msgspec
 
 from procguard.errors import UsageError
 from procguard.snapshots.format import Job
+from procguard.system.files import opened
 
 OWNERS = ".procguard-owners"
+OWNER_BYTES_MAX = 1 << 20
 
 _log = logging.getLogger(__name__)
 
@@ -84,10 +86,13 @@ class Ownership:
 
 
 def _running_owner(path: Path) -> _Owner | None:
-    with suppress(OSError, msgspec.DecodeError), path.open("rb") as file:
+    with (
+        suppress(OSError, ValueError, msgspec.DecodeError, RecursionError),
+        opened(path, os.O_RDONLY) as file,
+    ):
         try:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError as error:
             if error.errno in (errno.EACCES, errno.EAGAIN):
-                return msgspec.json.decode(file.read(), type=_Owner)
+                return msgspec.json.decode(os.read(file, OWNER_BYTES_MAX), type=_Owner)
     return None
