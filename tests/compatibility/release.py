@@ -18,7 +18,7 @@ RECORDS = HERE / "releases"
 RELEASES = sorted(path.name for path in RECORDS.iterdir())
 LEGACY = "b3093b4"
 """The only release whose wire protocol is incompatible with the current code."""
-OLDER, PREVIOUS = "25e89d7", "cbe6172f"
+OLDER, PREVIOUS, LATEST = "25e89d7", "cbe6172f", "ddb7537c"
 
 
 def unpack(release: str, directory: Path) -> Path:

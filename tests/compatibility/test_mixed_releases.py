@@ -13,12 +13,14 @@ import shutil
 
 import pytest
 
-from tests.compatibility.release import HERE, LEGACY, OLDER, PREVIOUS, REPOSITORY
+from tests.compatibility.release import HERE, LATEST, LEGACY, OLDER, PREVIOUS, REPOSITORY
 from tests.guard.processes import until
 from tests.lighthouse.running import free_ports
 
 TRAINER = HERE / "trainer.py"
 PAIRS = [
+    (LATEST, "current"),
+    ("current", LATEST),
     (PREVIOUS, "current"),
     ("current", PREVIOUS),
     pytest.param(OLDER, "current", marks=pytest.mark.chaos),
