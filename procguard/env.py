@@ -218,6 +218,8 @@ HEAL_IFNAME = Variable("PROCGUARD_HEAL_IFNAME", str)
 """The network interfaces for state transfer between replicas, in ``NCCL_SOCKET_IFNAME`` syntax."""
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
 """Overrides the directory in which running guards register themselves."""
+DIRECTORY_REPORT = Variable("PROCGUARD_DIRECTORY_REPORT", parse_path)
+"""The file to which a launcher writes the checkpoint directory that its trainers use."""
 
 
 def guard_folders(environ: Mapping[str, str] = os.environ, uid: int | None = None) -> tuple[Path, ...]:
@@ -276,6 +278,12 @@ class TrainerSettings:
     """Identifies one run of the job. It stays the same when replicas restart after a failure."""
     departure_file: Path | None = _variable("PROCGUARD_DEPARTURE_FILE", parse_path)
     """The file through which the trainer tells its launcher why it left the job."""
+    checkpoint_dir: str | None = _variable("PROCGUARD_CHECKPOINT_DIR", str)
+    """The default of the ``checkpoint_dir`` argument."""
+    lighthouse_file: Path | None = _variable("PROCGUARD_LIGHTHOUSE_FILE", parse_path)
+    """A node-local file with the current address of a lighthouse that can move to another node."""
+    job_key: str | None = _variable("PROCGUARD_JOB_KEY", str)
+    """An opaque string that is identical on all nodes of one job, and differs between jobs."""
 
     @property
     def group(self) -> str:

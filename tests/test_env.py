@@ -145,6 +145,9 @@ def test_every_trainer_environment_variable_is_parsed_into_its_settings_field() 
         "PROCGUARD_KEYS": "/keys/a.key",
         "PROCGUARD_LAUNCH_ID": "monday",
         "PROCGUARD_DEPARTURE_FILE": "/run/departure",
+        "PROCGUARD_CHECKPOINT_DIR": "/shared/run",
+        "PROCGUARD_LIGHTHOUSE_FILE": "/run/lighthouse",
+        "PROCGUARD_JOB_KEY": "key",
         "REPLICA_ID": "replica-3",
         "REPLICA_GROUP_ID": "3",
         "NUM_REPLICA_GROUPS": "4",
@@ -171,6 +174,9 @@ def test_every_trainer_environment_variable_is_parsed_into_its_settings_field() 
         keys=Path("/keys/a.key"),
         launch_id="monday",
         departure_file=Path("/run/departure"),
+        checkpoint_dir="/shared/run",
+        lighthouse_file=Path("/run/lighthouse"),
+        job_key="key",
         replica_id="replica-3",
         replica_group_id=3,
         num_replica_groups=4,
@@ -256,6 +262,9 @@ def test_every_procguard_variable_has_a_torchft_alias() -> None:
         "TORCHFT_KEYS",
         "TORCHFT_LAUNCH_ID",
         "TORCHFT_DEPARTURE_FILE",
+        "TORCHFT_CHECKPOINT_DIR",
+        "TORCHFT_LIGHTHOUSE_FILE",
+        "TORCHFT_JOB_KEY",
     }
 
 

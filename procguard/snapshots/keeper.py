@@ -7,7 +7,7 @@ Trainers receive the slots' file descriptors over a Unix socket in a private dir
 slots directly. The messages are JSON:
 
     keeper:   {"protocol": 1, "node": ID}
-    trainer:  {"directory": PATH, "ranks": N}
+    trainer:  {"directory": PATH, "ranks": N}   N is 0 if the trainer only announces its directory
     keeper:   {}                  sent N times, each with one local rank's file descriptors attached
     trainer:  {"stopped": true}   this trainer is exiting because a stop was requested
     keeper:   {"restart": true}   the next SIGTERM is for a restart, not a preemption
@@ -22,12 +22,13 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from typing import Any
 from uuid import uuid4
 
+from procguard.env import DIRECTORY_REPORT, Variable
 from procguard.errors import ProcGuardError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.owners import check_owner
@@ -63,6 +64,7 @@ class SnapshotKeeper:
         self._closing = threading.Event()
         self._writer: threading.Thread | None = None
         self._progress_at = 0.0
+        self._report = DIRECTORY_REPORT.read(os.environ)
         self._stack = ExitStack()
         self._listen()
 
@@ -127,6 +129,7 @@ class SnapshotKeeper:
             _send(connection, {"protocol": PROTOCOL, "node": self._node})
             request = _receive(connection)[0]
             with self._lock:
+                self._report_directory(request["directory"])
                 slots = self._slots.setdefault(Path(request["directory"]), [])
                 slots += [Slot() for _ in range(request["ranks"] * SLOTS_MAX - len(slots))]
             self._connections.add(connection)
@@ -136,6 +139,16 @@ class SnapshotKeeper:
                 if _receive(connection)[0].get("stopped"):
                     self.stop_requested = True
         self._connections.discard(connection)
+
+    def _report_directory(self, directory: str) -> None:
+        if isinstance(report := self._report, Path):
+            temporary = report.with_name(f"{report.name}.{self._node}")
+            try:
+                temporary.write_bytes(os.fsencode(directory))
+                temporary.replace(report)
+                self._report = None
+            except OSError as error:
+                _log.warning("Cannot report the checkpoint directory in %s: %s", report, error)
 
     def _begin_writing(self) -> threading.Thread:
         if self._writer is None:
@@ -213,6 +226,9 @@ class KeeperLink:
         ).start()
         return slots
 
+    def announce_directory(self, directory: Path) -> None:
+        _send(self._socket, {"directory": str(directory), "ranks": 0})
+
     def announce_stop(self) -> None:
         """Tell the launcher that this trainer is exiting on request and must not be restarted."""
         with suppress(OSError):
@@ -228,6 +244,13 @@ class KeeperLink:
             while True:
                 if _receive(self._socket)[0].get("restart"):
                     on_restart()
+
+
+def announce_directory(directory: Path) -> None:
+    """Tell this trainer's launcher, if it has one, which checkpoint directory the job uses."""
+    if isinstance(path := Variable(SOCKET_ENV_VAR, str).read(os.environ), str):
+        with suppress(OSError), closing(KeeperLink(path)) as link:
+            link.announce_directory(directory)
 
 
 @contextmanager

@@ -32,6 +32,7 @@ class _Owner(msgspec.Struct):
     job: Job
     host: str
     pid: int
+    replica: str = ""
 
 
 _held: dict[Path, _Owner] = {}
@@ -39,8 +40,12 @@ _held: dict[Path, _Owner] = {}
 os.register_at_fork(after_in_child=_held.clear)
 
 
-def check_owner(directory: Path, job: Job) -> list[Path]:
-    """Raise ``UsageError`` if another running job uses ``directory``. Return the stale owner files."""
+def check_owner(directory: Path, job: Job, replica: str = "") -> list[Path]:
+    """Raise ``UsageError`` if another running job uses ``directory``. Return the stale owner files.
+
+    Files that other processes created for ``replica`` count as stale even if they are locked, because the
+    lock of a lost node can linger on a network file system.
+    """
     stale = []
     for path in (directory / OWNERS).glob("*.json"):
         if (owner := _held.get(path) or _running_owner(path)) is None:
@@ -48,21 +53,24 @@ def check_owner(directory: Path, job: Job) -> list[Path]:
         elif not owner.job.is_same(job):
             raise UsageError(
                 f"checkpoint_dir {str(directory)!r} is in use by {owner.job.name} (process {owner.pid} on "
-                f"{owner.host}); stop that job, or choose another directory"
+                f"{owner.host}); stop that job, or choose another directory. If that host is lost, "
+                f"delete {path}"
             )
+        elif replica and owner.replica == replica and path not in _held:
+            stale.append(path)
     return stale
 
 
 class Ownership:
     """Holds an owner file until ``close``. Raises ``UsageError`` if another job uses the directory."""
 
-    def __init__(self, directory: Path, job: Job) -> None:
+    def __init__(self, directory: Path, job: Job, replica: str = "") -> None:
         self._path = directory / OWNERS / f"{uuid4().hex}.json"
         self._path.parent.mkdir(parents=True, exist_ok=True)
         # Use a temporary name until the file is locked, or other processes would delete it as stale.
         temporary_path = self._path.with_suffix(".new")
         self._file = temporary_path.open("xb", buffering=0)
-        owner = _held[self._path] = _Owner(job, socket.gethostname(), os.getpid())
+        owner = _held[self._path] = _Owner(job, socket.gethostname(), os.getpid(), replica)
         try:
             self._file.write(msgspec.json.encode(owner))
             try:
@@ -70,7 +78,7 @@ class Ownership:
             except OSError as error:
                 _log.warning("Cannot lock %s, so other jobs are not kept out of it: %s", directory, error)
             temporary_path.rename(self._path)
-            for path in check_owner(directory, job):
+            for path in check_owner(directory, job, replica):
                 with suppress(OSError):
                     path.unlink()
         except BaseException:

@@ -45,6 +45,7 @@ from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
+from procguard.snapshots.keeper import announce_directory
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
@@ -101,6 +102,7 @@ class TrainingManager(VerifyingManager):
         self._peer_finished_at: int | None = None
         self._peer_finished = threading.Condition()
         if self._checkpoint_options is not None:
+            announce_directory(self._checkpoint_options.checkpoint_dir)
             arguments.setdefault("stop_signals", STOP_SIGNALS)
         settings = TrainerSettings.read()
         self._runs_without_lighthouse = is_alone(
@@ -478,6 +480,11 @@ class TrainingManager(VerifyingManager):
 
 
 def _job_of(options: ManagerOptions) -> Job:
+    settings = TrainerSettings.read()
+    if (
+        settings.lighthouse_file and settings.job_key
+    ):  # the lighthouse can move, so its address is no identity
+        return Job(f"job {options.job_id!r}", (settings.job_key,))
     places = _addresses(options.lighthouse.host)
     if any(_is_loopback(each) for each in places):
         places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}

@@ -35,6 +35,7 @@ from procguard.client.uncaught import install_exit_hook
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
+from procguard.snapshots.keeper import announce_directory
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ class Checkpointer:
                 checkpointer.end_step()
 
     Args:
-        checkpoint_dir: a directory that all ranks share.
+        checkpoint_dir: a directory that all ranks share. Default: ``procguard-run --checkpoint-dir``.
         model: this rank's module, with its parallelism applied.
         optimizer: an optimizer over parameters of ``model``.
         state: other objects with ``state_dict`` and ``load_state_dict``, keyed by name, such as a scheduler,
@@ -69,9 +70,9 @@ class Checkpointer:
 
     def __init__(
         self,
-        checkpoint_dir: str | os.PathLike[str],
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
+        checkpoint_dir: str | os.PathLike[str] | None = None,
+        model: nn.Module | None = None,
+        optimizer: torch.optim.Optimizer | None = None,
         state: Mapping[str, Any] | None = None,
         *,
         checkpoint_every: int | timedelta | None = None,
@@ -83,16 +84,21 @@ class Checkpointer:
         install_exit_hook()
         options = CheckpointOptions.pop_from(
             {
-                "checkpoint_dir": checkpoint_dir or "",
+                "checkpoint_dir": checkpoint_dir,
                 "checkpoint_every": checkpoint_every,
                 "keep_checkpoints": keep_checkpoints,
                 "snapshot_every": snapshot_every,
                 "snapshot_buffers": snapshot_buffers,
             }
         )
-        assert options is not None
+        if options is None:
+            raise UsageError(
+                "checkpoint_dir is None; pass a directory, or use procguard-run --checkpoint-dir"
+            )
+        announce_directory(options.checkpoint_dir)
         self._objects, settings = dict(state or {}), TrainerSettings.read()
         _validate(model, optimizer, self._objects, settings)
+        assert model is not None and optimizer is not None
         self._signals = StopSignals(stop_signals)
         self._step, self._pid = 0, os.getpid()
         self._wants_stop = self._is_closed = self._is_updating = False

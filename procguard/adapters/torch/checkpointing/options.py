@@ -8,6 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.directory import MANIFEST
 from procguard.snapshots.slots import SLOTS_MAX
@@ -43,10 +44,13 @@ class CheckpointOptions:
 
     @classmethod
     def pop_from(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
-        """Pop the checkpoint options from a dict of keyword arguments. Returns None if none is set."""
+        """Pop the checkpoint options from a dict of keyword arguments. Returns None if none is set.
+
+        ``checkpoint_dir`` defaults to ``PROCGUARD_CHECKPOINT_DIR``.
+        """
         values = {each.name: arguments.pop(each.name, None) for each in fields(cls)}
         given = {name: value for name, value in values.items() if value is not None}
-        if (directory := given.pop("checkpoint_dir", None)) is None:
+        if (directory := given.pop("checkpoint_dir", TrainerSettings.read().checkpoint_dir)) is None:
             if given:
                 raise UsageError(f"{next(iter(given))} requires checkpoint_dir; pass a directory")
             return None

@@ -37,7 +37,7 @@ from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
 from procguard.adapters.torch.checkpointing.writing import DiskStatus, Write
 from procguard.adapters.torch.rank_group import RankGroup
 from procguard.client.checkpoint.device import QueuedWork
-from procguard.env import Variable
+from procguard.env import TrainerSettings, Variable
 from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots import keeper
@@ -159,7 +159,9 @@ class Snapshotter:
                 f"checkpoint_dir differs between ranks ({sorted(set(paths))}); use one directory"
             )
         self._session = sessions[0]
-        self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
+        # Any surviving node identifies the job, because a lost node's lock can linger on NFS.
+        places = sorted(filter(None, {*nodes, TrainerSettings.read().job_key}))
+        self._job = job or Job("a job with one replica", tuple(places or [self._session]))
         self._link = link if all(nodes) else None
         # A snapshot stores each replicated tensor once per node, so that under ``procguard-run`` every node
         # can resume from its own memory. Without ``procguard-run``, snapshots do not survive a restart, so
@@ -241,7 +243,7 @@ class Snapshotter:
 
     def _acquire_directory(self, resumed: Resumed | None) -> None:
         try:
-            self._resources.callback(Ownership(self.directory.path, self._job).close)
+            self._resources.callback(Ownership(self.directory.path, self._job, self._replica).close)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
