@@ -22,6 +22,8 @@ from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.workers import WorkerStart
 from procguard.client.rendezvous.rounds import Round
 from procguard.process.manager import Output
+from procguard.system.addresses import gloo_environment, is_local, is_loopback, reachable_address
+from procguard.system.interfaces import interface_of, local_interfaces
 from procguard.wire import progress_messages
 
 
@@ -74,6 +76,7 @@ class Preparation:
             UsageError: ``--virtual-local-rank`` finds too few GPUs, or the entrypoint cannot be pickled.
             OSError: a directory cannot be created.
         """
+        variables = {**_network_environment(round_), **variables}
         return [
             self._prepare_worker(round_, worker, own, variables)
             for worker, own in zip(workers, files, strict=True)
@@ -107,3 +110,16 @@ class Preparation:
         if self._call is not None:
             return self._call.command(local_rank)
         return [str(self._spec.entrypoint), *map(str, worker_arguments(self._spec, local_rank))]
+
+
+def _network_environment(round_: Round) -> dict[str, str]:
+    """Return the variables that let the workers' process groups reach the other nodes of the round."""
+    own = round_.nodes[round_.group_rank].address
+    peer = next(
+        (each.address for each in round_.nodes if each.address != own and not is_local(each.address)), None
+    )
+    if peer is None:
+        return {}
+    # The node's own address may be a host name, a NAT address, or loopback.
+    is_usable = not is_loopback(own) and interface_of(own, local_interfaces())
+    return gloo_environment(own if is_usable else reachable_address(peer), os.environ)

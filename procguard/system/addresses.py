@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from procguard.system.interfaces import Interfaces, local_interfaces
+from procguard.system.interfaces import Interfaces, interface_of, local_interfaces
 
 LOOPBACK = "127.0.0.1"
 GLOO_INTERFACES = "GLOO_SOCKET_IFNAME"
@@ -57,6 +57,39 @@ def address_toward(peer: str) -> str:
             # A name that is loopback here is this host's own name, by which other hosts reach it too.
             return _external_address() if is_loopback(address) and not is_loopback(peer) else address
     raise problem
+
+
+def gloo_environment(address: str, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that Gloo needs to connect to other hosts, which reach this one at ``address``.
+
+    Gloo advertises the first local address of this host's name, or loopback if there is none. That choice,
+    like the user's, is kept if other hosts can use it.
+    """
+    if environ.get(GLOO_INTERFACES) or is_loopback(address):
+        return {}
+    interfaces = local_interfaces()
+    own = (
+        each for each in resolve(socket.gethostname()) if is_loopback(each) or interface_of(each, interfaces)
+    )
+    if not is_loopback(next(own, LOOPBACK)):
+        return {}
+    name = interface_of(address, interfaces)
+    return {GLOO_INTERFACES: name} if name else {}
+
+
+def is_local(host: str) -> bool:
+    """Return whether ``host`` is a name or address of this host."""
+    interfaces = local_interfaces()
+    return any(is_loopback(each) or interface_of(each, interfaces) for each in resolve(host))
+
+
+def is_remote_address(text: str) -> bool:
+    """Return whether ``text`` is a numeric address of another host. Never waits for DNS."""
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return not (is_loopback(text) or interface_of(text, local_interfaces()))
 
 
 def resolve(host: str) -> list[str]:

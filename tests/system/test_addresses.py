@@ -1,12 +1,20 @@
 """The address that a host advertises."""
+
 from __future__ import annotations
 
 import socket
 
 import pytest
 
+from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.system import addresses
-from procguard.system.addresses import address_toward, choose_address, is_loopback, reachable_address
+from procguard.system.addresses import (
+    address_toward,
+    choose_address,
+    gloo_environment,
+    is_loopback,
+    reachable_address,
+)
 
 INTERFACES = {
     "lo": ["127.0.0.1", "::1"],
@@ -77,3 +85,23 @@ def test_a_job_on_loopback_stays_on_loopback(debian_host, peer):
 def test_an_unknown_peer_is_an_error_for_a_caller_that_retries(debian_host):
     with pytest.raises(OSError):
         address_toward("unknown")
+
+
+@pytest.mark.parametrize("hostname", ["node-0", "unknown"])
+def test_gloo_is_given_an_interface_if_it_would_advertise_loopback(debian_host, monkeypatch, hostname):
+    monkeypatch.setattr(socket, "gethostname", lambda: hostname)
+    assert gloo_environment("10.0.0.5", {}) == {"GLOO_SOCKET_IFNAME": "eth0"}
+    assert gloo_environment("10.0.0.5", {"GLOO_SOCKET_IFNAME": "ib0"}) == {}
+    assert gloo_environment("127.0.0.1", {}) == {}
+
+
+def test_gloo_keeps_the_address_of_a_host_name_that_peers_can_reach(debian_host, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "10.0.0.5")
+    assert gloo_environment("10.0.0.5", {}) == {}
+
+
+def test_a_trainer_warns_if_its_host_has_only_loopback(debian_host, monkeypatch, caplog):
+    monkeypatch.setattr(addresses, "local_interfaces", lambda: {"lo": ["127.0.0.1"]})
+    assert local_address_toward("localhost", 1) == "127.0.0.1" and not caplog.records
+    assert local_address_toward("node-0", 1) == "127.0.0.1"
+    assert "node-0 resolves to a loopback address" in caplog.text

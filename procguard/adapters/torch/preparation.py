@@ -36,6 +36,7 @@ from procguard.adapters.torch.optimizer import (
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, unknown_parameter_error
 from procguard.adapters.torch.prepared_step import PreparedStep
+from procguard.adapters.torch.rank_group import select_gloo_interface
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.resumed_state import ResumedState
 from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, join_for_trainer, process_group_for
@@ -328,6 +329,7 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
         if os.environ.get("GROUP_WORLD_SIZE") == "1":
             store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
         timeout = 3 * DEFAULT_TIMEOUT  # the Manager must detect a hung peer before PyTorch's timeout expires
+        select_gloo_interface()
         dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
     actual = dist.get_rank(), dist.get_world_size()
     if rank not in (None, actual[0]) or ranks not in (None, actual[1]):

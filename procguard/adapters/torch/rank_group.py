@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
@@ -13,11 +14,19 @@ import torch.distributed as dist
 
 from procguard.adapters.torch.quorum import short_error_message
 from procguard.errors import CheckpointError, ReplicaGroupLost, UsageError
+from procguard.system.addresses import gloo_environment, reachable_address
 
 T = TypeVar("T")
 
 TIMEOUT = timedelta(minutes=30)
 POLL = timedelta(seconds=0.25)
+
+
+def select_gloo_interface() -> None:
+    """Keep Gloo off loopback in a replica that spans nodes, under launchers other than ``procguard-run``."""
+    size = os.environ.get("WORLD_SIZE")
+    if os.environ.get("LOCAL_WORLD_SIZE") != size:
+        os.environ.update(gloo_environment(reachable_address(os.environ.get("MASTER_ADDR")), os.environ))
 
 
 class RankGroup:
@@ -31,6 +40,8 @@ class RankGroup:
 
     def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:
         self.rank, self.size, self.check = rank, size, check
+        if size > 1:
+            select_gloo_interface()
         self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if size > 1 else None
 
     def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:

@@ -37,7 +37,7 @@ from procguard.errors import (
     ReplicaGroupLost,
     UsageError,
 )
-from procguard.system.addresses import address_toward
+from procguard.system.addresses import address_toward, is_loopback, is_remote_address
 from procguard.system.deadlines import SuspensionDetector
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
@@ -60,6 +60,8 @@ _log = logging.getLogger(__name__)
 MESSAGES_PER_READ = 1
 """Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
+LOOPBACK_PREFIXES = ("127.", "::1", "localhost")
+"""Cheaper to test in every step than ``is_loopback``."""
 REPORTED_REQUEST_COUNT_MAX = 2
 """A ``Hello`` reports how many quorums this process has requested: none, one, or "two or more"."""
 WAIT_LOG_AFTER_S = 10.0
@@ -93,6 +95,7 @@ class LighthouseClient:
         self._clock = clock
         self._lock = threading.Lock()
         self._leaving = False
+        self._checked_addresses: set[str] = set()
         self._wakeup = Wakeup()
 
     @property
@@ -195,7 +198,24 @@ class LighthouseClient:
                     "set PROCGUARD_QUORUM_TIMEOUT_SEC"
                 )
             assert requests.quorum is not None
+            if participant.address.startswith(LOOPBACK_PREFIXES):
+                self._report_remote_peers(participant.address, requests.quorum)
             return requests.quorum
+
+    def _report_remote_peers(self, own: str, quorum: Quorum) -> None:
+        """Log an error if a peer on another host would have to reach the loopback address ``own``."""
+        for peer in quorum.participants:
+            if peer.address not in self._checked_addresses:
+                self._checked_addresses.add(peer.address)
+                if is_remote_address(peer.address):
+                    _log.error(
+                        "This replica advertises %s, which replica %s at %s cannot reach. Replace the "
+                        "lighthouse's address %s with one that is not loopback, or pass hostname",
+                        own,
+                        peer.replica_id,
+                        peer.address,
+                        self._where,
+                    )
 
     def lookup(
         self, timeout_s: float, get_eviction: Callable[[], IncarnationEnded | None] = lambda: None
@@ -385,9 +405,17 @@ def local_address_toward(host: str, port: int, timeout_s: float = 0.0) -> str:
     deadline = time.monotonic() + timeout_s
     while True:
         try:
-            return address_toward(host)
+            address = address_toward(host)
         except OSError as error:
             problem = str(error)
+        else:
+            if is_loopback(address) and not is_loopback(host):
+                _log.warning(
+                    "%s resolves to a loopback address, and no other was found, so other hosts cannot reach "
+                    "this one. If the job has several, set GLOO_SOCKET_IFNAME to an interface that is up",
+                    host,
+                )
+            return address
         if time.monotonic() >= deadline:
             raise LighthouseUnreachable(
                 f"cannot reach the lighthouse at {host}:{port} after {timeout_s:g} s ({problem}); check the "

@@ -165,6 +165,20 @@ def test_a_quorum_request_is_retried_until_a_quorum_forms(harness: Harness) -> N
     assert harness.clock.now < 101.0
 
 
+@pytest.mark.parametrize(("peer", "errors"), [("127.0.0.1", 0), ("192.0.2.77", 1)])
+def test_a_replica_on_loopback_reports_once_that_a_remote_peer_cannot_reach_it(
+    harness: Harness, caplog: pytest.LogCaptureFixture, peer: str, errors: int
+) -> None:
+    harness.joined()
+    own = participant("a", address="127.0.0.1")
+    harness.replies[QuorumRequest] = lambda message: [
+        formed(message)._replace(quorum=quorum(1, message.participant, participant("b", address=peer)))
+    ]
+    for number in (1, 2):
+        harness.client.quorum(own._replace(round=number), 5.0)
+    assert caplog.text.count("cannot reach") == errors
+
+
 def test_a_quorum_timeout_error_states_why_no_quorum_formed(harness: Harness) -> None:
     harness.joined()
     harness.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
