@@ -30,6 +30,8 @@ from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.messages import Provenance, clipped
 
+RUN_JOB_ID = "PROCGUARD_RUN_JOB_ID"
+"""Repeats ``PROCGUARD_JOB_ID`` if that job has only the workers of one ``procguard-run`` rendezvous."""
 DEFAULT_JOB = "default"
 QUORUM_TIMEOUT = timedelta(minutes=10)
 """The default ``quorum_timeout``.
@@ -159,7 +161,11 @@ def provenance_of(settings: TrainerSettings) -> Provenance:
         f"{settings.run_id}#{settings.restart_count or 0} {settings.master_port}" if settings.run_id else ""
     )
     return Provenance(
-        settings.launch_id or "", settings.group, clipped(attempt), bool(settings.restart_count)
+        settings.launch_id or "",
+        settings.group,
+        clipped(attempt),
+        bool(settings.restart_count),
+        replicas=settings.num_replica_groups or 0,
     )
 
 

@@ -143,6 +143,7 @@ def _health_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
         "step": _gauge("job_step", "Number of committed steps.", "job_id"),
         "commit_age_s": _gauge("job_last_commit_age_seconds", "Time since the last commit.", "job_id"),
         "step_s": _gauge("job_step_seconds", "Typical time per step.", "job_id"),
+        "expected_replicas": _gauge("job_expected_replicas", "Replicas of the full job.", "job_id"),
         "goodput": _gauge("job_goodput_ratio", "Productive share of the full job's replica time.", "job_id"),
         "failed_steps": _counter("job_failed_steps", "Attempted steps that did not commit.", "job_id"),
         "quarantines": _counter("job_quarantines", "Times that a replica was quarantined.", "job_id"),

@@ -242,7 +242,7 @@ class Claim(NamedTuple):
     quorum: QuorumClaim | None
 
 
-@optional_fields()
+@optional_fields("replicas")
 class Provenance(NamedTuple):
     """The launch details that a trainer gets from its launcher. Empty fields are unknown."""
 
@@ -257,6 +257,8 @@ class Provenance(NamedTuple):
 
     Attempts that were terminated by a signal or an uncaught exception are not recorded here.
     """
+    replicas: UInt63 = 0
+    """The number of replicas that the job was launched with."""
 
 
 @optional_fields("capability_level", "provenance", "rounds", "has_auto_timeout")

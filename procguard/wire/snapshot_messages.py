@@ -243,7 +243,7 @@ class HealthIncidentView(NamedTuple):
     """The incident's duration, or None while it is ongoing."""
 
 
-@optional_fields()
+@optional_fields("expected_replicas")
 class HealthView(NamedTuple):
     state: HealthState
     reason: Text
@@ -275,6 +275,8 @@ class HealthView(NamedTuple):
     """The most recent ones, newest first."""
     quarantines: UInt63 = 0
     """Number of quarantines since the lighthouse started."""
+    expected_replicas: UInt63 = 0
+    """The size of the full job, including replicas that are down or never started. 0 if it is unknown."""
 
 
 @optional_fields("divergence", "incidents", "cost", "run", "health", "outcome", "saved")

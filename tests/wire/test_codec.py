@@ -49,7 +49,14 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
 from procguard.wire.rendezvous_messages import NodeOffer
-from procguard.wire.snapshot_messages import CostView, JobView, MemberView, QuorumView, SnapshotRequest
+from procguard.wire.snapshot_messages import (
+    CostView,
+    HealthView,
+    JobView,
+    MemberView,
+    QuorumView,
+    SnapshotRequest,
+)
 
 ITEMS_MAX = 3
 HEARTBEAT = Heartbeat(bytes(range(16)), Incarnation(1, 2), True, False, Phase.COMPUTE, 4, 5)
@@ -496,6 +503,8 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             "outcome": None,
             "saved": None,
         },
+        wire.Provenance: {"replicas": 0},
+        HealthView: {"expected_replicas": 0},
         Vitals: {"saved": None},
         Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},

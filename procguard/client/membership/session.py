@@ -212,6 +212,13 @@ class ConnectionMonitor:
     def __init__(self) -> None:
         self._received_at = self._published_at = 0.0
         self._timeout_s = SILENCE_TIMEOUT_S
+        self._step: int | None = None
+        self._committed_at = -inf
+
+    def on_step(self, step: int, now: float) -> None:
+        if self._step is not None and step > self._step:
+            self._committed_at = now
+        self._step = step
 
     @property
     def reconnect_at(self) -> float:
@@ -233,11 +240,8 @@ class ConnectionMonitor:
         yield Reconnect()
         if now >= self._received_at + self._timeout_s:
             yield ToTrainer(LighthouseUnavailable(is_away=True))
-            text = f"No response from the lighthouse for {self._timeout_s:g} s, reconnecting; " + (
-                f"training continues without it for up to {lease_s:g} s"
-                if lease_s
-                else "quorum requests wait until it is reachable"
-            )
+            text = f"No response from the lighthouse for {self._timeout_s:g} s, reconnecting; "
+            text += self._describe_training(lease_s, now)
         else:
             text = (
                 f"No broadcast from the lighthouse for {BROADCAST_TIMEOUT_S:g} s although it responds to "
@@ -246,6 +250,18 @@ class ConnectionMonitor:
         yield _log(logging.WARNING if self._timeout_s == SILENCE_TIMEOUT_S else logging.INFO, text)
         self.start(now)
         self._timeout_s = min(2 * self._timeout_s, SILENCE_TIMEOUT_MAX_S)
+
+    def _describe_training(self, lease_s: float, now: float) -> str:
+        if not lease_s:
+            return "quorum requests wait until it is reachable"
+        # A step from the start of the silence may have committed before the outage, which may have taken a
+        # replica with it.
+        if now - self._committed_at <= self._timeout_s / 2:
+            return f"training continues without it for up to {lease_s:g} s"
+        return (
+            f"step {self._step} is still the last one committed. Training waits for a lighthouse if a "
+            f"replica was lost too, or once the outage has lasted {lease_s:g} s"
+        )
 
 
 class NoticeTracker:
@@ -436,6 +452,7 @@ class Session:
     @_event_handler
     def time_passed(self, trainer: TrainerStatus, now: float) -> Effects:
         self._step = trainer.step
+        self._connection.on_step(trainer.step, now)
         if self.state is SessionState.NEW or self._hello is None:
             return
         if now >= self._exit_report_deadline:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from procguard.lighthouse.health.attribution import format_replicas
 from procguard.lighthouse.members import Job, Member, Slot
-from procguard.lighthouse.outcome.record import JobRecord
+from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord
 from procguard.system.text import format_duration
 from procguard.wire.messages import NAMES_SHOWN_MAX, CauseKind, Phase, Reason, clipped
 from procguard.wire.outcome_messages import JobOutcome
@@ -164,8 +164,34 @@ def _degradation_reasons(job: Job, members: Sequence[Member]) -> list[str]:
             )
     full_size = job.health.progress.full_size
     if len(members) + sum(member.health.quarantine is not None for member in live) < full_size:
-        problems.insert(0, f"{len(members)} of {full_size} replicas are training")
+        absent = _never_joined(job)
+        which = f" ({format_replicas(absent)} did not join)" if absent else ""
+        problems.insert(0, f"{len(members)} of {full_size} replicas are training{which}")
     return problems[:NAMES_SHOWN_MAX]
+
+
+def configured_size(job: Job) -> int:
+    """Return how many replicas were launched and have not left gracefully, or 0 if that is unknown."""
+    launch = job.launch
+    if launch is None:
+        return 0
+    declared = (each.provenance.replicas for each in job.members.values() if each.live and each.provenance)
+    size = launch.record.replicas or max(declared, default=0)
+    if not size:
+        return 0
+    # A lighthouse that took over from another learns of earlier departures only from the launchers.
+    left = {name for name, each in launch.record.departures.items() if each.reason in GRACEFUL}
+    left |= {name for name, each in launch.members.items() if left_gracefully(each)}
+    return max(0, size - len(left - {name for name, each in launch.members.items() if each.live}))
+
+
+def _never_joined(job: Job) -> list[str]:
+    """Return the replicas that this lighthouse has not seen. Only a launcher's numbering is known."""
+    if job.launch is None:
+        return []
+    seen = job.launch.members.keys() | job.launch.record.departures.keys()
+    names = map(str, range(min(job.launch.record.replicas, GROUPS_KEPT_MAX)))
+    return [name for name in names if name not in seen]
 
 
 def left_gracefully(member: Member) -> bool:
@@ -215,4 +241,5 @@ def health_view(job: Job, now: float) -> HealthView:
         health.history.view(now),
         tuple([incident.view(now) for incident in reversed(health.incidents)]),
         health.quarantines,
+        progress.full_size,
     )

@@ -22,6 +22,7 @@ from procguard.lighthouse.health.assessment import (
     Assessment,
     assess,
     busy_ranks,
+    configured_size,
     healing_replicas,
     quorum_members,
     stall_cost_s,
@@ -242,6 +243,7 @@ class HealthMonitor:
         self._probes.retry_pending(now)
         for job in jobs:
             members = quorum_members(job)
+            job.health.progress.configured_size = configured_size(job)
             self._find_outliers(job, members, now)
             self._quarantines.check(job, now)
             self._check_data_path(job, members, now)

@@ -66,7 +66,7 @@ class Progress:
         commits: the number of steps committed since the lighthouse started, including repeated steps.
         has_committed: whether the current run has committed a step.
         replicas: the size of the current quorum.
-        full_size: the job's full replica count, including replicas that are currently down.
+        configured_size: how many replicas were launched and have not left gracefully, or 0 if unknown.
         longest_job_idle_s: the longest time that all replicas were idle simultaneously. Reset at each commit.
     """
 
@@ -80,11 +80,16 @@ class Progress:
     def end_run(self) -> None:
         """Reset the statistics of the current run, but keep the job's totals."""
         self.has_committed = False
-        self.failed_in_a_row = self.replicas = self.full_size = 0
+        self.failed_in_a_row = self.replicas = self.configured_size = self._seen_size = 0
         self._gap_start: float | None = None
         self._is_disrupted = False
         self.pace = StepTimeEstimator()
         self.longest_job_idle_s = 0.0
+
+    @property
+    def full_size(self) -> int:
+        """The job's full replica count, including replicas that are down or have never started."""
+        return max(self._seen_size, self.configured_size)
 
     @property
     def has_started(self) -> bool:
@@ -93,13 +98,13 @@ class Progress:
 
     def resume(self, step: int, replicas: int, now: float) -> None:
         """Start tracking a quorum that formed before the lighthouse restarted."""
-        self.step, self.replicas, self.full_size = step, replicas, replicas
+        self.step, self.replicas, self._seen_size = step, replicas, replicas
         self._gap_start = now
 
     def on_quorum_formed(self, step: int, replicas: int, now: float, *, after_failure: bool) -> None:
         """Record a new quorum that starts at ``step``, which may roll the job back."""
         self.step, self.replicas = step, replicas
-        self.full_size = max(self.full_size, replicas)
+        self._seen_size = max(self._seen_size, replicas)
         if self._gap_start is None:
             self._gap_start = now
         if after_failure:
@@ -162,4 +167,5 @@ class Progress:
 
     def replica_left(self) -> None:
         """Record that a replica has left gracefully, so that its absence does not lower the goodput."""
-        self.full_size = max(1, self.full_size - 1)
+        self._seen_size = max(1, self._seen_size - 1)
+        self.configured_size = max(0, self.configured_size - 1)

@@ -25,6 +25,9 @@ export function conditionOf(member, health = null) {
   return { state: "straggler", tone: "busy", why };
 }
 
+/** The number of replicas in a job, including those that never joined. */
+export const sizeOf = (job) => Math.max(job.members.length, job.health?.expected_replicas ?? 0);
+
 export const stepOf = (job) => Math.max(0, ...job.members.map((member) => member.step));
 
 /** Describe why a job has no quorum, or return an empty string if it is not waiting for one. */

@@ -4,7 +4,7 @@
 // clickable name, `{since}` for an age, or `{bad}` for highlighted text. The most urgent problem is reported.
 
 import { clean, count, counted } from "./format.js";
-import { waitInWords } from "./jobs.js";
+import { sizeOf, waitInWords } from "./jobs.js";
 import { troubleOf } from "./rows.js";
 
 /** Return the headline for the store's state and all table rows. */
@@ -12,7 +12,9 @@ export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
   const own = hasGuard && rows.some((row) => row.id !== null) ? rows.filter((row) => row.id !== null) : rows;
   const noun = own.some((row) => row.id !== null) ? "worker" : own.some((row) => row.rank.member.group_world_size > 1) ? "rank" : "replica";
   const up = own.filter((row) => row.tone === "good" || row.state === "suspect" || row.state === "straggler");
-  const share = `${count(up.length)} of ${counted(own.length, noun)} running`;
+  const rowsPerReplica = (job) => (noun === "rank" ? (job.members[0]?.group_world_size ?? 1) : 1);
+  const absent = noun === "worker" ? 0 : jobs.reduce((sum, job) => sum + (sizeOf(job) - job.members.length) * rowsPerReplica(job), 0);
+  const share = `${count(up.length)} of ${counted(own.length + absent, noun)} running`;
   if (guard?.state === "gave_up") {
     return { tone: "bad", parts: [{ bad: "The guard gave up" }], reason: clean(guard.reason) || "unknown reason" };
   }

@@ -3,7 +3,7 @@
 import { html } from "./vendor/htm-preact.js";
 import { Age } from "./clock.js";
 import { clean, count, counted, span } from "./format.js";
-import { HEALTH_TONES, stepOf, waitInWords } from "./jobs.js";
+import { HEALTH_TONES, sizeOf, stepOf, waitInWords } from "./jobs.js";
 import { store } from "./store.js";
 
 const DEBOUNCE_MS = 500;
@@ -90,7 +90,7 @@ function Job({ job }) {
     ${saved && saved.snapshot_age_s !== null && html`<span>snapshot ${span(saved.snapshot_age_s, true)} ago</span>`}
     ${saved && html`<span>${saved.checkpoint_age_s === null ? "no checkpoint" : `checkpoint ${span(saved.checkpoint_age_s, true)} ago`}</span>`}
     ${saved?.is_failing && html`<span class="bad" title="The trainers' logs give the reason">checkpoints are failing</span>`}
-    <span>${alive} of ${counted(job.members.length, "replica")} alive</span>
+    <span>${alive} of ${counted(sizeOf(job), "replica")} alive</span>
     ${job.quorum && html`<span title=${job.quorum.replica_ids.map(clean).join(", ")}>quorum of ${job.quorum.replica_ids.length}</span>`}
     ${wait && html`<span class="busy">waiting for a quorum, ${wait}</span>`}
     ${job.divergence && html`<span class="bad">diverged: ${clean(job.divergence.divergence.words)}</span>`}

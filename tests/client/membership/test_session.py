@@ -748,5 +748,15 @@ def test_no_lease_renewal_is_requested_if_the_quorum_has_no_lease_or_peer_notifi
 
 
 def test_the_log_states_how_long_training_can_continue_without_the_lighthouse() -> None:
-    lines = [e.message for e in in_standing_quorum().advance(2.5) if isinstance(e, ToTrainer)]
-    assert "training continues without it for up to 60 s" in str(lines)
+    driver = in_standing_quorum()
+    driver.advance(1.5)
+    driver.trainer = driver.trainer._replace(step=4)
+    assert "training continues without it for up to 60 s" in str(to_trainer(driver.advance(1.0), LogLine))
+
+
+def test_the_log_does_not_claim_that_training_continues_if_the_last_step_preceded_the_outage() -> None:
+    driver = in_standing_quorum()
+    driver.advance(0.3)
+    driver.trainer = driver.trainer._replace(step=4)
+    lines = str(to_trainer(driver.advance(30), LogLine))
+    assert "step 4 is still the last one committed" in lines and "training continues" not in lines
