@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable
 
 from procguard.adapters.torch.rank_group import RankGroup
-from procguard.env import TrainerSettings
+from procguard.client.options import RUN_JOB_ID
+from procguard.env import TrainerSettings, Variable
 from procguard.wire.messages import BadBatch, Directive, Incarnation, Participant, Quorum, QuorumId, StopScope
 
 BAD_BATCH_FAILURES = 3
@@ -14,12 +16,20 @@ BAD_BATCH_FAILURES = 3
 
 
 def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica_size: int) -> bool:
-    """Return whether the job is configured with a single replica and no lighthouse."""
-    if lighthouse_addr is not None or settings.lighthouse is not None or min_replica_size != 1:
+    """Return whether the job is configured with a single replica and no lighthouse of its own."""
+    if lighthouse_addr is not None or min_replica_size != 1:
+        return False
+    if settings.lighthouse is not None and not has_rendezvous_lighthouse(settings):
         return False
     if settings.num_replica_groups is not None:
         return settings.num_replica_groups == 1
     return settings.replica_group_id is None and settings.replica_id is None
+
+
+def has_rendezvous_lighthouse(settings: TrainerSettings) -> bool:
+    """Return whether the lighthouse is set only because the nodes of one unnamed world meet there."""
+    is_own_job = settings.job_id == Variable(RUN_JOB_ID, str).read(os.environ)
+    return settings.job_id is not None and is_own_job and not settings.group
 
 
 class LoneMembership:

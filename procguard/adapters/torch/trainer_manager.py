@@ -20,9 +20,11 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL, TorchProcessGroup
+from procguard.adapters.torch.lone_membership import has_rendezvous_lighthouse
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.manager import Manager
+from procguard.env import TrainerSettings
 from procguard.wire.messages import STOP_DEADLINE_S
 
 DEFAULT_TIMEOUT = timedelta(minutes=10)
@@ -57,6 +59,11 @@ def join_for_trainer(
         may_differ: state keys that healing must not overwrite.
     """
     own: dict[str, Any] = {"timeout": DEFAULT_TIMEOUT, "use_async_quorum": False}
+    settings = TrainerSettings.read()
+    is_whole_world = arguments.get("world_size") in (None, settings.group_world_size)
+    forms_replicas = arguments.get("job_id") or arguments.get("replica_id") or not is_whole_world
+    if forms_replicas and has_rendezvous_lighthouse(settings):
+        arguments["lighthouse_addr"] = arguments.get("lighthouse_addr") or str(settings.lighthouse)
     manager = TrainingManager(
         pg=pg or process_group_for(device),
         load_state_dict=load_state_dict,

@@ -9,7 +9,7 @@ from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
-from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT
+from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT, RUN_JOB_ID
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
 from procguard.env import TrainerSettings, parse_address, parse_name
 from procguard.errors import UsageError
@@ -85,7 +85,7 @@ def connect(
         keep_alive_s=keep_alive_s,
         replica=_replica_group_of_run(settings, run_id),
     )
-    worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id}
+    worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
     return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)
 
 
