@@ -22,6 +22,8 @@ from procguard.config.worker import PathText, PositiveSeconds, WorkerConfig, err
 from procguard.env import parse_address
 from procguard.errors import UsageError
 
+ADAPTER_CONFIG_SIZE_MAX = 2 << 20
+"""Values plus characters, with YAML aliases expanded. A file without aliases cannot reach this limit."""
 INTERVALS_PER_TIMEOUT_MIN = 3  # so that two lost heartbeats do not look like a failure
 PORT_MAX = (1 << 16) - 1
 TIMEOUT_MS_MAX = 60 * 60 * 1000
@@ -285,9 +287,26 @@ def _reassignment_without_auto_save(recovery: RecoveryConfig, state: StateConfig
         )
 
 
+def _expanded_size(value: object, sizes: dict[int, int]) -> int:
+    """Count values and characters as if YAML aliases were copies, but visit each shared collection once."""
+    if not isinstance(value, (dict, list, tuple, set)):
+        return 1 + len(value) if isinstance(value, (str, bytes)) else 1
+    if id(value) not in sizes:
+        sizes[id(value)] = -1
+        items = [*value, *value.values()] if isinstance(value, dict) else value
+        sizes[id(value)] = 1 + sum(_expanded_size(item, sizes) for item in items)
+    if sizes[id(value)] < 0:
+        raise ValueError("the collection contains itself")
+    return sizes[id(value)]
+
+
 def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Violation]:
     kind, config = communication.adapter_type, communication.adapter_config
     try:
+        if _expanded_size(config.model_extra, {}) > ADAPTER_CONFIG_SIZE_MAX:
+            phrase = f"expands to more than {ADAPTER_CONFIG_SIZE_MAX} characters; use fewer YAML aliases"
+            yield Violation(("communication", "adapter_config"), config.model_extra, phrase)
+            return
         config.model_dump(mode="json")
     except (ValueError, RecursionError):
         phrase = "is recursive, nested too deeply, or not JSON-serializable; use plain values"

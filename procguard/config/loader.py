@@ -152,7 +152,8 @@ class ConfigLoader:
             ConfigError: The file cannot be read.
         """
         state = self._read().content.get("state")
-        return isinstance(state, dict) and "${" in str(state.get("state_file"))
+        named = state.get("state_file") if isinstance(state, dict) else None
+        return isinstance(named, str) and "${" in named
 
     def _read(self) -> YamlFile:
         return read_yaml(self.path, hint="check the path of the guard configuration file")

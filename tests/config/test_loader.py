@@ -517,3 +517,33 @@ def test_any_workers_value_loads_or_yields_errors_that_name_the_file(
     config, problems = ConfigLoader(path, {}).check()
     assert (config is None) == bool(problems)
     assert all(str(problem).startswith(str(path)) for problem in problems)
+
+
+def alias_bomb(leaf, levels):
+    """Return YAML in which the alias ``*top`` stands for ``10 ** levels`` copies of ``leaf``."""
+    lines = [f"x-0: &l0 {leaf}"]
+    lines += [f"x-{n}: &l{n} [{', '.join([f'*l{n - 1}'] * 10)}]" for n in range(1, levels + 1)]
+    return "\n".join([*lines, f"x-top: &top [*l{levels}]", ""])
+
+
+@pytest.mark.parametrize("adapter", ["mock", "'a:B'"])
+@pytest.mark.parametrize(
+    ("leaf", "levels"),
+    [("x", 30), ("[]", 30), ("!!pairs [a: b]", 30), ("x" * 1000, 4), (f"{{{'k' * 1000}: 1}}", 4)],
+    ids=["strings", "empty lists", "pairs", "long strings", "long keys"],
+)
+def test_an_alias_bomb_under_adapter_config_is_rejected(write_yaml, adapter, leaf, levels):
+    section = f"communication: {{adapter_type: {adapter}, adapter_config: {{extra: *top}}}}"
+    _, (problem,) = ConfigLoader(write_yaml(alias_bomb(leaf, levels) + section)).check()
+    assert problem.key == "communication.adapter_config"
+
+
+def test_a_moderate_use_of_aliases_under_adapter_config_is_accepted(write_yaml):
+    section = "communication: {adapter_type: 'a:B', adapter_config: {extra: *top}}"
+    config = ConfigLoader(write_yaml(alias_bomb("x", 2) + section)).load()
+    assert config.communication.adapter_config.model_extra == {"extra": [[["x"] * 10] * 10]}
+
+
+def test_an_alias_bomb_as_the_state_file_is_not_expanded(write_yaml):
+    path = write_yaml(alias_bomb("x", 30) + "state: {state_file: *top}")
+    assert not ConfigLoader(path).state_file_varies()
