@@ -21,7 +21,7 @@ from procguard.errors import UsageError
 from procguard.process.orphans import is_resource_tracker
 from procguard.system import proc
 from procguard.system.fork_lock import fork_lock
-from procguard.system.kernel_calls import pidfd_open, pidfd_wait
+from procguard.system.kernel_calls import eventfd, pidfd_open, pidfd_wait
 from procguard.system.open_files import restore_limit
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
@@ -38,6 +38,9 @@ GUARDS_OWN_VARIABLES = (
 
 With them, a worker could send systemd notifications in the guard's name, or leak the guard's API token.
 """
+DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
+"""Python buffers output to a file or pipe. A worker that prints little would look idle, and a kill would
+discard its lines."""
 OUT_OF_RESOURCES = "cannot create another process"
 """The error message prefix for a spawn that failed for lack of memory, PIDs or file descriptors."""
 
@@ -208,7 +211,7 @@ def spawn(
 def environment_of(
     inherited: Mapping[str, str], own: Mapping[str, str], added: Mapping[str, str], token: str
 ) -> dict[str, str]:
-    """Build a worker's environment from three mappings. Later ones take precedence.
+    """Build a worker's environment from the defaults and three mappings. Later ones take precedence.
 
     Args:
         inherited: The guard's environment.
@@ -219,7 +222,7 @@ def environment_of(
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
     above = inherited.get(PROCESS_TAGS_VARIABLE, "")
     tokens = f"{above}:{token}" if above else token
-    return {**kept, **own, **added, PROCESS_TAGS_VARIABLE: tokens}
+    return {**DEFAULT_VARIABLES, **kept, **own, **added, PROCESS_TAGS_VARIABLE: tokens}
 
 
 def _pidfd_of(pid: int) -> int:
@@ -228,7 +231,7 @@ def _pidfd_of(pid: int) -> int:
     except ProcessLookupError:
         # This happens if the process was already reaped, for example because SIGCHLD is ignored. Return an
         # eventfd that polls as readable, like the pidfd of an exited process.
-        return os.eventfd(1, os.EFD_CLOEXEC)
+        return eventfd(1)
 
 
 def _spawn_error_message(

@@ -1,8 +1,8 @@
-"""Portable wrappers for Linux system calls. Use them instead of the equivalents in ``os`` and ``signal``.
+"""Portable wrappers for Linux system calls. The linter bans the equivalents in ``os`` and ``signal``.
 
 uv and conda build Python on old systems, so ``os`` may lack calls that the running kernel supports. In that
 case, the wrappers call libc through ctypes. If the kernel lacks pidfds or a sandbox blocks them, the
-``polled_pidfd`` module emulates them with pipes.
+``polled_pidfd`` module emulates them with pipes. Each lint suppression below marks the one permitted use.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import os
 import select
 import signal
 import stat
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 P_PIDFD: int = getattr(os, "P_PIDFD", 3)
 _MFD_CLOEXEC = 1
+_EVENTFD_BYTES = 8
 _FALLOC_FL_COLLAPSE_RANGE = 0x08
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 # These system call numbers are the same on all architectures.
@@ -30,8 +32,30 @@ _PIDFD_OPEN = 434
 
 def memfd_create(name: str) -> int:
     if hasattr(os, "memfd_create"):
-        return os.memfd_create(name)
+        return os.memfd_create(name)  # noqa: TID251
     return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
+
+
+def eventfd(count: int = 0) -> int:
+    """Return a non-blocking, non-inheritable eventfd."""
+    flags = os.O_NONBLOCK | os.O_CLOEXEC  # the EFD_ flags have the same values
+    if hasattr(os, "eventfd"):
+        return os.eventfd(count, flags)  # noqa: TID251
+    return _call("eventfd", count, flags)
+
+
+def eventfd_read(descriptor: int) -> int:
+    return int.from_bytes(os.read(descriptor, _EVENTFD_BYTES), sys.byteorder)
+
+
+def eventfd_write(descriptor: int, count: int) -> None:
+    os.write(descriptor, count.to_bytes(_EVENTFD_BYTES, sys.byteorder))
+
+
+def sendfile(target: int, source: int, offset: int, size: int) -> int:
+    if hasattr(os, "sendfile"):
+        return os.sendfile(target, source, offset, size)  # noqa: TID251
+    return os.write(target, os.pread(source, size, offset))
 
 
 def collapse_range(descriptor: int, start: int, size: int) -> bool:
@@ -117,7 +141,7 @@ def _probe_pidfd_support() -> OSError | None:
 
 def _native_pidfd_open(pid: int) -> int:
     if hasattr(os, "pidfd_open"):
-        return os.pidfd_open(pid)
+        return os.pidfd_open(pid)  # noqa: TID251
     return _call("syscall", _PIDFD_OPEN, pid, 0)
 
 
@@ -127,7 +151,7 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
             raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
         os.kill(process.pid, number)
     elif hasattr(signal, "pidfd_send_signal"):
-        signal.pidfd_send_signal(pidfd, number)
+        signal.pidfd_send_signal(pidfd, number)  # noqa: TID251
     else:
         _call("syscall", _PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 

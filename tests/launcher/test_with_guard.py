@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from procguard.process.spawn import environment_of
 from tests.cli.guards import Guard, python, worker
 from tests.launcher.conftest import Launch
 from tests.lighthouse.running import free_ports
@@ -71,3 +73,27 @@ def test_crash_recovery_and_cli_commands_work_for_a_remote_worker_as_for_a_local
         )
         assert guard.cli("stop", REMOTE).returncode == 0
         assert guard.states()[REMOTE] == "stopped"
+
+
+def test_lines_that_local_and_remote_python_workers_do_not_flush_reach_their_logs(
+    tmp_path, launch, monkeypatch
+):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    port, program = free_ports(), "import time; print('waiting for work'); time.sleep(1000)"
+    sections = {"web": {"enabled": True, "port": port}, "monitoring": {"zombie_detection": False}}
+    (tmp_path / "quiet.py").write_text(program)
+    command = [sys.executable, str(tmp_path / "quiet.py")]
+    with Guard(tmp_path / "manager", [worker("local", command)], **sections) as guard:
+        guard.start()
+        guard.until_running("local")
+        launch(Manager(f"http://127.0.0.1:{port}"), "python3 quiet.py", "--no-zombie-detection")
+        guard.until(
+            lambda: all("waiting for work" in guard.cli("logs", name).stdout for name in ("local", REMOTE)),
+            "both logs have the line",
+        )
+
+
+def test_the_inherited_and_the_configured_environment_can_restore_buffering():
+    buffered = {"PYTHONUNBUFFERED": ""}
+    assert environment_of(buffered, {}, {}, "token").items() >= buffered.items()
+    assert environment_of({}, buffered, {}, "token").items() >= buffered.items()
