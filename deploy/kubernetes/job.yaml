@@ -15,11 +15,8 @@ metadata:
   name: digits
 spec:
   completionMode: Indexed # a pod's index is its replica's name, also after a restart
-  completions: 3
+  completions: 3 # all must succeed: with a successPolicy, the first to exit would end the one that saves the model
   parallelism: 3
-  successPolicy:
-    rules:
-      - succeededCount: 1 # replicas are alike: when one is done, the job is
   backoffLimitPerIndex: 5
   podReplacementPolicy: Failed # never two pods of one replica
   podFailurePolicy: # the first rule that fits counts; any other failure is one of the five
@@ -32,10 +29,14 @@ spec:
         onExitCodes:
           operator: In
           values: [143]
-      - action: FailJob # a mistake in a setting, or the script says that it would fail again
+      - action: FailJob # a mistake in a setting
         onExitCodes:
           operator: In
-          values: [2, 93]
+          values: [2]
+      - action: FailIndex # it would fail again, or it came back after the end; another pod may still be saving
+        onExitCodes:
+          operator: In
+          values: [93]
   template:
     spec:
       subdomain: digits
@@ -69,6 +70,10 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['job-name']
+            - name: PROCGUARD_LAUNCH_ID # a late replacement does not train again, but a recreated Job does
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
             - name: REPLICA_GROUP_ID
               valueFrom:
                 fieldRef:

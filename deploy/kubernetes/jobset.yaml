@@ -5,8 +5,8 @@ kind: JobSet
 metadata:
   name: digits-groups
 spec:
-  successPolicy: # groups are alike: when one is done, the job is
-    operator: Any
+  successPolicy: # with Any, the first group to exit would end the one that saves the model
+    operator: All
     targetReplicatedJobs: [replica]
   replicatedJobs:
     - name: replica
@@ -20,7 +20,7 @@ spec:
           # are retried with exponential backoff. Exit with 93 to fail the JobSet, or set activeDeadlineSeconds.
           backoffLimit: 2147483647
           podReplacementPolicy: Failed
-          podFailurePolicy: # as in job.yaml
+          podFailurePolicy: # as in job.yaml, but a group cannot fail without the others
             rules:
               - action: Ignore
                 onPodConditions:
@@ -69,6 +69,10 @@ spec:
                       valueFrom:
                         fieldRef:
                           fieldPath: metadata.labels['jobset.sigs.k8s.io/jobset-name']
+                    - name: PROCGUARD_LAUNCH_ID # the JobSet's UID, because each group's Job has its own
+                      valueFrom:
+                        fieldRef:
+                          fieldPath: metadata.labels['jobset.sigs.k8s.io/jobset-uid']
                     - name: REPLICA_GROUP_ID
                       valueFrom:
                         fieldRef:

@@ -31,6 +31,8 @@ LABELS = {
     "batch.kubernetes.io/job-completion-index": "1",
     "jobset.sigs.k8s.io/jobset-name": "digits",
     "jobset.sigs.k8s.io/job-index": "2",
+    "batch.kubernetes.io/controller-uid": "uid-of-the-job",
+    "jobset.sigs.k8s.io/jobset-uid": "uid-of-the-jobset",
 }
 PAGE = REPOSITORY / "docs" / "deployment" / "kubernetes.md"
 SECRETS = {"procguard-lighthouse/token": "0123456789abcdef"}
@@ -120,10 +122,17 @@ def test_pod_failure_policy_ignores_disruptions_and_sigterm_but_fails_on_non_ret
     def exit_codes_in(*codes: int) -> dict[str, Any]:
         return {"operator": "In", "values": list(codes)}
 
+    fatal = [{"action": "FailJob", "onExitCodes": exit_codes_in(USAGE, DO_NOT_RETRY)}]
+    # A late replacement must not end a pod that is saving. Only this kind of Job supports FailIndex.
+    if "backoffLimitPerIndex" in job:
+        fatal = [
+            {"action": "FailJob", "onExitCodes": exit_codes_in(USAGE)},
+            {"action": "FailIndex", "onExitCodes": exit_codes_in(DO_NOT_RETRY)},
+        ]
     assert job["podFailurePolicy"]["rules"] == [
         {"action": "Ignore", "onPodConditions": disrupted},
         {"action": "Ignore", "onExitCodes": exit_codes_in(SIGNAL_BASE + signal.SIGTERM)},
-        {"action": "FailJob", "onExitCodes": exit_codes_in(USAGE, DO_NOT_RETRY)},
+        *fatal,
     ]
     # Kubernetes requires restartPolicy "Never" in a Job with a podFailurePolicy.
     assert job["template"]["spec"]["restartPolicy"] == "Never"
@@ -166,3 +175,17 @@ def test_jobs_in_the_jobset_have_the_maximum_backoff_limit() -> None:
     """With a lower ``backoffLimit``, repeated failures of one Job would fail the whole JobSet."""
     (job,) = jobs(of_kind("JobSet", "digits-groups"))
     assert job["backoffLimit"] == 2**31 - 1
+
+
+def test_a_job_is_complete_only_when_all_pods_have_succeeded_because_any_of_them_may_save_the_model():
+    for job in JOBS:
+        assert "successPolicy" not in job
+        assert job["completions"] == job["parallelism"]
+    assert of_kind("JobSet", "digits-groups")["spec"]["successPolicy"]["operator"] == "All"
+
+
+@pytest.mark.parametrize(
+    ("file", "uid"), [("job.yaml", "uid-of-the-job"), ("jobset.yaml", "uid-of-the-jobset")]
+)
+def test_the_launch_id_is_the_uid_of_the_object_that_owns_all_replicas(file, uid):
+    assert TrainerSettings.read(CONTAINERS[file].environment(LABELS, SECRETS)).launch_id == uid

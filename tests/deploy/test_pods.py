@@ -75,7 +75,7 @@ def cluster(directory: Path) -> Iterator[Cluster]:
         page = stack.enter_context(client)
 
         def trainer(index: int) -> Pod:
-            labels = {"job-name": "digits", INDEX: str(index)}
+            labels = {"job-name": "digits", "batch.kubernetes.io/controller-uid": "uid", INDEX: str(index)}
             return start("job.yaml", f"digits-{index}-{time.monotonic_ns()}", labels, keys / "members")
 
         yield Cluster(lighthouse, page, trainer)
