@@ -27,6 +27,7 @@ import psutil
 
 from benchmarks.report import Case, Report, Target, median, new_report
 from procguard.process.manager import ProcessManager, WorkerEnded, WorkerEvent
+from procguard.system.kernel_calls import pidfd_open
 
 FIRST_LINE = """
 import time; at = time.monotonic()
@@ -91,7 +92,7 @@ class BareWorker:
 
     def round(self) -> tuple[float, float]:
         """Kill and restart the process. Return the ms until its exit was seen and its successor ran."""
-        pidfd = os.pidfd_open(self._process.pid)
+        pidfd = pidfd_open(self._process.pid)
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
         killed_at = time.monotonic()

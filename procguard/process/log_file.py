@@ -38,7 +38,7 @@ from procguard.process.log_position import (
 )
 from procguard.process.output.open_log import OpenLog
 from procguard.system.files import opened
-from procguard.system.kernel_calls import collapse_range
+from procguard.system.kernel_calls import collapse_range, sendfile
 
 _log = logging.getLogger(__name__)
 
@@ -293,7 +293,7 @@ def copy(source: int, target: int, begin: int, size: int) -> None:
     os.lseek(target, begin, os.SEEK_SET)
     end = begin + size
     while begin < end:
-        sent = os.sendfile(target, source, begin, min(COPY_BYTES, end - begin))
+        sent = sendfile(target, source, begin, min(COPY_BYTES, end - begin))
         if not sent:  # another program truncated the source
             return
         begin += sent

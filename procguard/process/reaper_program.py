@@ -131,7 +131,8 @@ def carries(pid: int, tokens: set[str]) -> bool:
 def pidfd_open(pid: int) -> int | None:
     """Return a pidfd, or None if the process is gone or pidfds are unavailable."""
     try:
-        return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else call(434, pid, 0)
+        # This script cannot import ``kernel_calls``, so it has its own fallback.
+        return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else call(434, pid, 0)  # noqa: TID251
     except OSError:
         return None
 
@@ -141,7 +142,7 @@ def kill(pid: int, pidfd: int | None) -> None:
         if pidfd is None:
             os.kill(pid, signal.SIGKILL)
         elif hasattr(signal, "pidfd_send_signal"):
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)  # noqa: TID251  # as in pidfd_open
         else:
             call(424, pidfd, signal.SIGKILL, 0, 0)
     except ProcessLookupError:

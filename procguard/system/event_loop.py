@@ -24,6 +24,8 @@ from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from math import inf
 
+from procguard.system.kernel_calls import eventfd, eventfd_read, eventfd_write
+
 _log = logging.getLogger(__name__)
 
 WAIT_S_MAX = 3600.0
@@ -39,7 +41,7 @@ class EventLoop:
         self._clock = clock
         self._end_of_turn = end_of_turn
         self._poll = select.epoll()
-        self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake_fd = eventfd()
         self._poll.register(self._wake_fd, select.EPOLLIN)
         self._readers: dict[int, Call] = {}
         self._timers: dict[Hashable, tuple[float, Call]] = {}
@@ -57,7 +59,7 @@ class EventLoop:
             if self._closing:
                 return False
             self._calls.append(call)
-            os.eventfd_write(self._wake_fd, 1)
+            eventfd_write(self._wake_fd, 1)
         return True
 
     def submit(self, call: Callable[[Future[bool]], None]) -> Future[bool]:
@@ -104,7 +106,7 @@ class EventLoop:
             if self._closing:
                 return
             self._closing = True
-            os.eventfd_write(self._wake_fd, 1)
+            eventfd_write(self._wake_fd, 1)
         if not self.is_current_thread:
             self._thread.join(CLOSE_TIMEOUT_S)
 
@@ -149,7 +151,7 @@ class EventLoop:
 
     def _take_calls(self) -> list[Call]:
         with contextlib.suppress(BlockingIOError):
-            os.eventfd_read(self._wake_fd)
+            eventfd_read(self._wake_fd)
         with self._lock:
             calls = list(self._calls)
             self._calls.clear()

@@ -61,7 +61,8 @@ def test_reaper_kills_workers_if_the_guard_is_already_dead() -> None:
 
 def test_reaper_kills_workers_on_a_python_build_without_pidfd_functions() -> None:
     program = (
-        "import os, runpy, signal, sys; del os.pidfd_open, signal.pidfd_send_signal, sys.argv[0];"
+        "import os, runpy, signal, sys; del sys.argv[0];"
+        "vars(os).pop('pidfd_open', None); vars(signal).pop('pidfd_send_signal', None);"
         "runpy.run_path(sys.argv[0], run_name='__main__')"
     )
     with process(SLEEP_FOREVER, TOKEN) as worker, process(SLEEP_FOREVER) as guard:

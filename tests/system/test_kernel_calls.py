@@ -1,4 +1,4 @@
-"""Wrappers for the ``memfd_create`` and pidfd system calls.
+"""Wrappers for the system calls that some builds of Python lack.
 
 Each test runs with Python's own functions, and with the libc fallback for Python builds that lack them.
 """
@@ -12,15 +12,25 @@ import subprocess
 
 import pytest
 
-from procguard.system.kernel_calls import P_PIDFD, memfd_create, pidfd_open, pidfd_send_signal
+from procguard.snapshots.slots import Slot
+from procguard.system.kernel_calls import (
+    P_PIDFD,
+    eventfd,
+    eventfd_read,
+    eventfd_write,
+    memfd_create,
+    pidfd_open,
+    pidfd_send_signal,
+    sendfile,
+)
 
 
 @pytest.fixture(params=["os module", "libc fallback"], autouse=True)
 def syscall_implementation(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run each test twice, the second time as on a Python build without these system calls."""
     if request.param == "libc fallback":
-        monkeypatch.delattr(os, "memfd_create", raising=False)
-        monkeypatch.delattr(os, "pidfd_open", raising=False)
+        for name in ("memfd_create", "pidfd_open", "eventfd", "eventfd_read", "eventfd_write", "sendfile"):
+            monkeypatch.delattr(os, name, raising=False)
         monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
 
 
@@ -55,3 +65,32 @@ def test_pidfd_can_be_used_to_poll_for_exit_send_a_signal_and_wait_for_a_process
 def test_a_failed_system_call_raises_os_error_with_its_errno() -> None:
     with pytest.raises(OSError, match=r"\[Errno 22\] Invalid argument"):
         pidfd_open(-1)
+
+
+def test_eventfd_is_a_nonblocking_noninheritable_counter():
+    counter = eventfd(1)
+    try:
+        assert not os.get_inheritable(counter)
+        eventfd_write(counter, 300)
+        assert eventfd_read(counter) == 301
+        with pytest.raises(BlockingIOError):
+            eventfd_read(counter)
+    finally:
+        os.close(counter)
+
+
+def test_sendfile_copies_from_an_offset_without_moving_the_source(tmp_path):
+    (tmp_path / "source").write_bytes(b"0123456789")
+    with open(tmp_path / "source", "rb", 0) as source, open(tmp_path / "target", "wb", 0) as target:
+        assert [sendfile(target.fileno(), source.fileno(), at, 4) for at in (2, 8, 10)] == [4, 2, 0]
+        assert source.tell() == 0
+    assert (tmp_path / "target").read_bytes() == b"234589"
+
+
+def test_a_snapshot_buffer_can_be_created_and_grown():
+    slot = Slot()
+    try:
+        slot.reserve(8192, lambda: 1 << 20)
+        assert os.fstat(slot.descriptor).st_blocks * 512 >= 8192
+    finally:
+        slot.close()

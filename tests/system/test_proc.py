@@ -15,6 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from procguard.system import proc
+from procguard.system.kernel_calls import pidfd_open
 from procguard.system.proc import (
     PF_EXITING,
     ProcEntry,
@@ -53,7 +54,7 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
 
 @pytest.fixture
 def pidfd(child: subprocess.Popen[bytes]) -> Iterator[int]:
-    fd = os.pidfd_open(child.pid)
+    fd = pidfd_open(child.pid)
     yield fd
     os.close(fd)
 
@@ -200,7 +201,7 @@ def test_process_whose_main_thread_has_exited_counts_as_running_while_another_th
         f"ctypes.CDLL(None).syscall({THREAD_EXIT_SYSCALL[platform.machine()]}, 0)"
     )
     with process(python(script)) as child:
-        pidfd = os.pidfd_open(child.pid)
+        pidfd = pidfd_open(child.pid)
         stat = until(lambda: zombie(child.pid), "the main thread exits")
         assert stat.threads > 1
         assert not stat.ended

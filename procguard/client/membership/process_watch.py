@@ -35,7 +35,7 @@ from typing import NamedTuple
 
 from procguard.client.membership.robust_mutex import MUTEX_BYTES, RobustMutex, map_shared
 from procguard.system.after_fork import close_in_children
-from procguard.system.kernel_calls import memfd_create, pidfd_open
+from procguard.system.kernel_calls import eventfd, eventfd_read, eventfd_write, memfd_create, pidfd_open
 from procguard.system.proc import ProcEntry, ProcStat, reaped_exit_status
 
 _log = logging.getLogger(__name__)
@@ -265,7 +265,7 @@ class ProcessWatcher:
         """Return the trainer's current state (about 16 us). Once set, ``death`` never changes."""
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
-                os.eventfd_read(self._wake_fd)
+                eventfd_read(self._wake_fd)
         # Check for the mutex's release before reading /proc. In the reverse order, a trainer that exits
         # between the two reads would appear to be alive with a released mutex, as if it had called ``exec``.
         released = self._released
@@ -327,7 +327,7 @@ class ProcessWatcher:
         self._owner = words[_OWNER]
         if self._owner == _NO_OWNER or self._entry is None:
             return
-        self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake_fd = eventfd()
         waiting = (RobustMutex(address), self._wake_fd, self._entry)
         threading.Thread(target=self._watch_mutex, args=waiting, name="procguard-watch", daemon=True).start()
 
@@ -342,7 +342,7 @@ class ProcessWatcher:
         if self._owner == _OWNED_BY_OTHER_THREAD:
             _await_main_thread_exit(entry)
         self._released = True
-        os.eventfd_write(wake_fd, 1)
+        eventfd_write(wake_fd, 1)
         # A Python thread holds the GIL for 0.1 ms when it exits. Delay the exit of this watcher thread until
         # the listener's event loop has had time to report the trainer's crash.
         time.sleep(THREAD_EXIT_DELAY_S)

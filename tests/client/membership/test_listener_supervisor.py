@@ -21,6 +21,7 @@ from procguard.client.membership.listener_supervisor import (
     STABLE_S,
     ListenerSupervisor,
 )
+from procguard.system.kernel_calls import eventfd, eventfd_write
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     IncarnationEnded,
@@ -47,7 +48,7 @@ class FakeListener:
         local, remote = link_pair()
         self.link, self.session = Link(local), Link(remote)
         self.pid = pid
-        self.pidfd = os.eventfd(0) if pid else None
+        self.pidfd = eventfd(0) if pid else None
         self.is_closed = False
 
     def close(self) -> None:
@@ -68,7 +69,7 @@ class FakeListener:
     def die(self) -> None:
         """Simulate a process exit while a forked child of the trainer keeps the link open."""
         assert self.pidfd is not None
-        os.eventfd_write(self.pidfd, 1)
+        eventfd_write(self.pidfd, 1)
 
     def release(self) -> None:
         self.link.close()

@@ -32,6 +32,7 @@ from procguard.client.membership.process_watch import (
     WatchedProcess,
 )
 from procguard.client.membership.robust_mutex import RobustMutex
+from procguard.system.kernel_calls import P_PIDFD, pidfd_open, pidfd_send_signal
 from procguard.system.proc import PF_EXITING, ProcEntry, ProcStat
 
 DEADLINE_MS = 30_000
@@ -83,7 +84,7 @@ class Trainer:
         self.link.send(b"g")
 
     def kill(self) -> None:
-        signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+        pidfd_send_signal(self.pidfd, signal.SIGKILL)
 
     def close(self) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -265,7 +266,7 @@ def test_a_watcher_started_on_a_zombie_trainer_reports_the_signal_that_killed_it
 ) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     trainer.kill()
-    os.waitid(os.P_PIDFD, trainer.pidfd, os.WEXITED | os.WNOWAIT)
+    os.waitid(P_PIDFD, trainer.pidfd, os.WEXITED | os.WNOWAIT)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert await_mutex(watcher) == await_pidfd(watcher) == Death(signal=signal.SIGKILL)
     assert watcher.poll() == ProcessState("Z", death=Death(signal=signal.SIGKILL))
@@ -370,7 +371,7 @@ def test_a_trainer_stopped_by_sigstop_is_reported_as_stopped_and_not_as_exited(
     trainer = start_trainer(MAIN_THREAD + "go()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.process.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PIDFD, trainer.pidfd, os.WSTOPPED)
+    os.waitid(P_PIDFD, trainer.pidfd, os.WSTOPPED)
     assert watcher.poll() == ProcessState("T")
     trainer.kill()
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
@@ -406,7 +407,7 @@ class ScriptedEntry(ProcEntry):
 
 @pytest.fixture
 def own_pidfd() -> Iterator[int]:
-    pidfd = os.pidfd_open(os.getpid())
+    pidfd = pidfd_open(os.getpid())
     yield pidfd
     os.close(pidfd)
 
@@ -495,7 +496,11 @@ def test_without_robust_mutexes_the_pidfd_and_status_page_still_work(monkeypatch
 def test_an_exit_is_detected_even_if_the_trainers_python_lacks_memfd_create_and_pidfd_open(
     start_trainer: StartTrainer,
 ) -> None:
-    trainer = start_trainer("del os.memfd_create, os.pidfd_open\n" + MAIN_THREAD + "signal.pause()")
+    trainer = start_trainer(
+        "[vars(os).pop(name, 0) for name in ('memfd_create', 'pidfd_open')]\n"
+        + MAIN_THREAD
+        + "signal.pause()"
+    )
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.status is not None
     trainer.kill()

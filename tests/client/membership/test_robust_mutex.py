@@ -14,6 +14,7 @@ import pytest
 
 from procguard.client.membership import robust_mutex
 from procguard.client.membership.robust_mutex import MUTEX_BYTES, RobustMutex, map_shared
+from procguard.system.kernel_calls import memfd_create
 
 DEADLINE_S = 30.0
 
@@ -39,7 +40,7 @@ print("woken", flush=True)
 
 @pytest.fixture
 def memfd() -> Iterator[int]:
-    fd = os.memfd_create("test")
+    fd = memfd_create("test")
     os.ftruncate(fd, mmap.PAGESIZE)
     yield fd
     os.close(fd)

@@ -12,6 +12,7 @@ from procguard.process.exits import Exit, ExitKind, not_started
 from procguard.process.health.events import Ended
 from procguard.process.health.process_exits import ProcessExit, ProcessStart, from_pid, from_worker_event
 from procguard.process.health.process_tree import descendants
+from procguard.system.kernel_calls import pidfd_open
 from tests.guard.programs import WAIT, no_descriptor_left, process, state_letter_of, until
 
 
@@ -65,7 +66,7 @@ def test_exit_status_of_a_non_child_zombie_is_read() -> None:
 
 def test_exit_status_of_a_reaped_process_is_unknown_without_a_pidfd() -> None:
     with process(WAIT) as child:
-        pidfd = os.pidfd_open(child.pid)
+        pidfd = pidfd_open(child.pid)
         assert child.stdin is not None
         child.stdin.close()
         child.wait()
