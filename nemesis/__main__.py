@@ -16,7 +16,8 @@ import msgspec
 from nemesis import network, scripts
 from nemesis.faults import FAULTS
 from nemesis.layout import LAYOUTS, Layout
-from nemesis.plan import Plan, Settings
+from nemesis.node_loss.schedule import SCENARIOS, make_node_plan
+from nemesis.plan import Feature, Plan, Settings
 from nemesis.runner import run_plans
 from nemesis.schedule import BLOCK, CHECKPOINT_SEEDS, make_checkpoint_plan, make_plan
 
@@ -32,6 +33,7 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help=f"test checkpoint_dir ({CHECKPOINT_SEEDS} seeds by default)",
     )
+    add("--nodes", action="store_true", help=f"lose whole nodes ({len(SCENARIOS)} seeds by default)")
     add("--layout", help="use this layout, REPLICASxRANKS[-fsdp][-NODESn][-separate], for all seeds")
     add("--jobs", type=int, default=2, help="seeds to run concurrently (default: %(default)s)")
     add("--json", action="store_true", help="print the results as JSON, and progress to stderr")
@@ -58,6 +60,18 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
     settings = Settings(options.script, run_args, options.pace, options.max_stall, options.timeout)
     layout = None if options.layout is None else Layout.parse(options.layout)
     names = None if options.faults is None else [name for name in options.faults.split(",") if name]
+    if options.nodes:
+        if (
+            names is not None
+            or layout is not None
+            or options.checkpoints
+            or options.script != Settings().script
+        ):
+            raise ValueError(
+                "Only the seed defines a --nodes run. Remove --faults, --layout, --script and --checkpoints."
+            )
+        chosen = options.seed or range(1, 1 + (options.seeds or len(SCENARIOS)))
+        return [make_node_plan(seed, settings) for seed in chosen]
     if options.checkpoints:
         if names is not None:
             raise ValueError("--checkpoints selects its own faults. Remove --faults.")
@@ -74,9 +88,14 @@ def _check_machine(plans: list[Plan]) -> None:
         try:
             network.check_support()
         except network.NetworkError as error:
+            fix = (
+                "omit --nodes"
+                if Feature.NODE_LOSS in plans[0].features
+                else "pass a layout such as --layout 2x2"
+            )
             raise ValueError(
                 f"Cannot create network namespaces: {error}. Layouts with several nodes need root and "
-                "iproute2. To run on one node instead, pass a layout such as --layout 2x2."
+                f"iproute2. To run on one node instead, {fix}."
             ) from None
 
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import subprocess
-import sys
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -13,6 +11,7 @@ from typing import Literal
 
 from nemesis import network, processes
 from nemesis.directory import Directory
+from nemesis.hosts import base_environment
 from nemesis.plan import Plan
 from nemesis.record import Exit
 
@@ -39,14 +38,8 @@ class Cluster:
         self._lighthouse: subprocess.Popen[bytes] | None = None
         self._scratch = directory.path / "tmp"
         self._scratch.mkdir()
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith(("PROCGUARD_", "PET_"))}
-        self._environment = inherited | {
-            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
-            "PYTHONPATH": str(PACKAGE.parent),
-            "PYTHONDONTWRITEBYTECODE": "",
+        self._environment = base_environment() | {
             "TMPDIR": str(self._scratch),
-            "OMP_NUM_THREADS": "1",
-            "CUDA_VISIBLE_DEVICES": "",
             "GLOO_SOCKET_IFNAME": "eth0" if self._network else "lo",
         }
 

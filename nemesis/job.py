@@ -2,76 +2,30 @@
 
 from __future__ import annotations
 
-import random
 import signal
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from nemesis import processes, status
 from nemesis.cluster import Cluster
 from nemesis.directory import Directory, Order, Point, publish
-from nemesis.record import Episode, Event, Kind, Record
+from nemesis.observed_job import ObservedJob
 
-POLL_S = 0.1
 STATUS_POLL_S = 2.0
 """Each ``procguard status`` is a new process."""
-STEPS_TO_FINISH = 6
 
 
-class Abandoned(Exception):
-    """The job is in a state in which further faults would be meaningless."""
-
-
-class Job:
-    """A running job. Every wait has a deadline, and raises ``Abandoned`` when it expires."""
+class Job(ObservedJob):
+    """A job whose processes the injector can signal individually."""
 
     def __init__(self, directory: Directory, stack: ExitStack) -> None:
-        self.directory, self.plan, self.record = directory, directory.read_plan(), Record()
-        self.layout, self.random = self.plan.layout, random.Random(self.plan.seed)
+        super().__init__(directory)
         self.cluster = Cluster(self.plan, directory, self.record.exits, stack)
 
-    @property
-    def episode(self) -> Episode:
-        """The record of the current fault."""
-        return self.record.episodes[-1]
-
-    @property
-    def replicas(self) -> list[int]:
-        """The replicas that are expected to train."""
-        return sorted(set(range(self.layout.replicas)) - self.record.disabled)
-
-    def begin(self, name: str) -> None:
-        """Start an episode, and mark it in the console log."""
-        offset = self.directory.console.stat().st_size
-        self.record.episodes.append(
-            Episode(name, time.monotonic(), set(self.replicas), console_offset=offset)
-        )
-        self.log(f"begins at step {self.step()}")
-
-    def log(self, text: str) -> None:
-        """Write a line to the injector's log, and also to the job's console log as a marker."""
-        line = f"{time.monotonic():.1f} [{self.episode.fault}] {text}"
-        print(line, flush=True)
-        with self.directory.console.open("a") as console:
-            print("#####", line, file=console)
-
-    def check(self, holds: object, problem: str) -> None:
-        """Record ``problem`` as a violation if ``holds`` is false."""
-        if not holds:
-            self.record.problems.append(f"{self.episode.fault}: {problem}")
-            self.log(f"VIOLATION: {problem}")
-
-    def events(self, kind: Kind, replica: int | None = None, since: float | None = None) -> list[Event]:
-        """Return the events since a time, by default since the current fault began."""
-        since = self.episode.began if since is None else since
-        found = (event for event in self.directory.events() if event.kind == kind and event.time >= since)
-        return [event for event in found if replica in (None, event.replica)]
-
-    def step(self) -> int:
-        """Return the step that was committed last."""
-        commits = self.events("commit", since=0.0)
-        return commits[-1].step if commits else 0
+    def launchers(self) -> dict[int, int]:
+        """See ``Cluster.launchers``."""
+        return self.cluster.launchers()
 
     def ranks(self, *replicas: int) -> list[int]:
         """Return the process IDs of the replicas' latest ranks."""
@@ -110,42 +64,6 @@ class Job:
         processes.send(signal.SIGSTOP, pids)
         yield
         processes.send(signal.SIGCONT, pids)
-
-    @contextmanager
-    def unable_to_commit(self) -> Iterator[None]:
-        """Exclude this period from the stall limit."""
-        began = time.monotonic()
-        try:
-            yield
-        finally:
-            self.record.pauses.append((began, time.monotonic()))
-
-    def schedule_end(self) -> int:
-        """Make the job finish in a few steps. Returns its last step."""
-        if self.record.last_step is None:
-            self.record.last_step = self.step() + STEPS_TO_FINISH
-            publish(self.directory.last_step, self.record.last_step)
-        return self.record.last_step
-
-    def wait(self, condition: Callable[[], object], what: str, poll_s: float = POLL_S) -> None:
-        """Wait until ``condition`` holds. Fails early if the job has ended."""
-        began = time.monotonic()
-        while True:
-            is_running = self.cluster.launchers()
-            if condition():
-                return
-            if not is_running and not processes.find():
-                raise Abandoned(f"the job ended while waiting for {what}")
-            if (waited := time.monotonic() - began) > self.plan.settings.timeout_s:
-                raise Abandoned(f"waited {waited:.0f} s for {what}")
-            time.sleep(poll_s)
-
-    def sleep(self, seconds: float) -> None:
-        """Sleep, while recording the launchers' exits."""
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
-            self.cluster.launchers()
-            time.sleep(POLL_S)
 
     def wait_for_restart(self, replica: int, since: float | None = None) -> None:
         """Wait until a new process of the replica has started."""

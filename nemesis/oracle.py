@@ -138,7 +138,7 @@ def finished_at(run: Run) -> float | None:
     for event in run.events("final"):
         if event.step == run.record.last_step:
             ranks.setdefault(event.replica, set()).add(event.rank)
-            if len(ranks[event.replica]) == run.plan.layout.ranks:
+            if len(ranks[event.replica]) == (event.world_size or run.plan.layout.ranks):
                 return event.time
     return None
 

@@ -26,6 +26,8 @@ class Event(Struct, omit_defaults=True):
     weights: Weights = []
     corrupted: list[int] = []
     """The first sample of each micro-batch whose gradients were falsified in the committed step."""
+    host: str = ""
+    world_size: int = 0
 
 
 class Episode(Struct):

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from nemesis import oracle
 from nemesis.directory import Directory, read
-from nemesis.plan import Plan, Settings
+from nemesis.plan import Feature, Plan, Settings
 from nemesis.record import Record
 
 if TYPE_CHECKING:
@@ -50,6 +50,8 @@ def command_for(plan: Plan) -> str:
     """Return the command that repeats a plan, even after faults have been added to the schedule."""
     words = [f"--seed={plan.seed}", f"--layout={plan.layout}", f"--faults={','.join(plan.faults)}"]
     settings, defaults = plan.settings, Settings()
+    if Feature.NODE_LOSS in plan.features:
+        words, defaults = ["--nodes", words[0]], Settings(settings.script)
     options = {
         "script": (settings.script, defaults.script),
         "run-args": (shlex.join(settings.run_args), ""),

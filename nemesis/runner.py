@@ -13,7 +13,7 @@ from pathlib import Path
 
 from nemesis.cluster import PACKAGE
 from nemesis.directory import Directory, publish
-from nemesis.plan import Plan
+from nemesis.plan import Feature, Plan
 from nemesis.results import Result, judge
 
 
@@ -47,7 +47,8 @@ def _start(plan: Plan) -> tuple[subprocess.Popen[bytes], Directory]:
     publish(directory.plan, plan)
     directory.journal.touch()
     directory.console.touch()
-    command = [sys.executable, "-m", "nemesis.seed", str(directory.path)]
+    module = "nemesis.node_loss.seed" if Feature.NODE_LOSS in plan.features else "nemesis.seed"
+    command = [sys.executable, "-m", module, str(directory.path)]
     with directory.log.open("wb") as log:
         process = subprocess.Popen(
             command, cwd=PACKAGE.parent, stdout=log, stderr=log, start_new_session=True

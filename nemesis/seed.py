@@ -14,7 +14,8 @@ from pathlib import Path
 from nemesis import processes, status
 from nemesis.directory import Directory, publish
 from nemesis.faults import FAULTS, Position
-from nemesis.job import Abandoned, Job
+from nemesis.job import Job
+from nemesis.observed_job import Abandoned
 
 
 def _run(job: Job) -> None:

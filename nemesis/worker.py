@@ -7,6 +7,7 @@ import fcntl
 import math
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -26,11 +27,13 @@ class Worker:
         self.directory = Directory(Path(path))
         self.plan = self.directory.read_plan()
         self.replica, self.rank = int(os.environ.get("REPLICA_GROUP_ID", "0")), int(os.environ["RANK"])
+        self.world_size = int(os.environ["WORLD_SIZE"])
         self.log("start")
 
     def log(self, kind: Kind, step: int = 0, **fields: Any) -> None:
         """Append an event to the journal."""
         now, pid = time.monotonic(), os.getpid()
+        fields |= {"host": socket.gethostname(), "world_size": self.world_size}
         self.directory.append(Event(kind, now, self.replica, self.rank, pid, step, **fields))
 
     def last_step(self) -> int:
@@ -43,7 +46,7 @@ class Worker:
         for parameter in model.parameters():
             local, start = parameter.detach(), offset
             if self.plan.layout.fsdp:
-                rows = math.ceil(len(parameter) / self.plan.layout.ranks)
+                rows = math.ceil(len(parameter) / self.world_size)
                 local, start = local.to_local(), offset + self.rank * rows * math.prod(parameter.shape[1:])
             pieces.append((start, local.flatten().tolist()))
             offset += parameter.numel()

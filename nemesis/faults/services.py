@@ -6,7 +6,8 @@ import signal
 
 from nemesis import processes
 from nemesis.faults.registry import fault
-from nemesis.job import Abandoned, Job
+from nemesis.job import Job
+from nemesis.observed_job import Abandoned
 
 AGENT = "procguard.agent"
 

@@ -1,0 +1,47 @@
+"""Runs one plan of lost nodes: ``python -m nemesis.node_loss.seed DIRECTORY``."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from nemesis import processes
+from nemesis.directory import Directory, publish
+from nemesis.node_loss.job import NodeJob
+from nemesis.observed_job import Abandoned
+
+
+def _run(job: NodeJob) -> None:
+    job.begin("start")
+    for _ in range(job.layout.nodes):
+        job.launch()
+    job.recover()
+    for fault in job.plan.faults:
+        job.lose(*fault.split(":"))
+    job.episode.ended = time.monotonic()
+    job.begin("end")
+    job.schedule_end()
+    job.wait(lambda: not job.launchers(), "procguard-run to exit")
+
+
+def main(directory: Directory) -> None:
+    """Run the directory's plan, remove all processes and namespaces, and publish the record."""
+    processes.adopt_orphans()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    with ExitStack() as stack:
+        job = NodeJob(directory, stack)
+        try:
+            _run(job)
+        except Abandoned as error:
+            job.check(False, f"{error}; running nodes: {job.launchers()}")
+        finally:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            job.record.cpu_s = processes.kill_all()
+            publish(directory.record, job.record)
+
+
+if __name__ == "__main__":
+    main(Directory(Path(sys.argv[1])))
