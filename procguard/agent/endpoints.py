@@ -29,6 +29,8 @@ class Mode(Enum):
     """Node ranks are fixed, and node 0 starts an embedded lighthouse."""
     ELECTED = auto()
     """A node on the endpoint's host starts an embedded lighthouse, which assigns the node ranks."""
+    DIRECTORY = auto()
+    """The nodes find each other through the checkpoint directory, and any of them hosts the lighthouse."""
     EXTERNAL = auto()
     """The nodes connect to an external lighthouse at the endpoint."""
     TORCH = auto()
@@ -48,6 +50,9 @@ class RendezvousOptions(NamedTuple):
     master_port: int | None = None
     local_addr: str | None = None
     backend: str = "static"
+    checkpoint_dir: str = ""
+    command: tuple[str, ...] = ()
+    """The workers' script and its arguments."""
 
 
 class Plan(NamedTuple):
@@ -67,6 +72,8 @@ def resolve(job: RendezvousOptions, *, has_credentials: bool = False) -> Plan:
     Configured lighthouse credentials (``has_credentials``) are a hint that the lighthouse is external.
     """
     least, most = job.nodes
+    if most > 1 and job.checkpoint_dir and not (job.endpoint or job.master_addr):
+        return Plan(Mode.DIRECTORY, port=job.master_port or 0)
     if job.backend == "c10d":
         host, port = split(job.endpoint or "localhost", C10D_PORT)
         if most == 1 or (port == 0 and least == 1):

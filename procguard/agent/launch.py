@@ -19,6 +19,7 @@ from procguard.agent.agent import STOP_SIGNALS, LocalElasticAgent
 from procguard.agent.endpoints import Mode, Plan, RendezvousOptions
 from procguard.agent.failures import report
 from procguard.agent.files.logs import DefaultLogsSpecs
+from procguard.agent.hosting.thread import set_variable
 from procguard.agent.nodes import choose_plan, join_job
 from procguard.agent.spec import Entrypoint, OnAgentDeath, RunResult, WorkerSpec
 from procguard.agent.torch_compat import plugins
@@ -26,6 +27,7 @@ from procguard.agent.watch.health_port import report_healthy
 from procguard.client.rendezvous.rounds import Rendezvous
 from procguard.errors import AgentError, ChildFailedError, UsageError
 
+CHECKPOINT_DIR_VARIABLE = "PROCGUARD_CHECKPOINT_DIR"
 TIMEOUT_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
 PREFIX_VARIABLE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
 SHUTDOWN_TIMEOUT_S = 30.0
@@ -75,6 +77,7 @@ class LaunchConfig:
     numa_options: Any = None
     diagnosis: bool = True
     warm_restart: bool | Sequence[str] = False
+    checkpoint_dir: str | None = None
 
 
 class elastic_launch:
@@ -110,8 +113,12 @@ class elastic_launch:
             config.master_port,
             config.local_addr,
             config.rdzv_backend,
+            os.path.abspath(config.checkpoint_dir) if config.checkpoint_dir else "",
+            tuple(word for word in arguments if isinstance(word, str)),
         )
         with ExitStack() as stack:
+            if job.checkpoint_dir:
+                stack.enter_context(set_variable(CHECKPOINT_DIR_VARIABLE, job.checkpoint_dir))
             with report_healthy(os.environ):
                 plan, rendezvous = choose_plan(job, os.environ), None
                 if plan.mode is Mode.TORCH:
@@ -139,7 +146,7 @@ def _run(
         entrypoint=entrypoint,
         args=arguments,
         max_restarts=config.max_restarts,
-        master_addr=plan.host if is_static else None,
+        master_addr=plan.host if plan.mode is Mode.SINGLE else None,
         master_port=plan.port if is_static else None,
         event_log_handler=config.event_log_handler,
         duplicate_stdout_filters=config.duplicate_stdout_filters,

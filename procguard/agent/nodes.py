@@ -7,11 +7,13 @@ An *external* lighthouse is started separately from the job. Without one, a node
 from __future__ import annotations
 
 import logging
+import os
 import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
+from uuid import uuid4
 
 from procguard.adapters.torchelastic.parameters import (
     IGNORED_C10D_KEYS,
@@ -21,11 +23,23 @@ from procguard.adapters.torchelastic.parameters import (
     parse_parameters,
 )
 from procguard.agent import endpoints
-from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, accepts_nodes
+from procguard.agent.embedded_lighthouse import (
+    EmbeddedLighthouse,
+    Locked,
+    PortPair,
+    accepts_nodes,
+    bind_address,
+    can_bind,
+    host_lock,
+    visit,
+)
 from procguard.agent.endpoints import DEFAULT_RUN_ID, PORT_MAX, Mode, Plan, RendezvousOptions
+from procguard.agent.hosting.core import CONFLICT_S, DEPENDS_ON_NODE_0, Settings
+from procguard.agent.hosting.identity import describe_launch, digest
+from procguard.agent.hosting.thread import HostingThread
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
-from procguard.env import Address, Variable, parse_flag
+from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings, Variable, parse_flag
 from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 
@@ -35,6 +49,7 @@ CONNECT_TIMEOUT_S = 5.0
 STARTUP_GRACE_S = 3.0
 """How long to wait for an external lighthouse, which a launch script may have started just before the job."""
 RETRY_S = 0.2
+VISIT_TIMEOUT_S = 1.0
 LOG_INTERVAL_S = 10.0
 ZMQ_GREETING = b"\xff"
 
@@ -67,7 +82,7 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
         if job.node_rank:
             if _find_lighthouse_port(job, host, _ports(job, plan)):
                 break
-        elif waited_s >= STARTUP_GRACE_S and _can_bind(host, port):
+        elif waited_s >= STARTUP_GRACE_S and can_bind(host, port):
             break
     return plan
 
@@ -84,32 +99,35 @@ def join_job(
         LighthouseRejected: the lighthouse rejects this node.
     """
     is_shared = plan.mode is Mode.EXTERNAL
-    found = _parameters(job, job.endpoint or plan.host, plan, environment)
+    found = _parameters(job, job.endpoint or plan.host or job.checkpoint_dir, plan, environment)
     with ExitStack() as stack:
-        address = job.local_addr
+        address, run_id, home = job.local_addr, job.run_id or DEFAULT_RUN_ID, None
         if not is_shared:
-            port = find_or_host(job, plan, found.join_timeout_s, stack)
-            lighthouse_source = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
-            found = found._replace(
-                lighthouse=str(Address(plan.host, port)), lighthouse_source=lighthouse_source
-            )
+            hosting, home = _find_or_host(job, plan, found.join_timeout_s, environment, stack)
+            lighthouse = hosting.wait_until_joined() if hosting else home
+            source = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
+            if plan.mode is Mode.DIRECTORY and hosting:
+                source, run_id = "--checkpoint-dir", job.run_id or hosting.state.job
+            found = found._replace(lighthouse=str(lighthouse), lighthouse_source=source)
             # If this node is the endpoint's host, advertise the endpoint's hostname. Do not resolve the name
             # here, because the result may be a loopback address, which other nodes cannot reach.
-            if not address and _can_bind(plan.host):
+            if not address and plan.host and can_bind(plan.host):
                 address = plan.host
         rendezvous = connect(
             found.lighthouse,
-            job.run_id or DEFAULT_RUN_ID,
+            run_id,
             found.limits._replace(max_restarts=job.max_restarts),
             lighthouse_source=found.lighthouse_source,
             local_world_size=job.local_world_size,
             address=address,
             node_rank=found.node_rank,
-            master_port=plan.port if plan.mode is Mode.STATIC else 0,
+            master_port=plan.port if plan.mode in (Mode.STATIC, Mode.DIRECTORY) else 0,
             join_timeout_s=found.join_timeout_s,
             connect_timeout_s=found.connect_timeout_s,
             keep_alive_s=found.keep_alive_s,
             is_shared=is_shared,
+            home=home if plan.mode is Mode.STATIC else None,
+            waits_as_spare=plan.mode is Mode.DIRECTORY,
             environ=environment if is_shared else {},  # an embedded lighthouse has no authentication keys
         )
         stack.callback(rendezvous.leave)
@@ -120,23 +138,91 @@ def join_job(
                 raise
             raise LighthouseUnreachable(
                 f"the node that hosts the job's lighthouse at {found.lighthouse} exited or is unreachable. "
-                "Restart procguard-run on all nodes."
+                "Restart procguard-run on all nodes. Another node can take over only if all nodes share a "
+                "checkpoint directory."
             ) from None
 
 
-def find_or_host(job: RendezvousOptions, plan: Plan, timeout_s: float, stack: ExitStack) -> int:
-    """Return the embedded lighthouse's port.
+def _find_or_host(
+    job: RendezvousOptions, plan: Plan, timeout_s: float, environment: Mapping[str, str], stack: ExitStack
+) -> tuple[HostingThread | None, Address | None]:
+    """Start tracking the embedded lighthouse until ``stack`` closes, and return its first address if fixed.
 
-    A lighthouse that this node starts runs until ``stack`` closes.
+    There is nothing to track if this job is the guest of another job's lighthouse.
     """
+    launch_id = TrainerSettings.read(environment).launch_id or ""
+    master = Address(plan.host, plan.port) if plan.host else None
+    rank = (job.node_rank or 0) if plan.mode is Mode.STATIC else None
+    settings = Settings(
+        uuid4().hex,
+        socket.gethostname(),
+        describe_launch("no --replicas", _given_run_id(job), launch_id, master, job.command),
+        digest([os.getcwd(), *job.command]),
+        JOB_PREFIX,
+        job.run_id or (DEFAULT_RUN_ID if master else ""),
+        seats=0,
+        rank=rank,
+        timeout_s=timeout_s,
+    )
+    lighthouse, first_port = None, LIGHTHOUSE_PORT
+    if master is not None:
+        port, lighthouse, is_guest = _find_home(job, plan, settings, stack)
+        settings = settings._replace(home=Address(plan.host, port), is_home=lighthouse is not None)
+        if is_guest:
+            return None, settings.home
+    elif "lighthouse_port" in job.conf:
+        (first_port,) = _ports(job, plan)
+    hosting = HostingThread(
+        settings, job.checkpoint_dir, lighthouse, local_addr=job.local_addr, first_port=first_port
+    )
+    stack.enter_context(closing(hosting))
+
+    def wait_for_nodes(exc_type: type[BaseException] | None, *_: object) -> None:
+        if hosting.lighthouse is not None and hosting.state.is_serving and hosting.state.has_joined:
+            hosting.lighthouse.wait_for_nodes(exc_type)
+
+    stack.push(wait_for_nodes)
+    return hosting, settings.home
+
+
+def _find_home(
+    job: RendezvousOptions, plan: Plan, settings: Settings, stack: ExitStack
+) -> tuple[int, EmbeddedLighthouse | None, bool]:
+    """Return the lighthouse's port, the lighthouse if this node has started it, and whether it is a guest."""
     ports = _ports(job, plan)
     target = f"the job's lighthouse on {plan.host}, port {' or '.join(map(str, ports))}"
-    attempts = _attempts(target, timeout_s)
-    while not (port := _find_lighthouse_port(job, plan.host, ports)):
-        if _should_host(job, plan) and _win_election(ports[0], stack):
-            return stack.enter_context(_start_lighthouse(plan.host, ports)).port
-        next(attempts)
-    return port
+    attempts, waited_s = _attempts(target, settings.timeout_s), 0.0
+    job_id = JOB_PREFIX + settings.job_id
+    while True:
+        for port in [port for port in ports if _is_lighthouse(plan.host, port)]:
+            address = Address(plan.host, port)
+            if settings.rank == 0:
+                visit(address, VISIT_TIMEOUT_S, launch=settings.launch, command=settings.command, rank=0)
+            elif (answer := visit(address, VISIT_TIMEOUT_S, job_id=job_id)) is None:
+                if accepts_nodes(plan.host, port, job_id):  # an earlier release, or merely slow
+                    return port, None, False
+            elif answer.outcome is None and answer.launch == settings.launch:
+                return port, None, False
+            # As in torchrun, jobs with IDs of their own may share a c10d endpoint.
+            elif plan.mode is Mode.ELECTED and _given_run_id(job) and accepts_nodes(plan.host, port, job_id):
+                return port, None, True
+        if _should_host(job, plan):
+            with suppress(Locked):
+                stack.enter_context(host_lock(f"lighthouse-{ports[0]}"))
+                lighthouse = _start_lighthouse(plan.host, ports, settings)
+                if not job.checkpoint_dir:
+                    _log.warning("%s", DEPENDS_ON_NODE_0)
+                return lighthouse.ports.port, lighthouse, False
+            if settings.rank == 0 and waited_s > CONFLICT_S:
+                raise UsageError(
+                    f"port {plan.port} of {plan.host} is in use by another job, or by another node with rank "
+                    "0. Use a unique --master-port for each job, and a unique --node-rank on each node."
+                )
+        waited_s = next(attempts)
+
+
+def _given_run_id(job: RendezvousOptions) -> str:
+    return "" if job.run_id == DEFAULT_RUN_ID else job.run_id
 
 
 def _parameters(
@@ -147,7 +233,7 @@ def _parameters(
         conf["node_rank"] = job.node_rank or 0
         if "timeout" in conf:
             conf.setdefault("join_timeout", conf.pop("timeout"))
-    elif plan.mode is Mode.EXTERNAL and job.node_rank is not None:
+    elif plan.mode in (Mode.EXTERNAL, Mode.DIRECTORY) and job.node_rank is not None:
         conf["node_rank"] = job.node_rank
     if plan.mode is not Mode.EXTERNAL:
         for key in conf.keys() - KEYS.keys() - IGNORED_C10D_KEYS:
@@ -178,7 +264,7 @@ def _should_host(job: RendezvousOptions, plan: Plan) -> bool:
     if plan.mode is Mode.STATIC:
         return not job.node_rank
     if "is_host" not in job.conf:
-        return plan.host == socket.gethostname() or _can_bind(plan.host)
+        return plan.host == socket.gethostname() or can_bind(plan.host)
     text = str(job.conf["is_host"]).lower()
     try:
         return text in ("t", "y") or (text not in ("f", "n") and parse_flag(text))
@@ -186,47 +272,23 @@ def _should_host(job: RendezvousOptions, plan: Plan) -> bool:
         raise UsageError(f"--rdzv-conf: is_host: {error}") from None
 
 
-def _win_election(port: int, stack: ExitStack) -> bool:
-    """Try to take a host-wide lock, so that only one agent starts a lighthouse on ``port``.
-
-    The lock is an abstract Unix socket. Like a TCP port, it is scoped to the network namespace.
-    """
-    lock = socket.socket(socket.AF_UNIX)
-    try:
-        lock.bind(f"\0procguard-lighthouse-{port}")
-    except OSError:
-        lock.close()
-        return False
-    stack.enter_context(lock)
-    return True
-
-
-def _start_lighthouse(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
-    bind = "::" if any(family == socket.AF_INET6 for family, _ in _addresses(host, 0)[:1]) else "0.0.0.0"
-    for port in ports[:-1]:
-        if _can_bind(bind, port) and _can_bind(bind, port + 1):
-            # Another job may win the race for this port. In that case, try the next candidate.
-            with suppress(UsageError):
-                return EmbeddedLighthouse(port, bind)
-    return EmbeddedLighthouse(ports[-1], bind)
-
-
-def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
-    try:
-        return sorted(
-            (found[0], found[4]) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        )
-    except (OSError, UnicodeError):
-        return []
-
-
-def _can_bind(host: str, port: int = 0) -> bool:
-    for family, address in _addresses(host, port)[:1]:
-        with suppress(OSError), socket.socket(family) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(address)
-            return True
-    return False
+def _start_lighthouse(host: str, ports: Sequence[int], settings: Settings) -> EmbeddedLighthouse:
+    bind = "::" if bind_address(host) == "::" else "0.0.0.0"
+    for port in ports:
+        try:
+            reserved = PortPair(bind, port)
+        except OSError:
+            continue
+        with ExitStack() as undo:
+            undo.callback(reserved.close)
+            lighthouse = EmbeddedLighthouse(reserved, settings.token, settings.launch)
+            undo.pop_all()
+        return lighthouse
+    raise UsageError(
+        f"cannot start the job's lighthouse: port {ports[-1]} or the next one is in use. Choose another port "
+        "with --rdzv-conf lighthouse_port=PORT on all nodes, or use a running lighthouse with "
+        "--rdzv-endpoint HOST:PORT."
+    )
 
 
 def _is_lighthouse(host: str, port: int) -> bool:

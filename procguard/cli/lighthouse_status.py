@@ -15,9 +15,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
+from pathlib import Path
 
 import click
 
+from procguard.admin.lease import find_lighthouse
 from procguard.admin.query import VARIABLE, Target, as_json, ask, exchange, find, parsed, timeout_of
 from procguard.cli import health
 from procguard.env import Address, parse_name
@@ -214,17 +216,30 @@ def _notice_row(view: NoticeView) -> tuple[str, ...]:
 
 
 def show(
-    lighthouse: str | None, job: str, keys: str | None, timeout: str, *, watch: bool, json_wanted: bool
+    lighthouse: str | None,
+    job: str,
+    keys: str | None,
+    timeout: str,
+    *,
+    watch: bool,
+    json_wanted: bool,
+    checkpoint_dir: str | None = None,
 ) -> None:
     """Run ``procguard status`` against a lighthouse. The arguments are unparsed command-line values.
 
-    ``keys`` is the path of a key file or key directory for authentication.
+    ``keys`` is the path of a key file or key directory for authentication. With ``checkpoint_dir``, each
+    refresh uses the lighthouse that the lease in that directory names.
     """
     target = find(lighthouse, keys)
     job_id = parsed("--job", parse_name, job) if job else ""
     timeout_s = timeout_of(timeout)
 
     def render_status() -> str:
+        nonlocal target
+        if checkpoint_dir:
+            target = target._replace(
+                address=find_lighthouse(Path(checkpoint_dir)), origin="from --checkpoint-dir"
+            )
         snapshot = ask(target, job_id, timeout_s)
         if json_wanted:
             return json.dumps(as_json(snapshot), indent=None if watch else 2)

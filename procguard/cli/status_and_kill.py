@@ -11,8 +11,9 @@ selects the target, they use the first of these (see docs/decisions/guard.md):
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -28,6 +29,7 @@ from procguard.env import LIGHTHOUSE_PORT, Variable
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
 
 LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
+DIRECTORY_KEY = "procguard.checkpoint_dir"
 TARGET_HELP = (
     f"This command uses the lighthouse if --lighthouse or {LIGHTHOUSE} is set. Otherwise it uses the "
     f"local guard or, if none is running, the lighthouse at localhost:{LIGHTHOUSE_PORT}. Use --guard, "
@@ -68,12 +70,40 @@ def _local_guard_is_running() -> bool:
 
 
 guard_option = click.option("--guard", is_flag=True, help=f"Use the guard even if {LIGHTHOUSE} is set.")
-lighthouse_option = click.option(
-    "--lighthouse",
-    metavar="ADDRESS",
-    callback=not_empty,
-    help=f"Lighthouse address, as host:port.  [default: {LIGHTHOUSE}, or localhost:{LIGHTHOUSE_PORT}]",
-)
+
+
+def _remember_directory(context: click.Context, option: click.Parameter, value: str | None) -> None:
+    context.meta[DIRECTORY_KEY] = not_empty(context, option, value)
+
+
+def _address_or_lease(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
+    if not (directory := context.meta.get(DIRECTORY_KEY)):
+        return not_empty(context, option, value)
+    if value is not None:
+        raise UsageError("--lighthouse and --checkpoint-dir both select a lighthouse; remove one")
+    from procguard.admin.lease import find_lighthouse
+
+    return str(find_lighthouse(Path(directory)))
+
+
+def lighthouse_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--lighthouse``, and ``--checkpoint-dir``, which supplies its value."""
+    command = click.option(
+        "--checkpoint-dir",
+        metavar="DIR",
+        is_eager=True,
+        expose_value=False,
+        callback=_remember_directory,
+        help="Use the lighthouse that procguard-run hosts for the job with this checkpoint directory.",
+    )(command)
+    return click.option(
+        "--lighthouse",
+        metavar="ADDRESS",
+        callback=_address_or_lease,
+        help=f"Lighthouse address, as host:port.  [default: {LIGHTHOUSE}, or localhost:{LIGHTHOUSE_PORT}]",
+    )(command)
+
+
 keys_option = click.option(
     "--keys",
     metavar="PATH",
@@ -123,7 +153,8 @@ def status(
     from procguard.cli.lighthouse_status import show
 
     try:
-        show(lighthouse, job, keys, timeout, watch=watch, json_wanted=json_wanted)
+        directory = click.get_current_context().meta.get(DIRECTORY_KEY)
+        show(lighthouse, job, keys, timeout, watch=watch, json_wanted=json_wanted, checkpoint_dir=directory)
     except LighthouseUnreachable as error:
         if lighthouse or lighthouse_env_is_set():
             raise

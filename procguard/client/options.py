@@ -26,6 +26,7 @@ from procguard.env import (
 )
 from procguard.errors import UsageError
 from procguard.system.proc import process_name
+from procguard.transport.address_file import current_address
 from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.messages import Provenance, clipped
@@ -179,10 +180,8 @@ def _resolve_lighthouse(
             raise UsageError(f"lighthouse_addr: {error}") from None
         return address, f"{address} (given as lighthouse_addr)"
     if settings.lighthouse is not None:
-        return (
-            settings.lighthouse,
-            f"{settings.lighthouse} (from {found_in('PROCGUARD_LIGHTHOUSE', environ)})",
-        )
+        address = current_address(settings.lighthouse, environ)
+        return address, f"{address} (from {found_in('PROCGUARD_LIGHTHOUSE', environ)})"
     raise UsageError(
         "no lighthouse address: start one with `procguard-lighthouse --port 29510` and set "
         "PROCGUARD_LIGHTHOUSE=localhost:29510, or pass lighthouse_addr"

@@ -122,8 +122,9 @@ def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[...
 @_setting("log_level", "Minimum severity of log messages.")
 @click.option("--quorum-tick-ms", type=int, hidden=True)
 @click.option("--failure-tick-ms", type=int, hidden=True)
+@click.option("--owner", nargs=2, default=("", ""), hidden=True)
 @click.version_option(package_name="procguard")
-def main(config: Path | None, **flags: object) -> None:
+def main(config: Path | None, owner: tuple[str, str], **flags: object) -> None:
     """Run the lighthouse, which detects replica failures and forms quorums.
 
     Each setting is also available as an environment variable (PROCGUARD_LIGHTHOUSE_MIN_REPLICAS=2) and as a
@@ -135,12 +136,12 @@ def main(config: Path | None, **flags: object) -> None:
         with ctrl_c.Interruptible(), log_output(settings.log_format, settings.log_level):
             if ticks:
                 logger.info("The lighthouse is event-driven: %s ignored", " and ".join(ticks))
-            _serve(settings)
+            _serve(settings, *owner)
     except ProcGuardError as error:
         raise _CannotStart(str(error)) from None
 
 
-def _serve(config: LighthouseConfig) -> None:
+def _serve(config: LighthouseConfig, owner: str, launch: str) -> None:
     request_short_time_slice()
     WIRE.prepare()
     # Exclude imported objects from garbage collection. Scanning them could delay replies by 5 ms.
@@ -159,6 +160,8 @@ def _serve(config: LighthouseConfig) -> None:
             transport.notice_port,
             bool(state and state.restarted),
             _health_options(config),
+            owner,
+            launch,
         )
         core = Core(options, epoch, time.monotonic())
         lock_mapped_pages()

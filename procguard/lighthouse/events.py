@@ -26,6 +26,10 @@ class LighthouseOptions(NamedTuple):
     restarted: bool
     """Whether this lighthouse is a restart of an earlier one, whose replicas may reconnect."""
     health: HealthOptions = HealthOptions()
+    owner: str = ""
+    """The token of the launcher that started this lighthouse, if any."""
+    launch: str = ""
+    """The settings that identify that launcher's job."""
 
 
 class MessageReceived(Struct, frozen=True):

@@ -30,6 +30,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.outcome_messages import LaunchReport, LaunchStatus
 from procguard.wire.rendezvous_messages import NodeReport, RoundFormed, RunStatus, StoreAnswer, StoreRequest
+from procguard.wire.roster_messages import LeaseUpdate, RosterAnswer, RosterRequest
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 PROTOCOL_VERSION = 1
@@ -52,6 +53,8 @@ FromMember = (
     | Vitals
     | Blocked
     | LaunchReport
+    | RosterRequest
+    | LeaseUpdate
 )
 FromLighthouse = (
     Welcome
@@ -73,6 +76,7 @@ FromLighthouse = (
     | Diagnose
     | Abort
     | LaunchStatus
+    | RosterAnswer
 )
 Message = FromMember | FromLighthouse
 
@@ -94,6 +98,8 @@ KINDS: dict[int, type[Message]] = {
     15: Vitals,
     16: Blocked,
     17: LaunchReport,
+    18: RosterRequest,
+    19: LeaseUpdate,
     32: Welcome,
     33: Rejected,
     34: Rejoin,
@@ -113,6 +119,7 @@ KINDS: dict[int, type[Message]] = {
     48: Diagnose,
     49: Abort,
     50: LaunchStatus,
+    51: RosterAnswer,
 }  # fmt: skip
 """A kind number is never reused for another message within a protocol version."""
 

@@ -61,6 +61,8 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         15: "Vitals",
         16: "Blocked",
         17: "LaunchReport",
+        18: "RosterRequest",
+        19: "LeaseUpdate",
         32: "Welcome",
         33: "Rejected",
         34: "Rejoin",
@@ -80,6 +82,7 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         48: "Diagnose",
         49: "Abort",
         50: "LaunchStatus",
+        51: "RosterAnswer",
     }
 
 

@@ -124,6 +124,7 @@ def build_launch_config(line: CommandLine, environment: Mapping[str, str]) -> La
         numa_options=options["numa_binding"] and plugins.numa_options(options["numa_binding"]),
         diagnosis=options["diagnosis"] == "on",
         warm_restart=options["warm_restart"],
+        checkpoint_dir=options["checkpoint_dir"],
     )
 
 

@@ -58,6 +58,15 @@ OPTIONS = (
         "N",
     ),
     Option(
+        "checkpoint-dir",
+        WORKERS,
+        "Default checkpoint_dir of the script. Nodes that share it need neither --master-addr nor "
+        "--node-rank, and those beyond --nnodes wait as spares.",
+        values.directory,
+        None,
+        "DIR",
+    ),
+    Option(
         "role",
         WORKERS,
         "Worker role name, used in the --tee prefix.  [default: default]",

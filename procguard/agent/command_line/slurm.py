@@ -74,7 +74,11 @@ def defaults(
         "forward_signals": RawValue("--from-slurm", PREEMPTION_SIGNAL),
     }
     _, most = options["nnodes"] if "nnodes" in given else (tasks, tasks)
-    if most > 1 and not options["standalone"] and not given & {"rdzv_endpoint", "master_addr"}:
+    if (
+        most > 1
+        and not options["standalone"]
+        and not given & {"rdzv_endpoint", "master_addr", "checkpoint_dir"}
+    ):
         port = FIRST_PORT + int(job) % NUM_PORT_RANGES * PORTS_PER_JOB
         found["master_addr"] = RawValue("SLURM_STEP_NODELIST", _first_host(environment, run_command))
         found["master_port"] = RawValue("SLURM_JOB_ID", str(port))

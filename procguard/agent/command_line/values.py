@@ -5,6 +5,7 @@ Each takes a string, and raises ``UsageError`` with a suggested fix if it is inv
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -29,6 +30,16 @@ DEVICES = ("gpu", "cpu", "auto", "xpu")
 
 def text(value: str) -> str:
     return value
+
+
+def directory(value: str) -> str:
+    """Return an absolute path, because a worker may change its working directory."""
+    if not value.strip() or "\0" in value or "://" in value:
+        raise UsageError(f"{value!r} is not a valid directory. Use a path on a file system.")
+    path = os.path.abspath(os.path.expanduser(value))
+    if os.path.exists(path) and not os.path.isdir(path):
+        raise UsageError(f"{value!r} is a file. Use a directory, which need not exist yet.")
+    return path
 
 
 def flag(value: str) -> bool:

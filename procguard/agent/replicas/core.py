@@ -154,6 +154,9 @@ class Supervision:
         self._signal: int | None = None
         self._lost_steps_at_start = self._lost_steps_logged = 0
         self._log_late_at: float | None = None
+        self.hosts_lighthouse = settings.hosts_lighthouse
+        self.has_successor = False
+        """Whether another node would host the lighthouse, and a spare could take this node's place."""
         self.forbids_restarts = False
         """Whether the agents are forbidden to restart failed workers, because the job has ended.
 
@@ -188,6 +191,11 @@ class Supervision:
             if self._last_known is None:
                 self._lost_steps_at_start = self._lost_steps_logged = status.record.lost_steps
             self._last_known = status
+
+    def inherit(self, outcome: OutcomeView) -> None:
+        """Adopt the final outcome that an exited lighthouse has left behind, to report it to the next one."""
+        if outcome.is_final and (known := self._last_known) is not None:
+            self._last_known = known._replace(record=outcome)
 
     def mark_lighthouse_legacy(self) -> None:
         """Record that the lighthouse is too old to support job records."""
@@ -349,9 +357,10 @@ class Supervision:
         """
         if status is None or (view := status.record) is None:
             return None
-        if status.other_groups_running and self._settings.hosts_lighthouse:
-            return None
         groups = self._groups.values()
+        hands_over = self.has_successor and all(group.exit_code == UNFIT_NODE for group in groups)
+        if status.other_groups_running and self.hosts_lighthouse and not hands_over:
+            return None
         failure = next(
             (group.exit_code for group in groups if group.exit_code and not group.was_stopped), None
         )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from uuid import uuid4
 
 from procguard.agent.command_line import devices
@@ -17,7 +17,7 @@ from procguard.agent.environment import VISIBLE_DEVICES
 from procguard.agent.replicas import link
 from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.agent.watch import health_port
-from procguard.client.options import QUORUM_TIMEOUT
+from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT
 from procguard.env import Address, TrainerSettings, parse_address
 from procguard.errors import UsageError
 
@@ -33,7 +33,11 @@ JOB_LEVEL_OPTIONS = {
 
 @dataclass(frozen=True)
 class Job:
-    """This node's view of the job. If ``external_lighthouse`` is None, node 0 starts one at ``host``."""
+    """This node's view of the job.
+
+    If ``external_lighthouse`` is None, node 0 starts one at ``host``. Without a ``host``, the nodes find each
+    other through the checkpoint directory, and the IDs may be empty until they have.
+    """
 
     job_id: str
     replicas: int
@@ -55,10 +59,13 @@ class Job:
     reset_on_progress: bool = False
     """Whether each committed step resets the count toward ``max_restarts``."""
     quorum_timeout_s: float = QUORUM_TIMEOUT.total_seconds()
+    is_rank_fixed: bool = True
+    """False if the lighthouse assigns the node rank. ``placements`` is then provisional."""
+    gpus: tuple[str, ...] = ()
 
-    @property
-    def hosts_lighthouse(self) -> bool:
-        return self.external_lighthouse is None and self.node_rank == 0
+    def at_rank(self, node_rank: int) -> Job:
+        placements = place_groups(self.replicas, self.nodes, node_rank, self.gpus, None)
+        return replace(self, node_rank=node_rank, placements=placements)
 
 
 def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
@@ -79,15 +86,22 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
     if not job_id or source.startswith("SLURM_"):
         job_id = settings.job_id or job_id
     node_rank = options["node_rank"] if nodes > 1 else 0
-    if nodes > 1:
+    uses_directory = bool(
+        nodes > 1 and options["checkpoint_dir"] and not (external or options["master_addr"])
+    )
+    if nodes > 1 and not uses_directory:
         if options["from_slurm"] and "node_rank" not in line.given:
             node_rank = int(environment["SLURM_PROCID"])
         elif "node_rank" not in line.given:
-            raise UsageError(f"--replicas on {nodes} nodes requires --node-rank or --from-slurm")
+            without = "--rdzv-endpoint" if external else "--master-addr"
+            raise UsageError(
+                f"--replicas on {nodes} nodes requires --node-rank, --from-slurm, or --checkpoint-dir "
+                f"without {without}"
+            )
         if not (job_id if external else options["master_addr"]):
-            missing = "--rdzv-id" if external else "--master-addr or --rdzv-endpoint"
+            missing = "--rdzv-id" if external else "--checkpoint-dir, --master-addr or --rdzv-endpoint"
             raise UsageError(f"--replicas on {nodes} nodes requires {missing}, identical on all nodes")
-    elif options["from_slurm"] and environment["SLURM_STEP_NUM_TASKS"] != "1":
+    elif nodes == 1 and options["from_slurm"] and environment["SLURM_STEP_NUM_TASKS"] != "1":
         raise UsageError(
             "--replicas divides all Slurm tasks among the groups. Remove --nnodes and --standalone."
         )
@@ -99,8 +113,9 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
     own = place_groups(options["replicas"], nodes, node_rank, gpus, workers)
+    default_id = f"run-{uuid4().hex[:12]}" if external else "" if uses_directory else DEFAULT_JOB
     return Job(
-        job_id=job_id or (f"run-{uuid4().hex[:12]}" if external else "default"),
+        job_id=job_id or default_id,
         replicas=options["replicas"],
         nodes=nodes,
         node_rank=node_rank,
@@ -108,12 +123,14 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         workers=workers or max(1, devices.count(wanted, environment) // len(own)),
         max_restarts=options["max_restarts"] if "max_restarts" in line.given else MAX_RESTARTS,
         external_lighthouse=external,
-        host=options["master_addr"] if nodes > 1 else "127.0.0.1",
+        host=(options["master_addr"] or "").strip("[]") if nodes > 1 else "127.0.0.1",
         port=options["master_port"],
-        launch_id=settings.launch_id or uuid4().hex,
-        has_per_node_launch_id=nodes > 1 and not settings.launch_id,
+        launch_id=settings.launch_id or ("" if uses_directory else uuid4().hex),
+        has_per_node_launch_id=nodes > 1 and not (settings.launch_id or uses_directory),
         reset_on_progress="max_restarts" not in line.given,
         quorum_timeout_s=(settings.quorum_timeout or QUORUM_TIMEOUT).total_seconds(),
+        is_rank_fixed=not uses_directory or "node_rank" in line.given,
+        gpus=tuple(gpus),
     )
 
 

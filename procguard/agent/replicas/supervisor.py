@@ -1,7 +1,7 @@
 """Runs one agent (``procguard-run``, the torchrun replacement) for each replica group on this node.
 
-The replica groups form quorums through a coordination server, the *lighthouse*. Node 0 starts one unless the
-job uses an external lighthouse.
+The replica groups form quorums through a coordination server, the *lighthouse*. One of the nodes hosts it,
+unless the job uses an external lighthouse.
 """
 
 from __future__ import annotations
@@ -9,21 +9,21 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import socket
 import sys
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from procguard.agent.command_line.options import CommandLine
-from procguard.agent.embedded_lighthouse import EmbeddedLighthouse
 from procguard.agent.failures import exit_code_of
 from procguard.agent.files.console import STDERR_FD, STDOUT_FD
 from procguard.agent.files.tee import Sink, Tee
+from procguard.agent.hosting.thread import HostingThread
 from procguard.agent.launch import shutdown_timeout
 from procguard.agent.replicas import core, link
 from procguard.agent.replicas.core import AgentStatus, Supervision
@@ -31,26 +31,28 @@ from procguard.agent.replicas.job import Job, group_command, group_environment, 
 from procguard.agent.replicas.layout import GroupPlacement
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.replicas.reporter import Reporter
+from procguard.agent.replicas.seat import presence_after, spare_exit_code, start_hosting, wait_for_seat
 from procguard.agent.watch.health_port import report_healthy
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
-from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
-from procguard.errors import ConfigError, LighthouseUnreachable
+from procguard.env import Address, TrainerSettings
+from procguard.errors import ConfigError, LighthouseUnreachable, SignalException
+from procguard.exit_codes import SIGNAL_BASE
 from procguard.process.events import WorkerEnded, WorkerEvent
 from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
 from procguard.process.stop_signals import stop_signals
 from procguard.system.logs import printable
 from procguard.system.proc import process_name
-from procguard.system.signals import signal_number
+from procguard.system.signals import signal_name, signal_number
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.wire.outcome_messages import OutcomeView
 
 _log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.2
-PORT_ATTEMPTS_MAX = 100
 JOIN_TIMEOUT_S = 600.0
 """How long a node waits for the lighthouse, which node 0 may not have started yet."""
 WAITING_LOG_S = 10.0
@@ -62,23 +64,53 @@ AGENT_EXIT_GRACE_S = 5.0
 def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
     """Run this node's replica groups until all have exited, and return the exit code."""
     job = parse_job(line, environment)
+    with report_healthy(environment):
+        if job.external_lighthouse is not None:
+            code = _supervise(job, line, job.external_lighthouse, environment, None)
+            assert code is not None
+            return code
+        # The embedded lighthouse does not use authentication.
+        environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
+        with closing(start_hosting(job, line, environment)) as hosting:
+            code = _run_when_seated(job, line, environment, hosting)
+            hosting.close(presence_after(code), LINGER_S if job.nodes > 1 else 0.0)
+            return code
+
+
+def _run_when_seated(
+    job: Job, line: CommandLine, environment: Mapping[str, str], hosting: HostingThread
+) -> int:
+    """Run the replica groups of whichever node rank this node has, and wait as a spare while it has none."""
+    stops, forwarded = (_parse_signals(line.options[key]) for key in ("signals_to_handle", "forward_signals"))
+    signals: SimpleQueue[int] = SimpleQueue()
+
+    def pause(seconds: float) -> None:
+        with suppress(Empty):
+            if (number := signals.get(timeout=seconds)) not in forwarded:
+                raise SignalException(f"received {signal_name(number)}", number)
+
+    while True:
+        with stop_signals(signals.put, stops | forwarded):
+            address = hosting.wait_until_joined(pause)
+            if (rank := wait_for_seat(hosting, pause)) is None:
+                return spare_exit_code(hosting.state.outcome)
+        name = hosting.state.job
+        job = replace(job.at_rank(rank), job_id=job.job_id or name, launch_id=job.launch_id or name)
+        if (code := _supervise(job, line, address, environment, hosting)) is not None:
+            return code
+
+
+def _supervise(
+    job: Job,
+    line: CommandLine,
+    address: Address,
+    environment: Mapping[str, str],
+    hosting: HostingThread | None,
+) -> int | None:
     with ExitStack() as stack:
-        stack.enter_context(report_healthy(environment))
-        address = job.external_lighthouse
-        if address is None:  # the embedded lighthouse does not use authentication
-            environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
-            port = job.port or (_free_port() if job.nodes == 1 else LIGHTHOUSE_PORT)
-            address = Address(job.host, port)
-        if job.hosts_lighthouse:
-            bind = "127.0.0.1" if job.nodes == 1 else "::" if ":" in job.host else "0.0.0.0"
-            stack.callback(EmbeddedLighthouse(address.port, bind).close)
-            _log.warning("Started a lighthouse. Inspect it with: procguard status --lighthouse %s", address)
         transport = ZmqMemberTransport(address.host, address.port, _load_auth_keys(job, environment))
         reporter = stack.enter_context(closing(Reporter(transport)))
-        code = Supervisor(job, line, address, environment, stack).run(reporter)
-        if job.hosts_lighthouse and job.nodes > 1:
-            time.sleep(LINGER_S)
-        return code
+        return Supervisor(job, line, address, environment, stack).run(reporter, hosting)
 
 
 class _Group(NamedTuple):
@@ -102,10 +134,12 @@ class Supervisor:
         environment: Mapping[str, str],
         stack: ExitStack,
     ) -> None:
-        self._lighthouse = lighthouse
+        self._lighthouse, self._node_rank, self._is_rank_fixed = lighthouse, job.node_rank, job.is_rank_fixed
         self._stop_signals = _parse_signals(line.options["signals_to_handle"])
         self._forwarded_signals = _parse_signals(line.options["forward_signals"])
         self._is_stopping = False
+        self._running: set[str] = set()
+        self._inherited: OutcomeView | None = None
         self._inbox: SimpleQueue[WorkerEvent | int] = SimpleQueue()
         self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_replicas_")))
         self._tee = Tee()
@@ -132,7 +166,9 @@ class Supervisor:
             )
             config = {"command": command, "on_supervisor_death": "kill"}
             self._manager.register_worker_config(str(placement.replica), config)
-        stop_timeout_s = shutdown_timeout(line.options["shutdown_timeout"], environment) + AGENT_EXIT_GRACE_S
+        self._stop_timeout_s = (
+            shutdown_timeout(line.options["shutdown_timeout"], environment) + AGENT_EXIT_GRACE_S
+        )
         settings = core.Settings(
             job.job_id,
             job.launch_id,
@@ -141,18 +177,21 @@ class Supervisor:
             job.nodes,
             job.node_rank,
             job.has_per_node_launch_id,
-            job.hosts_lighthouse,
-            job.max_restarts,
-            job.reset_on_progress,
-            stop_timeout_s,
-            job.quorum_timeout_s,
+            max_restarts=job.max_restarts,
+            reset_on_progress=job.reset_on_progress,
+            stop_timeout_s=self._stop_timeout_s,
+            quorum_timeout_s=job.quorum_timeout_s,
         )
         self._began_at = self._logged_at = time.monotonic()
         self._core = Supervision(settings, self._began_at)
 
-    def run(self, reporter: Reporter) -> int:
+    def run(self, reporter: Reporter, hosting: HostingThread | None) -> int | None:
+        """Return the exit code, or None if another node has taken this node's rank."""
         with stop_signals(self._inbox.put, self._stop_signals | self._forwarded_signals):
             while True:
+                if hosting is not None and not self._follow(hosting):
+                    self._stop_replaced_groups()
+                    return SIGNAL_BASE + signal.SIGTERM if self._is_stopping else None
                 for name, group in self._groups.items():
                     self._core.observe(name, group.status())
                 reporter.exchange(self._core)
@@ -164,6 +203,29 @@ class Supervisor:
                 self._check_join_timeout(reporter)
                 with suppress(Empty):
                     self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
+
+    def _follow(self, hosting: HostingThread) -> bool:
+        """Pass on what is known about the lighthouse's host. Return False if this node has lost its rank."""
+        state = hosting.state
+        self._core.hosts_lighthouse = state.is_serving
+        self._core.has_successor = not self._is_rank_fixed and bool(
+            state.answer and state.answer.has_successor
+        )
+        if state.inherited_outcome is not None and state.inherited_outcome != self._inherited:
+            self._inherited = state.inherited_outcome
+            self._core.inherit(self._inherited)
+        return state.rank == self._node_rank
+
+    def _stop_replaced_groups(self) -> None:
+        """Stop the agents without reporting it, because the reports about these groups are another node's."""
+        deadline = time.monotonic() + self._stop_timeout_s
+        for name in self._running:
+            self._perform(core.StopAgent(name))
+        while self._running and time.monotonic() < deadline:
+            with suppress(Empty):
+                self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
+        for name in self._running:
+            self._perform(core.StopAgent(name, force=True))
 
     def _open_prefixed_pipe(self, placement: GroupPlacement, fd: int, stack: ExitStack) -> int:
         """Return the write end of a pipe whose lines are copied to ``fd`` with a ``[replica N]`` prefix."""
@@ -179,6 +241,7 @@ class Supervisor:
         if isinstance(event, int):
             self._handle_signal(event)
         elif isinstance(event, WorkerEnded):
+            self._running.discard(event.worker_id)
             self._core.observe(event.worker_id, self._groups[event.worker_id].status())
             self._core.agent_exited(event.worker_id, exit_code_of(event.exit), event.exit.text)
 
@@ -199,6 +262,7 @@ class Supervisor:
         elif isinstance(effect, core.StartAgent):
             group = self._groups[effect.group]
             group.link.clear()
+            self._running.add(effect.group)
             self._manager.begin_start(effect.group, 0.0, group.environment, group.output).result()
         elif effect.force:
             self._manager.begin_stop(effect.group, Stop(StopReason.SHUTDOWN, "the job has ended"), force=True)
@@ -248,12 +312,3 @@ def _load_auth_keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | No
 
 def _parse_signals(names: str) -> set[int]:
     return {signal_number(name.strip(), "signal") for name in names.split(",") if name.strip()}
-
-
-def _free_port() -> int:
-    """Find two consecutive free ports for the lighthouse, and return the lower one."""
-    for port in range(LIGHTHOUSE_PORT, LIGHTHOUSE_PORT + 2 * PORT_ATTEMPTS_MAX, 2):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            socket.create_server(("127.0.0.1", port + 1)).close()
-            return port
-    return LIGHTHOUSE_PORT

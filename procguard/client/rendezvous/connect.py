@@ -11,9 +11,10 @@ from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
 from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT, RUN_JOB_ID
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
-from procguard.env import TrainerSettings, parse_address, parse_name
+from procguard.env import Address, TrainerSettings, parse_address, parse_name
 from procguard.errors import UsageError
 from procguard.system.proc import process_name
+from procguard.transport.address_file import current_address
 from procguard.transport.zmq.key_files import member_keys
 from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
 
@@ -36,6 +37,8 @@ def connect(
     connect_timeout_s: float = 60.0,
     keep_alive_s: float = 0.0,
     is_shared: bool = True,
+    home: Address | None = None,
+    waits_as_spare: bool = False,
     environ: Mapping[str, str] = os.environ,
 ) -> LighthouseRendezvous:
     """Register this node with a run, and return its rendezvous handle.
@@ -48,8 +51,9 @@ def connect(
         lighthouse_source: the flag or environment variable that set ``lighthouse``, for error messages.
         address: this node's address. Default: the local address that routes to the lighthouse.
         keep_alive_s: a lower bound on the heartbeat timeout of every node in the run. 0 sets no bound.
-        is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique. False if node
-            0 hosts the lighthouse, in which case node 0 is also ``MASTER_ADDR``.
+        is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique.
+        home: the address at which node 0 starts the lighthouse. Its host is also node 0's ``MASTER_ADDR``.
+        waits_as_spare: whether to wait beyond ``join_timeout_s`` while the run is full.
 
     Raises:
         UsageError: an argument or environment variable is invalid.
@@ -58,7 +62,7 @@ def connect(
     if is_shared and run_id in ("", NO_RUN_ID):
         raise UsageError(f"jobs that share a lighthouse need unique IDs, got {run_id!r}. Set --rdzv-id.")
     try:
-        at = parse_address(lighthouse)
+        at = current_address(parse_address(lighthouse))
         job_id = parse_name(f"{JOB_PREFIX}{run_id}")
     except UsageError as error:
         raise UsageError(f"{lighthouse_source}: {error}") from None
@@ -81,9 +85,10 @@ def connect(
         master_port,
         join_timeout_s,
         connect_timeout_s,
-        needs_node_0=not is_shared,
+        home=home,
         keep_alive_s=keep_alive_s,
         replica=_replica_group_of_run(settings, run_id),
+        waits_as_spare=waits_as_spare,
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id, RUN_JOB_ID: run_id}
     return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)

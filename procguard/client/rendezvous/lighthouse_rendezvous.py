@@ -18,6 +18,7 @@ from procguard.client.membership.membership import Membership
 from procguard.client.rendezvous.rounds import Node, Round, check_master_reachable
 from procguard.client.rendezvous.session import SILENCE_TIMEOUT_S, NodeSession, describe_wait
 from procguard.client.rendezvous.session_thread import EvictionObserver, SessionThread
+from procguard.env import Address
 from procguard.errors import (
     LighthouseRejected,
     LighthouseUnreachable,
@@ -25,6 +26,7 @@ from procguard.errors import (
     RendezvousTimeout,
 )
 from procguard.system.servers import ReservedPort
+from procguard.transport.address_file import current_address
 from procguard.transport.base import MemberTransport
 from procguard.wire import rendezvous_messages
 from procguard.wire.messages import Cause, Incarnation
@@ -33,6 +35,7 @@ from procguard.wire.rendezvous_messages import (
     Finish,
     HostedReplica,
     NodeOffer,
+    RoundReason,
     RunEnd,
     RunLimits,
     StoreOperation,
@@ -68,12 +71,14 @@ class NodeOptions(NamedTuple):
     join_timeout_s: float = 600.0
     connect_timeout_s: float = 60.0
     """How long the lighthouse may be unresponsive before it is considered unreachable."""
-    needs_node_0: bool = False
-    """Whether every round must include node 0, because the workers use that node as ``MASTER_ADDR``."""
+    home: Address | None = None
+    """Where node 0 starts the lighthouse. Until it has moved from there, every round must include node 0."""
     keep_alive_s: float = 0.0
     """A lower bound on the heartbeat timeout of every node in the run. 0 sets no bound."""
     replica: HostedReplica | None = None
     """Set if this run's workers form one replica group of a fault-tolerant training job."""
+    waits_as_spare: bool = False
+    """Whether the time as a spare of a full run is exempt from ``join_timeout_s``."""
 
 
 class LighthouseRendezvous:
@@ -104,6 +109,7 @@ class LighthouseRendezvous:
         self._become_member = become_member
         self._port: ReservedPort | None = None
         self._has_left = False
+        self._spare_at = 0.0
         self._is_ready = False
         self._supports_exchange: bool | None = None
         """Whether the lighthouse supports ``exchange_values``. None until it first replies."""
@@ -133,7 +139,11 @@ class LighthouseRendezvous:
                     self._changed.wait(POLL_INTERVAL_S)
                 if self._session.assignment is not None:
                     joined = _round_for_node(self._options.name, self._session.assignment)
-                    if not (self._options.needs_node_0 and joined.nodes[0].node_rank):
+                    home = self._options.home
+                    if home is not None and not joined.nodes[0].node_rank:
+                        joined = joined._replace(master_addr=home.host)
+                        break
+                    if home is None or current_address(home) != home:
                         break
                 while not self._session.cancel_reason:
                     self._raise_if_join_failed(began_at)
@@ -333,6 +343,9 @@ class LighthouseRendezvous:
         silent_s = now - session.last_received_at
         if silent_s > options.connect_timeout_s:
             raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
+        if options.waits_as_spare and session.waiting and session.waiting.reason is RoundReason.GOES_ON:
+            self._spare_at = now
+        began_at = max(began_at, self._spare_at)
         if now - began_at > options.join_timeout_s and session.is_answered:
             why = self.wait_reason()
             session.request_round(None, now)

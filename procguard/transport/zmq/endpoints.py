@@ -33,9 +33,11 @@ from contextlib import suppress
 
 import zmq
 
+from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.system.open_files import count_open, raise_limit
 from procguard.system.wakeup import Wakeup
+from procguard.transport.address_file import AddressFollower
 from procguard.transport.base import (
     AllowListReloaded,
     DescriptorsLow,
@@ -341,14 +343,24 @@ class ZmqMemberTransport:
     Args:
         keys: None disables authentication.
         is_lighthouse: Whether the server is a lighthouse. Only a lighthouse can be asked for its version.
+        follows_moves: Whether to switch to a lighthouse's successor (see ``address_file``).
 
     Raises:
         UsageError: ``host`` or ``port`` is invalid.
     """
 
     def __init__(
-        self, host: str, port: int, keys: MemberKeys | None = None, *, is_lighthouse: bool = True
+        self,
+        host: str,
+        port: int,
+        keys: MemberKeys | None = None,
+        *,
+        is_lighthouse: bool = True,
+        follows_moves: bool = True,
     ) -> None:
+        self._follower = AddressFollower.of(host, port) if is_lighthouse and follows_moves else None
+        if self._follower:
+            host, port = self._follower.address.host, self._follower.address.port
         self._is_lighthouse = is_lighthouse
         self._owner_pid = os.getpid()
         self._closed = False
@@ -375,6 +387,8 @@ class ZmqMemberTransport:
     def send(self, frame: bytes) -> bool:
         if len(frame) > FRAME_BYTES_MAX:
             return False  # the lighthouse would disconnect on receiving an oversized frame
+        if self._follower and self._follower.has_moved():
+            self._move(self._follower.address)
         try:
             self._dealer.send(frame, _NOBLOCK)
         except zmq.Again:
@@ -392,6 +406,8 @@ class ZmqMemberTransport:
 
     def listen(self, notice_port: int, topics: Iterable[bytes]) -> None:
         wanted = frozenset(topics)
+        if self._follower:  # the caller's port may be that of an earlier lighthouse
+            notice_port = self._port + 1
         if self._sub is None or notice_port != self._notice_port:
             self._notice_port, self._topics = notice_port, wanted
             self._resubscribe()
@@ -405,6 +421,11 @@ class ZmqMemberTransport:
     def reconnect(self) -> None:
         is_known = ":" in self._host or (self._host, self._port) in answered_over_ipv6
         self._replace_sockets(ipv6=self._ipv6 if is_known else not self._ipv6)
+
+    def _move(self, address: Address) -> None:
+        self._host, self._port = address.host, address.port
+        self._notice_port = self._notice_port and address.port + 1
+        self._replace_sockets(ipv6=":" in address.host)
 
     def _replace_sockets(self, *, ipv6: bool) -> None:
         before, self._ipv6 = self._ipv6, ipv6
@@ -420,6 +441,8 @@ class ZmqMemberTransport:
         self._poller = self._make_poller()
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
+        if self._follower and self._follower.has_moved():
+            self._move(self._follower.address)
         fds = tuple(fds)
         if fds != self._fds:
             self._fds = fds

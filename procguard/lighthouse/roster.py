@@ -1,0 +1,231 @@
+"""Tracks the launchers of an embedded lighthouse, assigns their seats, and enforces the lease. Does no I/O.
+
+``wire.roster_messages`` defines the terms, and ``agent.hosting.core`` is the launchers' side.
+
+The lighthouse *retires* when a launcher may have replaced it. This fence is here and not in the owner, so
+that it also holds while the owner is frozen.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from math import inf
+
+from procguard.lighthouse.events import LighthouseOptions, Outbox
+from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.outcome.launch import LAUNCHER_SILENCE_S
+from procguard.lighthouse.outcome.launches import Launches
+from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
+from procguard.lighthouse.rendezvous.run import Run
+from procguard.wire.messages import Incarnation, clipped
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+from procguard.wire.rendezvous_messages import RunEnd
+from procguard.wire.roster_messages import LeaseUpdate, Presence, RosterAnswer, RosterRequest
+
+SILENT_S = 3.0
+"""A launcher that is out of contact for this long may be about to take over."""
+RENEWALS_REMEMBERED = 60
+"""A silent launcher is forgotten after this many lease renewals. By then, it is not allowed to take over."""
+CLAIMS_S = 5.0
+"""After a restart or a stall, the time that launchers get to claim their seats before spares take them."""
+_PREDECESSOR = ""
+"""The token that stands for all launchers that only an earlier lighthouse has known."""
+
+
+@dataclass
+class _Launcher:
+    heard_at: float
+    heard_number: int
+    """The lease number at ``heard_at``."""
+    host: str = ""
+    command: str = ""
+    can_succeed: bool = False
+    rank: int | None = None
+    grant: Incarnation | None = None
+    barred: set[int] = field(default_factory=set)
+    """The seats on which the script failed while this launcher was a spare."""
+
+
+class Roster:
+    """The launchers of the owner's job.
+
+    Attributes:
+        lease_until: the time from which the lighthouse must call ``retire_if_replaceable`` before each event.
+    """
+
+    def __init__(
+        self,
+        options: LighthouseOptions,
+        launches: Launches,
+        runs: Mapping[str, Run],
+        ids: IdSequence,
+        outbox: Outbox,
+        now: float,
+    ) -> None:
+        self.lease_until = inf
+        self.is_retired = False
+        self._owner, self._launch = options.owner, options.launch
+        self._launches, self._runs, self._ids, self._outbox = launches, runs, ids, outbox
+        self._launchers = {_PREDECESSOR: _Launcher(-inf, 0)} if options.restarted else {}
+        self._claims_until = now + CLAIMS_S if options.restarted else now
+        self._seats: dict[int, _Launcher] = {}
+        self._other_commands: set[str] = set()
+        """The commands of other jobs that have tried to use the owner's port."""
+        self._directory = ""
+        self._number = self._grants = 0
+        self._is_lease_lost = self._has_failure = False
+        self._counted_at, self._counts = -inf, (0, 0, False)
+
+    # --- the lease
+
+    def update_lease(self, peer: bytes, update: LeaseUpdate, now: float) -> None:
+        if update.owner != self._owner:
+            return
+        if not self._number:
+            for launcher in self._launchers.values():
+                launcher.heard_number = update.number
+        self._number = max(self._number, update.number)
+        self._is_lease_lost |= update.is_lost
+        valid_until = inf if update.valid_until is None else update.valid_until
+        self.lease_until = -inf if self._is_lease_lost else valid_until
+        if now < self.lease_until:
+            for token, launcher in list(self._launchers.items()):
+                if launcher.rank is None and self._is_forgotten(launcher):
+                    del self._launchers[token]
+
+    def retire_if_replaceable(self, now: float) -> bool:
+        """Call this while the lease has lapsed. A lapse alone is harmless if all launchers are in contact."""
+        if self._is_lease_lost or any(
+            token != self._owner and now - each.heard_at >= SILENT_S and not self._is_forgotten(each)
+            for token, each in self._launchers.items()
+        ):
+            self.is_retired, self.lease_until = True, -inf
+            self._outbox.log("Retiring, because another node may host the job now", level=logging.WARNING)
+        return self.is_retired
+
+    def stalled(self, gap_s: float, now: float) -> None:
+        if gap_s >= SILENT_S:
+            self._claims_until = now + CLAIMS_S
+
+    def _is_forgotten(self, launcher: _Launcher) -> bool:
+        return self._number - launcher.heard_number > RENEWALS_REMEMBERED
+
+    # --- seats
+
+    def request(self, peer: bytes, request: RosterRequest, now: float) -> None:
+        answer = RosterAnswer(self._ids.epoch, self._owner, self._launch, self.is_retired)
+        owner = self._launchers.get(self._owner)
+        if self._owner and request.launch == self._launch:
+            if request.presence is Presence.VISITING and request.rank == 0 and owner:
+                self._other_commands |= {request.command} - {owner.command}
+            elif request.command not in self._other_commands:
+                self._directory = self._directory or request.directory
+            if not self.is_retired and request.presence is not Presence.VISITING:
+                answer = self._admit(answer, request, now)
+            answer = answer._replace(directory=self._directory, lease_number=self._number)
+        present, seated, has_successor = self._count(now)
+        outcome = self._outcome(request.job_id, now)
+        self._outbox.send(
+            peer,
+            answer._replace(present=present, seated=seated, has_successor=has_successor, outcome=outcome),
+        )
+
+    def _admit(self, answer: RosterAnswer, request: RosterRequest, now: float) -> RosterAnswer:
+        if request.presence is not Presence.PRESENT or request.command in self._other_commands:
+            self._remove(request)
+            problem = "another job uses this address and port"
+            return answer._replace(problem=problem) if request.presence is Presence.PRESENT else answer
+        launcher = self._launchers.get(request.token)
+        if launcher is None:
+            if len(self._launchers) >= GROUPS_KEPT_MAX:
+                return answer._replace(problem=f"the job has {GROUPS_KEPT_MAX} nodes, which is the limit")
+            launcher = self._launchers[request.token] = _Launcher(now, self._number)
+            self._counted_at = -inf
+        self._ids.observe(request.epoch, request.host)
+        launcher.host, launcher.command = request.host, request.command
+        # A launcher that gets no answers may take over, even though its requests arrive.
+        launcher.heard_at, launcher.heard_number = now - request.silent_s, self._number
+        launcher.can_succeed = request.can_succeed
+        problem = ""
+        if launcher.rank is None and request.rank is not None:
+            problem = self._claim(launcher, request.rank, request.grant, now)
+        elif launcher.rank is None and request.seats and not self._outcome(request.job_id, now):
+            self._seat_spare(launcher, request, now)
+        problem = problem if request.is_rank_fixed else ""
+        return answer._replace(rank=launcher.rank, grant=launcher.grant, problem=problem)
+
+    def _claim(self, launcher: _Launcher, rank: int, grant: Incarnation | None, now: float) -> str:
+        other, owner = self._seats.get(rank), self._launchers.get(self._owner)
+
+        def priority(each: _Launcher, its_grant: Incarnation | None) -> tuple[bool, Incarnation]:
+            return owner is not None and each.command == owner.command, its_grant or Incarnation(0, 0)
+
+        if other is not None:
+            is_replaced = grant is None and now - other.heard_at >= SILENT_S and now >= self._claims_until
+            if not is_replaced and priority(launcher, grant) <= priority(other, other.grant):
+                return clipped(f"node rank {rank} is already used by {other.host}")
+        self._seat(launcher, rank, grant)
+        return ""
+
+    def _seat_spare(self, launcher: _Launcher, request: RosterRequest, now: float) -> None:
+        if now < self._claims_until or now - launcher.heard_at >= SILENT_S:
+            return
+        for rank in range(min(request.seats, GROUPS_KEPT_MAX)):
+            other = self._seats.get(rank)
+            is_free = other is None or (
+                now - other.heard_at >= LAUNCHER_SILENCE_S and not self._is_training(request.job_id, rank)
+            )
+            if is_free and rank not in launcher.barred:
+                self._seat(launcher, rank, None)
+                return
+
+    def _is_training(self, job_id: str, rank: int) -> bool:
+        """Return whether a node's replicas are alive, which they can be while their launcher is stopped."""
+        launch = self._launches.latest.get(job_id)
+        if launch is None or rank not in launch.nodes:
+            return False
+        return any(
+            name in launch.members and launch.members[name].live for name in launch.nodes[rank].running
+        )
+
+    def _seat(self, launcher: _Launcher, rank: int, grant: Incarnation | None) -> None:
+        if (other := self._seats.get(rank)) is not None:
+            other.rank = other.grant = None
+        self._grants += 1
+        launcher.rank, launcher.grant = rank, grant or Incarnation(self._ids.epoch, self._grants)
+        self._seats[rank], self._counted_at = launcher, -inf
+
+    def _remove(self, request: RosterRequest) -> None:
+        launcher, self._counted_at = self._launchers.pop(request.token, None), -inf
+        if launcher is not None and launcher.rank is not None:
+            del self._seats[launcher.rank]
+            if request.presence is Presence.FAILED and not request.is_rank_fixed:
+                self._has_failure = True
+                for each in self._launchers.values():
+                    each.barred.add(launcher.rank)
+
+    def _count(self, now: float) -> tuple[int, int, bool]:
+        """Return the answer's counts. They are cached, because every launcher requests them."""
+        if now - self._counted_at >= SILENT_S / 10:
+            alive = {
+                token: each
+                for token, each in self._launchers.items()
+                if now - each.heard_at < LAUNCHER_SILENCE_S
+            }
+            seated = sum(each.rank is not None for each in alive.values())
+            has_successor = any(each.can_succeed for token, each in alive.items() if token != self._owner)
+            self._counted_at, self._counts = now, (len(alive), seated, has_successor)
+        return self._counts
+
+    def _outcome(self, job_id: str, now: float) -> OutcomeView | None:
+        if (run := self._runs.get(job_id)) is not None and run.end is not RunEnd.OPEN:
+            outcome = JobOutcome.FINISHED if run.end is RunEnd.SUCCEEDED else JobOutcome.FAILED
+            return OutcomeView(outcome, is_final=True)
+        if (launch := self._launches.latest.get(job_id)) is None:
+            return None
+        if launch.current_record().is_final:
+            return launch.view(now)
+        has_failed = self._has_failure and not self._count(now)[1]
+        return launch.view(now)._replace(outcome=JobOutcome.FAILED) if has_failed else None

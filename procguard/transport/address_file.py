@@ -1,0 +1,58 @@
+"""The node-local file through which a launcher redirects its processes to a lighthouse's successor.
+
+The file lists every address that the job's lighthouse has had, one per line, and the current one last. A
+client follows the file only if it was given one of these addresses, so other lighthouses are unaffected.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+
+from procguard.env import Address, parse_address
+from procguard.errors import UsageError
+
+VARIABLE = "PROCGUARD_LIGHTHOUSE_FILE"
+CHECK_INTERVAL_S = 0.25
+"""Must be well below the time for which a successor waits for replicas to reconnect."""
+
+
+def current_address(address: Address, environ: Mapping[str, str] = os.environ) -> Address:
+    """Return the address of the lighthouse that has replaced the one at ``address``, or else ``address``."""
+    known = _read(environ.get(VARIABLE, ""))
+    return known[-1] if address in known else address
+
+
+class AddressFollower:
+    """Tracks the current address for one connection."""
+
+    def __init__(self, path: str, address: Address) -> None:
+        self.address = address
+        self._path = path
+        self._check_at = 0.0
+
+    @classmethod
+    def of(cls, host: str, port: int) -> AddressFollower | None:
+        """Return a follower, or None if the lighthouse at this address cannot move."""
+        path = os.environ.get(VARIABLE, "")
+        known = _read(path)
+        return cls(path, known[-1]) if Address(host.strip("[]"), port) in known else None
+
+    def has_moved(self) -> bool:
+        """Update ``address``, and return whether it has changed."""
+        if (now := time.monotonic()) < self._check_at:
+            return False
+        self._check_at, before = now + CHECK_INTERVAL_S, self.address
+        self.address = (_read(self._path) or [before])[-1]
+        return self.address != before
+
+
+def _read(path: str) -> list[Address]:
+    if not path:
+        return []
+    try:
+        with open(path, encoding="utf-8") as file:
+            return [parse_address(line) for line in file.read().split()]
+    except (OSError, UnicodeError, UsageError):
+        return []
