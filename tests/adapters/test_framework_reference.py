@@ -115,9 +115,6 @@ def test_weights_match_single_process_training_after_a_replica_is_killed_and_aft
         assert sum(each["mains"][step] for each in results) == 1
     saved = {int(re.search(r"\d+", path.name)[0]) for path in (tmp_path / "saved").glob("[!.]*")}
     assert saved == {*range(1, steps + 1)}
-    # The resume is tested only on Transformers 5.27 or later, where it is known to work. Version 5.3 cannot
-    # load optimizer state on several CPU ranks.
-    is_old = tuple(map(int, transformers.__version__.split(".")[:2])) < (5, 27)
-    if not (is_model_only or (framework == "transformers" and is_old)):
+    if not is_model_only:
         resumed = jobs[1].results(jobs[1].start(program, 2, 2, role="resumed", **options))
         assert assert_matches_reference(framework, data, tmp_path, resumed) == steps + 3

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torch import Generator
+from torch.serialization import register_package
 from torch.utils.data import DataLoader
 from transformers import Trainer
 from transformers.trainer import TRAINER_STATE_NAME
@@ -26,10 +27,24 @@ from procguard.adapters.torch.trainer_replica import TrainerReplica
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 
-LOSS_START_STEP_ATTRIBUTES = ("_initial_global_step", "_globalstep_last_logged")
-"""The Trainer attributes that hold the step at which a running average of the loss starts."""
+LOSS_START_STEP_ATTRIBUTES = ("_own_losses_start_step", "_initial_global_step", "_globalstep_last_logged")
+"""The attributes that hold the step at which a running average of the loss starts.
+
+Transformers has ``_initial_global_step`` only from 5.19 on.
+"""
 LOCAL_FIELDS = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
 """``TrainerState`` fields that are local to each replica or are rebuilt for each checkpoint."""
+
+_LOWEST_PRIORITY = 10_007
+"""Unusual, because PyTorch cannot sort two deserializers that have the same priority."""
+
+
+def _restore_on_cpu(storage: Any, location: str) -> Any:
+    return storage if location.startswith("cpu:") else None
+
+
+# Before 5.18, Trainer resumes on several CPU ranks with ``map_location="cpu:0"``, which PyTorch rejects.
+register_package(_LOWEST_PRIORITY, lambda storage: None, _restore_on_cpu)
 
 
 class StopRequested(Exception):
@@ -47,6 +62,7 @@ class BaseTrainer(Trainer):
     _epochs: Epochs
     control: Any
     _total_loss_scalar: float
+    _own_losses_start_step: int
     _staging_dir: str | None = None
 
     def count_items(self, batches: list[Any], device: Any) -> Any:
@@ -72,7 +88,7 @@ class BaseTrainer(Trainer):
         """Return the total training loss and the step count for the steps that this process ran."""
         if not self._epochs.has_begun:
             return 0.0, 0
-        steps = self.state.global_step - self._initial_global_step
+        steps = self.state.global_step - self._own_losses_start_step
         return self._total_loss_scalar + self._tr_loss.item(), steps
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
@@ -88,6 +104,7 @@ class BaseTrainer(Trainer):
     ) -> Any:
         prepared = super()._prepare_for_training(max_steps, self._loader, resume_from_checkpoint)
         self.on_prepared(resume_from_checkpoint)
+        self._own_losses_start_step = self.state.global_step
         return prepared
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
@@ -157,9 +174,11 @@ class BaseTrainer(Trainer):
         if self._manager is not None:
             # Finish pending checkpoints before Trainer loads the best model's weights.
             self._manager.finish_checkpoints()
-        loss, steps = self.own_losses()
-        # Trainer reports its total loss divided by the number of steps that this process ran. Adjust the
-        # total so that this division yields the mean loss of the whole job, including the missed steps.
+        # Trainer reports its total loss divided by the number of steps that this process ran, or before 5.19
+        # by all steps. Adjust the total so that this division yields the mean loss of the whole job,
+        # including the missed steps.
+        loss, _ = self.own_losses()
+        steps = self.state.global_step - vars(self).get("_initial_global_step", 0)
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:

@@ -571,3 +571,9 @@ def test_with_a_fixed_global_batch_size_a_mid_epoch_resume_trains_on_each_sample
             LinearModel(), arguments, train_dataset=data, global_batch_size=6, loader=loader
         ).train(steps == 5)
     assert seen != sorted(seen) == [*range(SAMPLES)]
+
+
+def test_state_can_be_loaded_onto_the_indexed_cpu_device_that_older_trainers_use_on_several_ranks(tmp_path):
+    torch.save(torch.arange(3), tmp_path / "optimizer.pt")
+    loaded = torch.load(tmp_path / "optimizer.pt", map_location=torch.device("cpu", 0), weights_only=True)
+    assert loaded.tolist() == [0, 1, 2]

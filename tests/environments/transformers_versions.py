@@ -1,0 +1,93 @@
+"""Checks the names that the Transformers adapter uses against every minor release in the declared range.
+
+Run ``python -m tests.environments.transformers_versions``. It downloads the last patch release of each minor
+release with pip, installs nothing, and exits with 1 if a release lacks a name or rejects a call.
+"""
+
+from __future__ import annotations
+
+import gc
+import re
+import subprocess
+import sys
+import tempfile
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from packaging.specifiers import SpecifierSet
+from packaging.version import Version
+
+from tests.environments.transformers_names import Adapter, Release, problems
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+DOWNLOADS_MAX = 4
+PIP_TIMEOUT_S = 300
+
+
+def adapter() -> Adapter:
+    files = sorted((REPOSITORY / "procguard/adapters/transformers").rglob("*.py"))
+    return Adapter(file.read_text(encoding="utf-8") for file in files)
+
+
+def declared_range() -> SpecifierSet:
+    project = (REPOSITORY / "pyproject.toml").read_text(encoding="utf-8")
+    (specifiers,) = set(re.findall(r'"transformers([<>=][^"]+)"', project))
+    return SpecifierSet(specifiers)
+
+
+def last_patch_releases(available: list[str], declared: SpecifierSet) -> list[str]:
+    versions = sorted(declared.filter(map(Version, available), prereleases=False))
+    return [str(each) for each in {version.release[:2]: version for version in versions}.values()]
+
+
+def pip(*arguments: str) -> str:
+    command = [sys.executable, "-m", "pip", "--disable-pip-version-check", *arguments]
+    run = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PIP_TIMEOUT_S)
+    if run.returncode:
+        sys.exit(f"pip {' '.join(arguments)} failed:\n{run.stderr}")
+    return run.stdout
+
+
+def download(directory: Path, version: str) -> Path:
+    options = [
+        "--no-deps",
+        "--only-binary=:all:",
+        "--ignore-requires-python",
+        f"--dest={directory / version}",
+    ]
+    pip("download", *options, f"transformers=={version}")
+    (wheel,) = (directory / version).iterdir()
+    return wheel
+
+
+def read_module(wheel: zipfile.ZipFile, module: str) -> bytes:
+    path = module.replace(".", "/")
+    names = {f"{path}.py", f"{path}/__init__.py"}.intersection(wheel.namelist())
+    return wheel.read(names.pop()) if names else b""
+
+
+def main() -> int:
+    listing = pip("index", "versions", "--ignore-requires-python", "transformers")
+    (available,) = re.findall(r"^Available versions: (.+)$", listing, re.MULTILINE)
+    versions = last_patch_releases(available.split(", "), declared := declared_range())
+    if not versions:
+        sys.exit(f"the package index has no release of transformers{declared}")
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        with ThreadPoolExecutor(DOWNLOADS_MAX) as pool:
+            paths = list(pool.map(partial(download, Path(directory)), versions))
+        releases = {
+            version: Release(partial(read_module, stack.enter_context(zipfile.ZipFile(path))))
+            for version, path in zip(versions, paths, strict=True)
+        }
+        found = problems(adapter(), releases)
+    for version, lines in found.items():
+        print(f"Transformers {version}: {'; '.join(lines) or 'ok'}")
+    return int(any(found.values()))
+
+
+if __name__ == "__main__":
+    gc.disable()  # collections would repeatedly scan the syntax trees, which all stay in use
+    sys.exit(main())
