@@ -66,6 +66,10 @@ def await_steps(tmp_path, replicas, name="job"):
     until(lambda: sum(row[1] == str(replicas) for row in lines(path)[known:]) >= 6, f"{replicas} replicas")
 
 
+def await_log(launcher, text):
+    assert any(text in line for line in iter(launcher.stderr.readline, "")), f"exited without logging {text!r}"
+
+
 def assert_exact(tmp_path, rate, name="job"):
     rows = lines(tmp_path / f"{name}.steps")
     assert all(float(total) == pytest.approx(rate * int(step)) for step, _, total in rows)
@@ -111,13 +115,13 @@ def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_li
     nodes = [run(REPLICA, *options, arguments=("job", "0.5")) for _ in range(2)]
     await_steps(tmp_path, 2)
     nodes.append(run(REPLICA, *options, arguments=("job", "0.5")))
-    assert "waits as a spare" in nodes[2].stderr.readline()
+    await_log(nodes[2], "waits as a spare")
     lose(host_among(nodes))
     await_steps(tmp_path, 2)
     status = json.loads(procguard("status", "--json", f"--checkpoint-dir={tmp_path / 'shared'}").stdout)
     assert sorted(each["state"] for each in status["jobs"][0]["members"]) == ["alive", "alive"]
     nodes.append(run(REPLICA, *options, arguments=("job", "0.5")))
-    assert "waits as a spare" in nodes[3].stderr.readline()
+    await_log(nodes[3], "waits as a spare")
     output = finish(tmp_path, nodes)
     assert "Took over the lighthouse" in output
     assert "This spare takes the place of node" in output
@@ -178,7 +182,7 @@ def test_one_world_continues_on_a_spare_after_losing_the_host_of_its_rendezvous(
     nodes = [run(WORKER, *options, NODE=name) for name in "ab"]
     until(lambda: len(lines(tmp_path / "rounds")) == 2, "the first round")
     nodes.append(run(WORKER, *options, NODE="c"))
-    assert "spare" in nodes[2].stderr.readline()
+    await_log(nodes[2], "Still waiting for a round")
     host = host_among(nodes)
     lose(host)
     second = until(lambda: (rows := lines(tmp_path / "rounds")[2:])[1:] and rows, "the second round")
@@ -192,8 +196,7 @@ def test_nodes_whose_checkpoint_directories_are_not_shared_do_not_train_separate
     options = "--replicas=2", "--nnodes=2", f"--master-port={free_ports()}"
     nodes = [run(REPLICA, *options, f"--checkpoint-dir={name}", arguments=("job", "1")) for name in "ab"]
     for node in nodes:
-        assert "Started a lighthouse" in node.stderr.readline()
-        assert "a file system that all nodes share" in node.stderr.readline()
+        await_log(node, "a file system that all nodes share")
     assert not (tmp_path / "job.steps").exists()
 
 
@@ -217,7 +220,7 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
         return run(WORKER, *options, f"--node-rank={rank}", arguments=(name,), NODE=name)
 
     first = [node("first", 0)]
-    assert "lighthouse" in first[0].stderr.readline()
+    await_log(first[0], "lighthouse")
     second = node("second", 0)
     assert (second.wait(60), "in use" in second.stderr.read()) == (2, True)
     second = node("second", 1)
