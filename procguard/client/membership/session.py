@@ -259,7 +259,7 @@ class ConnectionMonitor:
         if now - self._committed_at <= self._timeout_s / 2:
             return f"training continues without it for up to {lease_s:g} s"
         return (
-            f"step {self._step} is still the last one committed. Training waits for a lighthouse if a "
+            f"training has not advanced past step {self._step}. It waits for a lighthouse if a "
             f"replica was lost too, or once the outage has lasted {lease_s:g} s"
         )
 

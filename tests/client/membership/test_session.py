@@ -759,4 +759,4 @@ def test_the_log_does_not_claim_that_training_continues_if_the_last_step_precede
     driver.advance(0.3)
     driver.trainer = driver.trainer._replace(step=4)
     lines = str(to_trainer(driver.advance(30), LogLine))
-    assert "step 4 is still the last one committed" in lines and "training continues" not in lines
+    assert "has not advanced past step 4" in lines and "training continues" not in lines
