@@ -118,7 +118,7 @@ def _job_lines(job: JobView) -> Iterator[str]:
             yield f"{_HEALTH_PREFIX}{health.headline(job.health, job.outcome)}"
         yield from (f"  {line}" for line in health.outcome_lines(job.outcome))
         return
-    size = max(len(job.members), job.health.expected_replicas if job.health else 0)
+    size = max(len(job.members), (job.health and job.health.expected_replicas) or 0)
     alive = f"{sum(member.state is MemberState.ALIVE for member in job.members)} of {size}"
     if job.run:
         yield f"Job {job.job_id}: {alive} nodes alive"

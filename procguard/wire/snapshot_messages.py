@@ -275,8 +275,8 @@ class HealthView(NamedTuple):
     """The most recent ones, newest first."""
     quarantines: UInt63 = 0
     """Number of quarantines since the lighthouse started."""
-    expected_replicas: UInt63 = 0
-    """The size of the full job, including replicas that are down or never started. 0 if it is unknown."""
+    expected_replicas: UInt63 | None = None
+    """The size of the full job, including replicas that are down or never started, if it is known."""
 
 
 @optional_fields("divergence", "incidents", "cost", "run", "health", "outcome", "saved")

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
+from nemesis import network
 from nemesis.__main__ import main
+from nemesis.hosts import REPOSITORY
 from nemesis.node_loss.job import lighthouse_host
 from nemesis.node_loss.schedule import make_node_plan
 from nemesis.plan import Feature, Settings
@@ -44,3 +49,15 @@ def test_the_host_is_read_from_the_newest_complete_lease_record(tmp_path):
     for number, text in enumerate(['{"host": "node-0"}', '{"host": "node-1"}', ""], 9):
         (tmp_path / ".procguard-lease" / f"{number:012d}.json").write_text(text)
     assert lighthouse_host(tmp_path) == "node-1"
+
+
+@pytest.mark.slow
+def test_a_job_finishes_with_the_reference_weights_after_losing_the_node_that_hosts_the_lighthouse():
+    pytest.importorskip("torch")
+    try:
+        network.check_support()
+    except network.NetworkError as error:
+        pytest.skip(f"needs root and iproute2: {error}")
+    command = [sys.executable, "-m", "nemesis", "--nodes", "--seed=1", "--max-stall=120"]
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from procguard.web.metrics import render_metrics
 from procguard.wire.diagnosis_messages import SavedState
-from procguard.wire.snapshot_messages import CostView, Snapshot
+from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, Snapshot
 from tests.cli.incident_views import job
 from tests.lighthouse.scenario import SETTINGS
 
@@ -22,3 +22,12 @@ def test_checkpoint_age_metric_is_omitted_until_a_checkpoint_exists() -> None:
     assert 'procguard_job_snapshot_age_seconds{job_id="train"} 1.5' in text
     assert 'procguard_job_checkpoint_failing{job_id="train"} 1.0' in text
     assert "procguard_job_checkpoint_age_seconds{" not in text
+
+
+def test_the_expected_size_is_exported_only_if_the_lighthouse_knows_it() -> None:
+    def metrics(size):
+        view = job()._replace(health=HealthView(HealthState.DEGRADED, "", expected_replicas=size))
+        return render_metrics(None, Snapshot(1, 1.0, SETTINGS, (view,), ()), has_lighthouse=True).decode()
+
+    assert f'procguard_job_expected_replicas{{job_id="{job().job_id}"}} 3.0' in metrics(3)
+    assert "procguard_job_expected_replicas{" not in metrics(None)

@@ -202,3 +202,12 @@ def test_the_status_headline_ignores_a_brief_failure_but_shows_a_recovery_immedi
     expression = "((calm) => all.map((one) => calm.of(one).tone))(new it.DebouncedHeadline(() => {}))"
     assert eval_js("summary.js", expression, good, bad, good) == ["good", "good", "good"]
     assert eval_js("summary.js", expression, bad, good, bad) == ["bad", "good", "good"]
+
+
+def test_the_headline_counts_a_replica_that_never_joined(eval_js: Call) -> None:
+    member = {"group_world_size": 1}
+    health = {"state": "degraded", "reason": "", "expected_replicas": 3}
+    state = {"jobs": [{"job_id": "j", "members": [member] * 2, "health": health}]}
+    rows = [{"id": None, "tone": "good", "rank": {"member": member}}] * 2
+    (headline,) = eval_js("sentence.js", "it.sentenceOf(...all).parts", state, rows)
+    assert headline.startswith("2 of 3\xa0replicas running") and headline.endswith("is degraded")

@@ -504,7 +504,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             "saved": None,
         },
         wire.Provenance: {"replicas": 0},
-        HealthView: {"expected_replicas": 0},
+        HealthView: {"expected_replicas": None},
         Vitals: {"saved": None},
         Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},

@@ -241,5 +241,5 @@ def health_view(job: Job, now: float) -> HealthView:
         health.history.view(now),
         tuple([incident.view(now) for incident in reversed(health.incidents)]),
         health.quarantines,
-        progress.full_size,
+        progress.full_size or None,
     )
