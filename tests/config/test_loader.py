@@ -22,6 +22,12 @@ WriteYaml = Callable[[str], Path]
 
 
 @pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Leave the test's name out of the path, because error messages abbreviate long values."""
+    return tmp_path_factory.mktemp("c")
+
+
+@pytest.fixture
 def write_yaml(tmp_path: Path) -> WriteYaml:
     def write(text: str) -> Path:
         path = tmp_path / "g.yaml"
