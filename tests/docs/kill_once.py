@@ -1,6 +1,7 @@
 """Runs an unchanged script, and kills replica 1 in its fourth step: ``kill_once.py SCRIPT [ARGUMENT ...]``.
 
 Each rank that leaves the job writes its step and a sum of its weight matrices to ``left-REPLICA-RANK``.
+``began-REPLICA-RANK`` holds the same values from before the process's first commit.
 """
 
 from __future__ import annotations
@@ -19,9 +20,19 @@ from procguard.client.step.driver import StepDriver
 KILL_AT = 3
 REPLICA, RANK = os.environ["REPLICA_GROUP_ID"], os.environ["RANK"]
 should_commit, shutdown = StepDriver.should_commit, StepDriver.shutdown
+recorded = set()
+
+
+def record(event, manager):
+    matrices = [each for each in by_path(manager._state.parts()).values() if getattr(each, "ndim", 0) > 1]
+    total = sum(abs(local(each)).sum().item() for each in matrices)
+    Path(f"{event}-{REPLICA}-{RANK}").write_text(json.dumps([manager.current_step(), total]))
+    recorded.add(event)
 
 
 def kill_or_commit(manager, *args, **kwargs):
+    if "began" not in recorded:
+        record("began", manager)
     if (REPLICA, RANK, manager.current_step()) == ("1", "0", KILL_AT) and not Path("killed").exists():
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
@@ -30,9 +41,7 @@ def kill_or_commit(manager, *args, **kwargs):
 
 def record_and_shut_down(manager, *args, **kwargs):
     if not manager._closed:
-        matrices = [each for each in by_path(manager._state.parts()).values() if getattr(each, "ndim", 0) > 1]
-        total = sum(abs(local(each)).sum().item() for each in matrices)
-        Path(f"left-{REPLICA}-{RANK}").write_text(json.dumps([manager.current_step(), total]))
+        record("left", manager)
     return shutdown(manager, *args, **kwargs)
 
 
