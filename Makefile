@@ -8,6 +8,7 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 TORCH_READY := $(VENV)/.torch-ready
 INTEGRATIONS_READY := $(VENV)/.integrations-ready
+COMPILED := $(VENV)/.compiled
 # The pip arguments that install PyTorch, for example with the --index-url of a CPU-only build.
 TORCH ?= torch==2.13.0
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
@@ -26,19 +27,28 @@ export PYTHONDONTWRITEBYTECODE :=
 demo: $(READY)
 	$(BIN)/procguard demo
 
-# The core and the PyTorch adapter. tests/parts.py defines the parts.
-test: $(TORCH_READY) $(READY)
+# The core and the PyTorch adapter, without their slow tests. tests/parts.py defines the parts.
+test: $(COMPILED)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=core
 
-.PHONY: test-all test-integrations test-without-torch test-fast test-oldest nemesis
+.PHONY: test-all test-rest test-integrations test-environments test-without-torch test-fast test-oldest
+.PHONY: nemesis release-check
 
-# Adds the frameworks, torchft, the browser, Slurm and promtool, and fails if one of them is missing.
+# Adds the slow tests, the frameworks, torchft, the browser, Slurm and promtool, and fails if one is missing.
 test-all: $(INTEGRATIONS_READY)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=all
 
 # Only what test-all adds to test.
+test-rest: $(INTEGRATIONS_READY)
+	$(BIN)/python -m pytest -q $(PARALLEL) --part=rest
+
 test-integrations: $(INTEGRATIONS_READY)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=integrations
+
+# The built wheel, in temporary environments. The first run downloads about 3 GB for the oldest PyTorch.
+test-environments: $(READY)
+	$(PYTHON) -m tests.environments
+	$(BIN)/python -m tests.environments.transformers_versions
 
 # Installs the package as a user would, and runs it outside the clone.
 test-without-torch:
@@ -94,6 +104,10 @@ chaos: $(INTEGRATIONS_READY)
 nemesis: $(TORCH_READY) $(READY)
 	$(BIN)/python -m nemesis
 	$(BIN)/python -m nemesis --checkpoints
+
+# A sample of chaos and nemesis, in at most 20 minutes on an idle machine. SEED=n repeats one.
+release-check: $(INTEGRATIONS_READY)
+	$(BIN)/python -m tests.release_check $(SEED:%=--seed=%) $(MINUTES:%=--minutes=%) $(PARALLEL)
 
 # The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.
 .PHONY: test-cuda
@@ -159,6 +173,12 @@ $(TORCH_READY):
 	$(BIN)/python -c 'import importlib.util as u, sys; sys.exit(not u.find_spec("torch"))' \
 		|| $(BIN)/python $(PIP_INSTALL) $(TORCH) \
 		$(if $(filter file,$(origin TORCH)),|| $(BIN)/python $(PIP_INSTALL) 'torch>=2.6')
+	touch $@
+
+# Compiles the tests and what they import. Otherwise all test workers would do that at the same time.
+# A collection error is left for the test run to report.
+$(COMPILED): $(TORCH_READY) $(READY)
+	-$(BIN)/python -m pytest --collect-only --part=core >/dev/null
 	touch $@
 
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.
