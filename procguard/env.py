@@ -218,6 +218,8 @@ HEAL_IFNAME = Variable("PROCGUARD_HEAL_IFNAME", str)
 """The network interfaces for state transfer between replicas, in ``NCCL_SOCKET_IFNAME`` syntax."""
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
 """Overrides the directory in which running guards register themselves."""
+MIRRORS = Variable("PROCGUARD_MIRRORS", parse_flag)
+"""Whether a job that is sharded across nodes copies each node's snapshots to another node."""
 DIRECTORY_REPORT = Variable("PROCGUARD_DIRECTORY_REPORT", parse_path)
 """The file to which a launcher writes the checkpoint directory that its trainers use."""
 

@@ -117,6 +117,7 @@ PURE = {
     "lighthouse.quorum.standing",
     "lighthouse.timers",
     "slurm.core",
+    "snapshots.mirrors.schedule",
     "snapshots.schedule",
     "system.deadlines",
     "system.progress",

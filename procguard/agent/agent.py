@@ -67,6 +67,8 @@ _log = logging.getLogger(__name__)
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAIT_LOG_DELAY_S, WAIT_LOG_INTERVAL_S = 3.0, 60.0
+SAVE_DELAY_S = 5.0
+"""A node that has waited this long for a round writes its newest snapshot to disk."""
 _STATUS_BY_EXIT_KIND = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
 
 
@@ -167,6 +169,7 @@ class LocalElasticAgent:
         self._inbox: SimpleQueue[object] = SimpleQueue()
         self._outcome: Outcome | None = None
         self._no_restart_reason = ""
+        self._save_at = inf
         self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
 
     @property
@@ -211,7 +214,9 @@ class LocalElasticAgent:
                 while self._outcome is None:
                     self._monitor.check(is_round_active=self._core.phase in (Phase.RUNNING, Phase.FINISHED))
                     self._supervisor.report(self._state.round.number, self._step_watch.last_step)
-                    timeout_s = min(self._step_watch.interval_s, self._log_long_wait())
+                    timeout_s = min(
+                        self._step_watch.interval_s, self._log_long_wait(), self._save_if_waiting()
+                    )
                     with contextlib.suppress(Empty):
                         self._handle(self._inbox.get(timeout=timeout_s))
                 self._finish(self._outcome)
@@ -271,6 +276,7 @@ class LocalElasticAgent:
             is_known_to_all = bool(self._rendezvous and self._rendezvous.cancel_reason())
             self.diagnosis = self._monitor.investigator.conclude(wait=is_known_to_all)
         self._events.status(self._core.state.name, reason=outcome.text)
+        self._runner.snapshots.before_leaving()
         self._calls.end(outcome)
         self._runner.console.end_round()
 
@@ -302,6 +308,16 @@ class LocalElasticAgent:
             self._log_wait_at = now + WAIT_LOG_INTERVAL_S
             _log.warning("Still waiting for %s", awaited)
         return self._log_wait_at - now
+
+    def _save_if_waiting(self) -> float:
+        """Save the newest snapshot if no round forms. Return the seconds until the next check is due."""
+        if self._core.phase is not Phase.JOINING:
+            return inf
+        if (left_s := self._save_at - time.monotonic()) > 0:
+            return left_s
+        self._save_at = inf
+        self._runner.snapshots.save()
+        return inf
 
     def _write_record(self) -> None:
         if self._directory and self._options.on_agent_death == "keep":
@@ -371,6 +387,7 @@ class LocalElasticAgent:
         match effect:
             case core.Join():
                 self._log_wait_at = time.monotonic() + WAIT_LOG_DELAY_S
+                self._save_at = time.monotonic() + SAVE_DELAY_S
                 self._monitor.hook.end_round()
                 self._calls.join()
             case core.StartWorkers():
@@ -386,6 +403,7 @@ class LocalElasticAgent:
             case core.ReportFailure():
                 self._calls.report_failure(effect.text)
             case core.Leave():
+                self._runner.snapshots.before_leaving()
                 self._calls.leave()
             case core.AwaitOthers():
                 self._monitor.record_exits()

@@ -39,6 +39,8 @@ def format_save_status(state: SavedState) -> str:
         if state.snapshot_age_s is None
         else f"snapshot {format_duration(state.snapshot_age_s)} ago"
     )
+    if state.mirror_age_s is not None:
+        snapshot += f", mirror {format_duration(state.mirror_age_s)} ago"
     checkpoint = "no checkpoint"
     if state.checkpoint_age_s is not None:
         checkpoint = (

@@ -90,7 +90,12 @@ def _saved_state(job: Job, now: float) -> SavedState | None:
     ]
     age_s, step = min(checkpoints, key=lambda each: each[0], default=(None, None))
     is_failing = any(each.is_failing and is_live for each, _, is_live in reports)
-    return SavedState(min(snapshots, default=None), age_s, step, is_failing)
+    mirrors = [
+        each.mirror_age_s + now - at
+        for each, at, is_live in reports
+        if is_live and each.mirror_age_s is not None
+    ]
+    return SavedState(min(snapshots, default=None), age_s, step, is_failing, min(mirrors, default=None))
 
 
 def _member_view(member: Member, now: float) -> MemberView:

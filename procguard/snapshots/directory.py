@@ -38,6 +38,7 @@ SYNC_BYTES = 256 << 20
 """Call ``fsync`` after this many bytes, so that a slow disk makes steady progress instead of looking hung."""
 _PIECE_BYTES = 1 << 20
 _PUBLISHED = re.compile(r"step-(\d{9,})\.dcp")
+_INDEX = re.compile(r"procguard-(\d+)\.json")
 _STAGED = re.compile(r"(\d+)-(.*)")
 
 ReadChunk = Callable[[Chunk], Iterable[bytes | memoryview]]
@@ -176,14 +177,22 @@ class CheckpointDirectory:
                 return True
             raise
 
-    def staging_mtimes(self, step: int) -> list[tuple[str, int]]:
-        """Return the names and mtimes of a step's staging files. A change shows that a writer is active."""
+    def staging_mtimes(self, step: int | None = None) -> list[tuple[str, int]]:
+        """Return the names and mtimes of the staging files of one step, or of all steps.
+
+        A change shows that a writer is active.
+        """
         found = []
         for name in sorted(_names(self._staging)):
-            if name.startswith(f"{step}-"):
+            if _STAGED.fullmatch(name) and (step is None or name.startswith(f"{step}-")):
                 with suppress(FileNotFoundError):
                     found.append((name, (self._staging / name).stat().st_mtime_ns))
         return found
+
+    def staged_ranks(self, step: int, snapshot: str) -> set[int]:
+        """Return the ranks whose parts of a snapshot are completely staged."""
+        matches = map(_INDEX.fullmatch, _names(self._staging / f"{step}-{snapshot}"))
+        return {int(match[1]) for match in matches if match}
 
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
         """Delete leftover staging files of steps before ``before_step``.

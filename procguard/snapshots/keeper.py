@@ -6,46 +6,53 @@ A *snapshot* is an in-memory checkpoint. A *slot* is a shared memory buffer for 
 Trainers receive the slots' file descriptors over a Unix socket in a private directory, and then write to the
 slots directly. The messages are JSON:
 
-    keeper:   {"protocol": 1, "node": ID}
+    keeper:   {"protocol": 1, "node": ID, "mirrors": true}
     trainer:  {"directory": PATH, "ranks": N}   N is 0 if the trainer only announces its directory
     keeper:   {}                  sent N times, each with one local rank's file descriptors attached
     trainer:  {"stopped": true}   this trainer is exiting because a stop was requested
     keeper:   {"restart": true}   the next SIGTERM is for a restart, not a preemption
+    trainer:  {"save": BOOL}      training cannot continue, or continues again
+
+A connection that begins with ``{"directory": PATH, "mirrors": true}`` belongs to ``MirrorService`` instead.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import os
+import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
-from typing import Any
 from uuid import uuid4
 
 from procguard.env import DIRECTORY_REPORT, Variable
-from procguard.errors import ProcGuardError
+from procguard.errors import CheckpointError, ProcGuardError
+from procguard.snapshots.channel import PROTOCOL, connect, receive, send, short_address
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.handover import STALL_S, Handover
+from procguard.snapshots.mirrors.service import MirrorService
 from procguard.snapshots.owners import check_owner
-from procguard.snapshots.slots import SLOTS_MAX, Overwritten, Slot, Snapshot, snapshots_in
-from procguard.system.files import opened
+from procguard.snapshots.slots import SLOTS_PER_RANK, Overwritten, Slot, Snapshot, snapshots_in
 
 SOCKET_ENV_VAR = "PROCGUARD_SNAPSHOTS"
-PROTOCOL = 1
-MESSAGE_BYTES_MAX = 1 << 16
-CONNECT_TIMEOUT_S = 60.0
 GRACE_S = 3.0
 """How long to wait for trainers to exit. Also how long to wait for other nodes to finish a checkpoint."""
-STALL_S = 60.0
-"""``close`` abandons the final checkpoint if the write makes no progress for this long."""
+ANNOUNCE_TIMEOUT_S = 5.0
+OTHER_WRITER_S = 1.0
+"""A replica that cannot train saves after other replicas have written nothing for one to two times this."""
 POLL_S = 0.05
 
 _log = logging.getLogger(__name__)
+
+
+class _Canceled(CheckpointError):
+    """The trainers are running again, or the final write has begun."""
 
 
 class SnapshotKeeper:
@@ -60,6 +67,12 @@ class SnapshotKeeper:
         self._node = uuid4().hex
         self._lock = threading.Lock()
         self._slots: dict[Path, list[Slot]] = {}
+        self._mirrors: dict[Path, MirrorService] = {}
+        self._saving: threading.Event | None = None
+        """Cancels the write that ``save`` has started."""
+        self._lost: set[int] = set()
+        """The ranks of nodes that are known to be lost."""
+        self._announced = threading.Event()
         self._connections: set[socket.socket] = set()
         self._closing = threading.Event()
         self._writer: threading.Thread | None = None
@@ -83,7 +96,7 @@ class SnapshotKeeper:
             os.makedirs(gettempdir(), 0o700, exist_ok=True)
             path = f"{self._stack.enter_context(TemporaryDirectory(prefix='procguard_snapshots_'))}/socket"
             server = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-            with _address(path) as address:
+            with short_address(path) as address:
                 server.bind(address)
             server.listen(socket.SOMAXCONN)
         except OSError as error:
@@ -100,7 +113,27 @@ class SnapshotKeeper:
             return
         for connection in tuple(self._connections):
             with suppress(OSError):
-                _send(connection, {"restart": True})
+                send(connection, {"restart": True})
+
+    def before_leaving(self) -> None:
+        """Call before the other nodes learn that this one leaves, so that they wait for its snapshot."""
+        self._begin_writing()
+        self._announced.wait(ANNOUNCE_TIMEOUT_S)
+        self._announced.set()  # wait for a hung disk only once
+
+    def save(self, lost: Collection[int] = ()) -> None:
+        """Start writing the newest snapshot, because training cannot continue. Does not block.
+
+        Args:
+            lost: the ranks of lost nodes, whose mirrors must be written too.
+        """
+        with self._lock:
+            self._lost.update(lost)
+            if self._saving is None and self._writer is None:
+                canceled = self._saving = threading.Event()
+                threading.Thread(
+                    target=self._save, args=(canceled,), name="procguard-writer", daemon=True
+                ).start()
 
     def close(self) -> None:
         """Write the newest snapshot to disk unless it is already there, and free the slots."""
@@ -115,6 +148,8 @@ class SnapshotKeeper:
             while self._slots:
                 for slot in self._slots.popitem()[1]:
                     slot.close()
+            while self._mirrors:
+                self._mirrors.popitem()[1].close()
         with suppress(OSError):
             self._stack.close()
 
@@ -126,18 +161,30 @@ class SnapshotKeeper:
 
     def _serve(self, connection: socket.socket) -> None:
         with connection, suppress(OSError, ValueError, KeyError, TypeError):
-            _send(connection, {"protocol": PROTOCOL, "node": self._node})
-            request = _receive(connection)[0]
+            send(connection, {"protocol": PROTOCOL, "node": self._node, "mirrors": True})
+            request = receive(connection)[0]
             with self._lock:
                 self._report_directory(request["directory"])
-                slots = self._slots.setdefault(Path(request["directory"]), [])
-                slots += [Slot() for _ in range(request["ranks"] * SLOTS_MAX - len(slots))]
+                path = Path(request["directory"])
+                mirrors = self._mirrors.setdefault(path, MirrorService(self.save))
+            if request.get("mirrors"):
+                mirrors.serve_trainer(connection)
+                return
+            if request["ranks"]:  # the new trainers resume, which writes whatever is still needed
+                mirrors.end_session()
+                self._cancel_save()
+            with self._lock:
+                slots = self._slots.setdefault(path, [])
+                slots += [Slot() for _ in range(request["ranks"] * SLOTS_PER_RANK - len(slots))]
             self._connections.add(connection)
-            for first in range(0, request["ranks"] * SLOTS_MAX, SLOTS_MAX):
-                _send(connection, {}, [slot.descriptor for slot in slots[first : first + SLOTS_MAX]])
+            for first in range(0, request["ranks"] * SLOTS_PER_RANK, SLOTS_PER_RANK):
+                send(connection, {}, [slot.descriptor for slot in slots[first : first + SLOTS_PER_RANK]])
             while True:
-                if _receive(connection)[0].get("stopped"):
+                message = receive(connection)[0]
+                if message.get("stopped"):
                     self.stop_requested = True
+                elif "save" in message:
+                    self.save() if message["save"] else self._cancel_save()
         self._connections.discard(connection)
 
     def _report_directory(self, directory: str) -> None:
@@ -154,6 +201,7 @@ class SnapshotKeeper:
         if self._writer is None:
             self._writer = threading.Thread(target=self._write_all, name="procguard-writer", daemon=True)
             self._writer.start()
+            self._cancel_save(keep_lost=True)
         return self._writer
 
     def _write_all(self) -> None:
@@ -165,29 +213,93 @@ class SnapshotKeeper:
         takes longer than ``GRACE_S``, for example because a trainer is hung, the thread writes early and then
         again on ``close``.
         """
+        directories = [CheckpointDirectory(path) for path in tuple(self._slots)]
+        handovers = {each.path: Handover(each) for each in directories}
+        for directory in directories:
+            with suppress(OSError):
+                if snapshots := self._unsaved(directory):
+                    handovers[directory.path].announce(snapshots[0])
+        self._announced.set()
         is_last = self._closing.wait(GRACE_S)
         while True:
-            for path, slots in tuple(self._slots.items()):
-                try:
-                    self._write(CheckpointDirectory(path), snapshots_in(slots))
-                except Overwritten:
-                    pass  # a running trainer is replacing this snapshot with a newer one
-                except (OSError, ProcGuardError) as error:
-                    _log.error("Could not write the newest snapshot to %s: %s", path, error)
+            for directory in map(CheckpointDirectory, tuple(self._slots)):
+                self._write(
+                    directory, handovers.get(directory.path) or Handover(directory), self._record_progress
+                )
             if is_last:
                 return
             is_last = self._closing.wait()
 
-    def _write(self, directory: CheckpointDirectory, snapshots: list[Snapshot]) -> None:
-        if not snapshots or directory.has_step_or_later(snapshots[0].step):
-            return
-        check_owner(directory.path, snapshots[0].metadata.job)
+    def _save(self, canceled: threading.Event) -> None:
+        def check() -> None:
+            if canceled.is_set():
+                raise _Canceled
+
+        for directory in map(CheckpointDirectory, tuple(self._slots)):
+            self._write(directory, Handover(directory), check, defers=True)
+        with self._lock:
+            if self._saving is canceled:
+                self._saving = None
+
+    def _cancel_save(self, *, keep_lost: bool = False) -> None:
+        with self._lock:
+            if self._saving is not None:
+                self._saving.set()
+            self._saving, self._lost = None, self._lost if keep_lost else set()
+
+    def _unsaved(self, directory: CheckpointDirectory) -> list[Snapshot]:
+        """Return this node's snapshots, or nothing if the newest is already on disk."""
+        snapshots = snapshots_in(self._slots.get(directory.path, ()))
+        return snapshots if snapshots and not directory.has_step_or_later(snapshots[0].step) else []
+
+    def _write(
+        self,
+        directory: CheckpointDirectory,
+        handover: Handover,
+        check: Callable[[], None],
+        *,
+        defers: bool = False,
+    ) -> None:
+        """Write the newest snapshot. With ``defers``, first wait while other replicas are writing."""
+
+        def on_progress() -> None:
+            check()
+            handover.record_progress()
+
+        try:
+            if snapshots := self._unsaved(directory):
+                check_owner(directory.path, snapshots[0].metadata.job)
+                handover.announce(snapshots[0])
+                if defers:  # a random delay keeps the replicas from starting together
+                    idle_s = OTHER_WRITER_S * (1 + random.SystemRandom().random())
+                    _await_writers(directory, idle_s, on_progress, except_for=snapshots[0].session)
+                    snapshots = self._unsaved(directory)
+            if snapshots:
+                self._write_snapshots(directory, snapshots, on_progress)
+        except (Overwritten, _Canceled):
+            pass  # a running trainer is replacing this snapshot with a newer one
+        except (OSError, ProcGuardError) as error:
+            _log.error("Could not write the newest snapshot to %s: %s", directory.path, error)
+        finally:
+            handover.close()
+
+    def _write_snapshots(
+        self, directory: CheckpointDirectory, snapshots: list[Snapshot], on_progress: Callable[[], None]
+    ) -> None:
+        held = {each.name: each for each in snapshots_in(self._mirrors[directory.path].store.slots)}
+        mirrors = [held[each.name] for each in snapshots if each.name in held]
+        orphans = [each for each in mirrors if self._lost.issuperset(each.by_rank)]
+        is_saved = partial(directory.has_step_or_later, min(each.step for each in snapshots))
         # A checkpoint needs every node's part of the same step, but another node may not have reached the
         # newest step. Write the snapshots from newest to oldest, until one of them completes a checkpoint.
-        if not any(each.write(directory, self._record_progress) for each in snapshots):
-            time.sleep(GRACE_S)
-            is_saved = directory.has_step_or_later(min(each.step for each in snapshots))
-            if not is_saved and not snapshots[0].write_alone(directory, self._record_progress):
+        parts = [part for own in snapshots for part in (own, *orphans) if part.name == own.name]
+        if not any(each.write(directory, on_progress) for each in parts):
+            _await_writers(directory, GRACE_S, on_progress, is_saved)
+            if not (
+                is_saved()
+                or snapshots[0].write_alone(directory, on_progress)
+                or any(each.write(directory, on_progress) for each in mirrors)
+            ):
                 _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
                 return
         _log.warning("Saved the newest snapshot as %s", directory.dir_of(directory.steps()[0]))
@@ -200,26 +312,17 @@ class KeeperLink:
     """A trainer's connection to its node's keeper. Raises ``OSError`` if the keeper is unreachable."""
 
     def __init__(self, path: str) -> None:
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
-            self._socket.settimeout(CONNECT_TIMEOUT_S)
-            with _address(path) as address:
-                self._socket.connect(address)
-            greeting = _receive(self._socket)[0]
-            if greeting["protocol"] != PROTOCOL:
-                raise ConnectionError("procguard-run is from another release")
-        except OSError:
-            self._socket.close()
-            raise
+        self._socket, greeting = connect(path)
         self.node: str = greeting["node"]
+        self.has_mirrors: bool = greeting.get("mirrors", False)
 
     def slots(self, directory: Path, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
         """Return the slots of each rank on this node.
 
         ``on_restart`` is called on another thread when the launcher is about to restart the trainers.
         """
-        _send(self._socket, {"directory": str(directory), "ranks": ranks})
-        slots = [[Slot(each) for each in _receive(self._socket)[1]] for _ in range(ranks)]
+        send(self._socket, {"directory": str(directory), "ranks": ranks})
+        slots = [[Slot(each) for each in receive(self._socket)[1]] for _ in range(ranks)]
         self._socket.settimeout(None)
         threading.Thread(
             target=self._listen, args=(on_restart,), name="procguard-keeper", daemon=True
@@ -227,12 +330,17 @@ class KeeperLink:
         return slots
 
     def announce_directory(self, directory: Path) -> None:
-        _send(self._socket, {"directory": str(directory), "ranks": 0})
+        send(self._socket, {"directory": str(directory), "ranks": 0})
+
+    def request_save(self, is_wanted: bool) -> None:
+        """Have the launcher write this node's newest snapshot to disk, or withdraw that request."""
+        with suppress(OSError):
+            send(self._socket, {"save": is_wanted})
 
     def announce_stop(self) -> None:
         """Tell the launcher that this trainer is exiting on request and must not be restarted."""
         with suppress(OSError):
-            _send(self._socket, {"stopped": True})
+            send(self._socket, {"stopped": True})
 
     def close(self) -> None:
         with suppress(OSError):
@@ -242,8 +350,26 @@ class KeeperLink:
     def _listen(self, on_restart: Callable[[], None]) -> None:
         with suppress(OSError):
             while True:
-                if _receive(self._socket)[0].get("restart"):
+                if receive(self._socket)[0].get("restart"):
                     on_restart()
+
+
+def _await_writers(
+    directory: CheckpointDirectory,
+    idle_s: float,
+    on_poll: Callable[[], None],
+    is_done: Callable[[], bool] = lambda: False,
+    except_for: str | None = None,
+) -> None:
+    """Wait until no staging file has changed for ``idle_s``, ignoring the session ``except_for``."""
+    seen, changed_at = None, time.monotonic()
+    deadline = changed_at + STALL_S  # replicas that still train may write indefinitely
+    while time.monotonic() < min(changed_at + idle_s, deadline) and not is_done():
+        files = [each for each in directory.staging_mtimes() if not (except_for and except_for in each[0])]
+        if files != seen:
+            seen, changed_at = files, time.monotonic()
+        on_poll()
+        time.sleep(min(idle_s / 4, 5 * POLL_S))
 
 
 def announce_directory(directory: Path) -> None:
@@ -251,23 +377,3 @@ def announce_directory(directory: Path) -> None:
     if isinstance(path := Variable(SOCKET_ENV_VAR, str).read(os.environ), str):
         with suppress(OSError), closing(KeeperLink(path)) as link:
             link.announce_directory(directory)
-
-
-@contextmanager
-def _address(path: str) -> Iterator[str]:
-    """Yield a short alias of ``path``, because a socket address is limited to 108 bytes."""
-    with opened(os.path.dirname(path), os.O_PATH) as directory:
-        yield f"/proc/self/fd/{directory}/{os.path.basename(path)}"
-
-
-def _send(connection: socket.socket, message: Any, descriptors: Sequence[int] = ()) -> None:
-    socket.send_fds(connection, [json.dumps(message).encode()], descriptors)
-
-
-def _receive(connection: socket.socket) -> tuple[Any, list[int]]:
-    content, descriptors, _, _ = socket.recv_fds(connection, MESSAGE_BYTES_MAX, SLOTS_MAX)
-    if not content:
-        raise ConnectionError("the other process closed the connection")
-    for descriptor in descriptors:
-        os.set_inheritable(descriptor, False)
-    return json.loads(content), descriptors

@@ -25,10 +25,16 @@ def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
     ``processes`` is the number of training processes on this node. The result leaves room for each of them to
     grow back to its peak RSS, assuming that they all use as much memory as the calling process.
     """
-    machine, own = _read_stats(root / "proc/meminfo"), _read_stats(root / "proc/self/status")
+    machine = _read_stats(root / "proc/meminfo")
     limits = [(machine["MemTotal"] << 10, machine["MemAvailable"] << 10), *_cgroup_limits(root)]
-    below_peak = (own.get("VmHWM", 0) - own.get("VmRSS", 0)) << 10
-    return int(min(free - HEADROOM_FRACTION * limit for limit, free in limits)) - processes * below_peak
+    spare = int(min(free - HEADROOM_FRACTION * limit for limit, free in limits))
+    return spare - processes * below_peak_bytes(root)
+
+
+def below_peak_bytes(root: Path = Path("/")) -> int:
+    """Return how far the calling process's RSS is below its peak."""
+    own = _read_stats(root / "proc/self/status")
+    return (own.get("VmHWM", 0) - own.get("VmRSS", 0)) << 10
 
 
 def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:

@@ -5,6 +5,9 @@ A snapshot is a copy of the training state in shared memory. A checkpoint is a c
 After each step, the ranks all-reduce their ``Vote`` with a logical OR, so they all make the same decision. A
 rank votes only after it has finished copying its previous snapshot. This guarantees that the newest snapshot
 is complete on all ranks before any rank overwrites an older one.
+
+A *mirror* is a copy of a snapshot on another node. It is useful only while the other nodes have the same
+snapshot, so neither the newest mirrored snapshot nor the one that is being mirrored is overwritten.
 """
 
 from __future__ import annotations
@@ -34,6 +37,17 @@ class Vote(NamedTuple):
     wants_stop: bool = False
     is_discarded: bool = False
     """The step did not commit on this rank, so the other fields are meaningless."""
+    needs_mirror: bool = False
+    """Some node has no copy of this rank's parameters or optimizer state."""
+    skip_mirror: bool = False
+    is_mirroring: bool = False
+    mirror_failed: bool = False
+    mirror_lacks_memory: bool = False
+
+    @property
+    def abandons_mirror(self) -> bool:
+        """Whether the mirror in progress, if there is one, may never become complete."""
+        return self.mirror_failed or self.copy_failed or self.lacks_memory
 
 
 class Plan(NamedTuple):
@@ -44,6 +58,10 @@ class Plan(NamedTuple):
     """The buffer that receives a new snapshot. None takes no snapshot."""
     write_checkpoint: bool = False
     """Whether to write a checkpoint. If no snapshot is taken, it is written from the live tensors."""
+    mirror: bool = False
+    """Whether to mirror the new snapshot."""
+    drop_mirrors: bool = False
+    """Whether to free all mirrors and make no more, because memory is short."""
 
 
 class Schedule:
@@ -55,6 +73,8 @@ class Schedule:
             ``OVERHEAD`` allows. If 0, they are taken only for checkpoints. With any setting, the first steps
             also fill each buffer once.
         saved_at: when the newest checkpoint was written, or else when the job started.
+        spare: the buffer to add once a rank needs mirrors. None if the job cannot have any.
+        mirrored: the buffer whose snapshot was mirrored before a restart.
     """
 
     def __init__(
@@ -63,11 +83,18 @@ class Schedule:
         snapshot_every: int | None,
         checkpoint_every: int | timedelta,
         saved_at: float,
+        spare: int | None = None,
+        mirrored: int | None = None,
     ) -> None:
         self.buffers = buffers
         self._snapshot_every, self._checkpoint_every = snapshot_every, checkpoint_every
         self._unallocated = set(buffers)
         self._buffer_being_saved: int | None = None
+        self._spare, self._has_mirrors = spare, False
+        self._mirrored = mirrored
+        self._being_mirrored: int | None = None
+        if mirrored is not None:
+            self._start_mirrors()
         self._last = Plan()
         self._costs: deque[float] = deque(maxlen=COST_WINDOW_SIZE)
         self._voted_at = self._copied_at = saved_at
@@ -107,13 +134,16 @@ class Schedule:
     def decide(self, agreed: Vote) -> Plan:
         """Return the plan, given the all-reduced vote."""
         last, buffer_to_release = self._last, None
+        drop_mirrors = self._update_mirrors(agreed)
         if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
             self.buffers.remove(last.copy_to)
-            # If memory ran out, release the buffer of the failed copy and do not allocate any more buffers.
+            # If memory ran out, release the buffer of the failed copy and do not allocate any more buffers,
+            # unless dropping the mirrors makes room for them.
             if agreed.lacks_memory:
                 buffer_to_release = last.copy_to
-                self.buffers = [each for each in self.buffers if each not in self._unallocated]
-                self._unallocated.clear()
+                if not drop_mirrors:
+                    self.buffers = [each for each in self.buffers if each not in self._unallocated]
+                    self._unallocated.clear()
             else:
                 self.buffers.insert(0, last.copy_to)
             if last.write_checkpoint:
@@ -121,19 +151,46 @@ class Schedule:
                 self.request_checkpoint()
         if not agreed.is_writing:
             self._buffer_being_saved = None
+        if drop_mirrors and buffer_to_release is None and (extra := self.next_buffer()) is not None:
+            self.buffers.remove(buffer_to_release := extra)
+            self._unallocated.discard(extra)
         write_checkpoint = agreed.wants_checkpoint and not agreed.is_writing
-        copy_to = (
-            self.next_buffer() if write_checkpoint or not agreed.skip_snapshot or self._unallocated else None
-        )
+        is_due = write_checkpoint or not agreed.skip_snapshot or self._unallocated - {self._mirrored}
+        copy_to = self.next_buffer() if is_due else None
+        mirror = self._has_mirrors and self._being_mirrored is None and not agreed.skip_mirror
+        mirror = mirror and copy_to is not None and not agreed.mirror_failed
+        if mirror:
+            self._being_mirrored = copy_to
         if copy_to is not None:
             self.buffers = [*(each for each in self.buffers if each != copy_to), copy_to]
             self._unallocated.discard(copy_to)
             self._copied_at = self._voted_at
         if write_checkpoint:
             self._buffer_being_saved, self._due_at = copy_to, self._voted_at + self._interval_s
-        self._last = Plan(buffer_to_release, copy_to, write_checkpoint)
+        self._last = Plan(buffer_to_release, copy_to, write_checkpoint, mirror, drop_mirrors)
         return self._last
 
     def next_buffer(self) -> int | None:
-        """Return the oldest buffer that no rank is writing to disk."""
-        return next((each for each in self.buffers if each != self._buffer_being_saved), None)
+        """Return the oldest buffer that no rank is writing to disk, and that the mirrors do not depend on."""
+        in_use = self._buffer_being_saved, self._mirrored, self._being_mirrored
+        return next((each for each in self.buffers if each not in in_use), None)
+
+    def _update_mirrors(self, agreed: Vote) -> bool:
+        """Record the outcome of the mirror in progress. Returns whether to drop the mirrors."""
+        if agreed.needs_mirror:
+            self._start_mirrors()
+        if self._being_mirrored is not None and (agreed.abandons_mirror or not agreed.is_mirroring):
+            if not agreed.abandons_mirror:
+                self._mirrored = self._being_mirrored
+            self._being_mirrored = None
+        if not (agreed.lacks_memory or agreed.mirror_lacks_memory):
+            return False
+        had_mirrors, self._has_mirrors = self._has_mirrors, False
+        self._spare = self._mirrored = self._being_mirrored = None
+        return had_mirrors
+
+    def _start_mirrors(self) -> None:
+        if self._spare is not None:
+            self.buffers.insert(0, self._spare)
+            self._unallocated.add(self._spare)
+            self._spare, self._has_mirrors = None, True

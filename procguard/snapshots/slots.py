@@ -24,6 +24,8 @@ from procguard.snapshots.format import Chunk, Job, Part, missing_tensor
 from procguard.system.kernel_calls import memfd_create
 
 SLOTS_MAX = 3
+SLOTS_PER_RANK = SLOTS_MAX + 1
+"""A rank that mirrors its snapshots needs one more slot, to keep the snapshot that the mirrors hold."""
 DATA_START = 4096
 PIECE_BYTES = 4 << 20
 GROWTH_BYTES = 64 << 20
@@ -144,6 +146,15 @@ class Snapshot(NamedTuple):
         return next(iter(self.by_rank.values())).metadata
 
     @property
+    def session(self) -> str:
+        return session_of(self.name)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether this node's parts make a checkpoint without any other node's."""
+        return self.metadata.part.is_symmetric and not missing_tensor(self.parts)
+
+    @property
     def is_suspect(self) -> bool:
         return any(each.slot.resumes >= RESUMES_MAX for each in self.by_rank.values())
 
@@ -161,7 +172,7 @@ class Snapshot(NamedTuple):
         self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None
     ) -> bool:
         """Write a full checkpoint from this node alone. Returns False if other nodes' shards are needed."""
-        if not self.metadata.part.is_symmetric or missing_tensor(self.parts):
+        if not self.is_whole:
             return False
         name, done = f"{self.name}-from-{min(self.by_rank)}", False
         for each in self.by_rank.values():
@@ -171,6 +182,11 @@ class Snapshot(NamedTuple):
                 part, partial(_read_with_progress, each, on_progress), each.metadata.keep, self.by_rank
             )
         return done
+
+
+def session_of(snapshot: str) -> str:
+    """Return the part of a snapshot's name that identifies one start of one replica's trainers."""
+    return snapshot.partition("-")[0]
 
 
 def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:

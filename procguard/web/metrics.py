@@ -173,6 +173,7 @@ def _outcome_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
 def _checkpoint_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     metrics = {
         "snapshot_age_s": _gauge("job_snapshot_age_seconds", "Age of the newest snapshot.", "job_id"),
+        "mirror_age_s": _gauge("job_mirror_age_seconds", "Age of the newest mirrored snapshot.", "job_id"),
         "checkpoint_age_s": _gauge("job_checkpoint_age_seconds", "Age of the newest checkpoint.", "job_id"),
         "checkpoint_step": _gauge("job_checkpoint_step", "Step of the newest checkpoint.", "job_id"),
         "is_failing": _gauge("job_checkpoint_failing", "1 if the last write failed or is stalled.", "job_id"),

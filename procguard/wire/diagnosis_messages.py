@@ -17,6 +17,7 @@ from procguard.wire.messages import QuorumId, Seconds, Text, Token, UInt63, opti
 PROBE_TARGETS_MAX = 8
 
 
+@optional_fields("mirror_age_s")
 class SavedState(NamedTuple):
     """A trainer's latest in-memory snapshot and on-disk checkpoint. A field is None if there is none yet."""
 
@@ -25,6 +26,8 @@ class SavedState(NamedTuple):
     checkpoint_step: UInt63 | None
     is_failing: bool
     """Whether the last save failed or is stalled."""
+    mirror_age_s: Seconds | None = None
+    """The age of the newest snapshot of which every node's part has a copy on another node."""
 
 
 @optional_fields("saved")

@@ -17,9 +17,10 @@ def test_the_lost_training_seconds_counter_excludes_the_estimate_for_an_ongoing_
 
 
 def test_checkpoint_age_metric_is_omitted_until_a_checkpoint_exists() -> None:
-    train = job()._replace(saved=SavedState(1.5, None, None, True))
+    train = job()._replace(saved=SavedState(1.5, None, None, True, 2.5))
     text = render_metrics(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_snapshot_age_seconds{job_id="train"} 1.5' in text
+    assert 'procguard_job_mirror_age_seconds{job_id="train"} 2.5' in text
     assert 'procguard_job_checkpoint_failing{job_id="train"} 1.0' in text
     assert "procguard_job_checkpoint_age_seconds{" not in text
 

@@ -23,7 +23,7 @@ from procguard.adapters.torchft.messages import MANAGER
 from procguard.errors import ProtocolError
 from procguard.wire import messages as wire
 from procguard.wire.codec import WIRE, Codec, decode, encode
-from procguard.wire.diagnosis_messages import Vitals
+from procguard.wire.diagnosis_messages import SavedState, Vitals
 from procguard.wire.group_messages import GROUP
 from procguard.wire.guard_messages import GUARD
 from procguard.wire.listener_messages import LINK, UncaughtError
@@ -506,6 +506,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         wire.Provenance: {"replicas": 0},
         HealthView: {"expected_replicas": None},
         Vitals: {"saved": None},
+        SavedState: {"mirror_age_s": None},
         Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},
         NoticeBatch: {"regroup": None, "asked_at": 0.0},

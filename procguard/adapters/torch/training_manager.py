@@ -49,6 +49,8 @@ from procguard.snapshots.keeper import announce_directory
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
+BLOCKED_POLLS = 3
+"""A replica saves if it commits nothing for this many polls, while it lacks the lighthouse or a quorum."""
 MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100
 """The default ``max_retries`` without a lighthouse. Keeps a failing step from being retried forever."""
 MAX_STEP_REPEATS = 1000
@@ -93,6 +95,9 @@ class TrainingManager(VerifyingManager):
         Healing clears this flag until the next commit, because a heal may fail on some of the ranks.
         """
         self._is_checkpoint_writer = True
+        self._has_lost_peer = False
+        """Whether a peer has failed or left since the last commit."""
+        self._blocked_at, self._blocked_polls = 0, 0
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
         self.resumed: ResumedState | None = None
@@ -108,6 +113,7 @@ class TrainingManager(VerifyingManager):
         self._runs_without_lighthouse = is_alone(
             settings, arguments.get("lighthouse_addr"), arguments["min_replica_size"]
         )
+        self._is_only_replica = self._runs_without_lighthouse or settings.num_replica_groups == 1
         if self._runs_without_lighthouse:
             arguments["lighthouse_addr"] = "127.0.0.1"  # selects the loopback interface; never contacted
             arguments["replica_id"] = arguments.get("replica_id") or settings.replica_id or "0"
@@ -247,6 +253,7 @@ class TrainingManager(VerifyingManager):
             )
 
     def _on_peer_exit(self, notice: Notice) -> None:
+        self._has_lost_peer = True
         quorum = self._round.quorum if self._round else None
         stopping = [each.replica_id for each in quorum.participants if each.stops] if quorum else []
         if notice.left_in_good_order and not notice.cause.text and notice.replica_id not in stopping:
@@ -280,6 +287,7 @@ class TrainingManager(VerifyingManager):
                 state.read,
                 replica=options.replica_id,
                 job=None if self._runs_without_lighthouse else _job_of(options),
+                is_only_replica=self._is_only_replica,
                 exits_on_restart=self.stops_on_sigterm,
             )
             try:
@@ -302,9 +310,26 @@ class TrainingManager(VerifyingManager):
             is_unreachable = self._membership.is_lighthouse_unreachable
             if is_unreachable and not was_unreachable and self._is_checkpoint_writer:
                 self._snapshots.save_soon()
+            self._save_if_blocked(self._snapshots, is_unreachable=is_unreachable)
             self._call_later(
                 LIGHTHOUSE_POLL_INTERVAL_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable)
             )
+
+    def _save_if_blocked(self, snapshots: Snapshotter, *, is_unreachable: bool) -> None:
+        """Save on any replica that cannot train, because the usual writer may be the one that was lost."""
+        current, step = self._round, self._committed_step()
+        lacks_quorum = self._has_lost_peer and current is not None and not current.formed.done()
+        if step != self._blocked_at:
+            if self._blocked_polls >= BLOCKED_POLLS:
+                snapshots.set_blocked(False)
+            self._blocked_at, self._blocked_polls = step, 0
+        elif is_unreachable or lacks_quorum:
+            self._blocked_polls += 1
+            if self._blocked_polls == BLOCKED_POLLS:
+                why = "the lighthouse is unreachable" if is_unreachable else "no quorum has formed"
+                if not self._joined_with.group_rank:
+                    _log.warning("Training is not advancing from step %d, and %s; saving it", step, why)
+                snapshots.set_blocked(True)
 
     def checkpoint_status(self) -> CheckpointStatus | None:
         """Return the status of snapshots and checkpoints, or None if there is no ``checkpoint_dir``."""
@@ -387,6 +412,7 @@ class TrainingManager(VerifyingManager):
         if self._snapshots is None or self._checkpoint_state is None:
             return commits
         if commits:
+            self._has_lost_peer = False
             self._can_save_live_state, self._is_checkpoint_writer = True, self.participating_rank() == 0
         self._snapshots.vote(
             self._committed_step() if commits else None, is_writer=self._is_checkpoint_writer
@@ -394,7 +420,11 @@ class TrainingManager(VerifyingManager):
         if not self._runs_without_lighthouse:
             now = self._snapshots.status()
             self._membership.status.write_checkpoint_info(
-                now.snapshot_age_s, now.checkpoint_age_s, now.checkpoint_step, now.error is not None
+                now.snapshot_age_s,
+                now.checkpoint_age_s,
+                now.checkpoint_step,
+                now.error is not None,
+                now.mirror_age_s,
             )
         return commits
 

@@ -47,15 +47,15 @@ THREAD_EXIT_DELAY_S = 0.01
 
 # Page layout: the mutex, then 64-bit words that start on a separate cache line.
 _OWNER, _PHASE, _PROGRESS, _STEP, _STOP_SCOPE, _COMPUTE_US, _NONFINITE_STEPS = range(7)
-_SAVE_STATUS, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP = range(7, 11)
-_Words = ctypes.c_uint64 * 11
+_SAVE_STATUS, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP, _MIRROR_MS = range(7, 12)
+_Words = ctypes.c_uint64 * 12
 
 _SAVE_UNKNOWN, _SAVE_OK, _SAVE_FAILING = range(3)
 
 _NO_OWNER, _OWNED_BY_MAIN_THREAD, _OWNED_BY_OTHER_THREAD = range(3)
 
-CheckpointInfo = tuple[float | None, float | None, int | None, bool]
-"""``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing)``"""
+CheckpointInfo = tuple[float | None, float | None, int | None, bool, float | None]
+"""``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing, mirror_age_s)``"""
 
 _STATE_DEAD = "X"
 _STATE_UNKNOWN = "?"
@@ -149,27 +149,34 @@ class SharedStatus:
         self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
 
     def write_checkpoint_info(
-        self, snapshot_age_s: float | None, checkpoint_age_s: float | None, step: int | None, is_failing: bool
+        self,
+        snapshot_age_s: float | None,
+        checkpoint_age_s: float | None,
+        step: int | None,
+        is_failing: bool,
+        mirror_age_s: float | None = None,
     ) -> None:
-        """Record when the newest snapshot and checkpoint were saved.
+        """Record when the newest snapshot, checkpoint and mirror were saved.
 
         ``step`` is the checkpoint's step, and ``is_failing`` means that the last save failed or is stalled.
         """
         words, now = self._words, time.time()
-        for index, age_s in (_SNAPSHOT_MS, snapshot_age_s), (_CHECKPOINT_MS, checkpoint_age_s):
+        ages = {_SNAPSHOT_MS: snapshot_age_s, _CHECKPOINT_MS: checkpoint_age_s, _MIRROR_MS: mirror_age_s}
+        for index, age_s in ages.items():
             words[index] = 0 if age_s is None else int(1000 * (now - age_s))
         words[_CHECKPOINT_STEP], words[_SAVE_STATUS] = step or 0, _SAVE_FAILING if is_failing else _SAVE_OK
 
     def read_vitals(self) -> tuple[int, int, CheckpointInfo | None]:
         words, saved = self._words, None
         if words[_SAVE_STATUS] != _SAVE_UNKNOWN:
-            times, now = (words[_SNAPSHOT_MS], words[_CHECKPOINT_MS]), time.time()
-            snapshot_s, checkpoint_s = (max(0.0, now - ms / 1000) if ms else None for ms in times)
+            times, now = (words[_SNAPSHOT_MS], words[_CHECKPOINT_MS], words[_MIRROR_MS]), time.time()
+            snapshot_s, checkpoint_s, mirror_s = (max(0.0, now - ms / 1000) if ms else None for ms in times)
             saved = (
                 snapshot_s,
                 checkpoint_s,
                 words[_CHECKPOINT_STEP] or None,
                 words[_SAVE_STATUS] == _SAVE_FAILING,
+                mirror_s,
             )
         return words[_COMPUTE_US], words[_NONFINITE_STEPS], saved
 

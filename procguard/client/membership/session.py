@@ -108,8 +108,8 @@ class TrainerStatus(NamedTuple):
     """Whether the trainer has requested a graceful stop of its replica or of the whole job."""
     compute_us: int = 0
     nonfinite_steps: int = 0
-    saved: tuple[float | None, float | None, int | None, bool] | None = None
-    """``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing)``"""
+    saved: tuple[float | None, float | None, int | None, bool, float | None] | None = None
+    """``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing, mirror_age_s)``"""
 
 
 class ToLighthouse(Struct, frozen=True):

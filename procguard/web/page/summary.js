@@ -88,6 +88,7 @@ function Job({ job }) {
     <span>step ${count(health?.step ?? stepOf(job))}</span>
     ${outcome?.lost_steps > 0 && html`<span class="bad" title=${`The job ${clean(outcome.last_loss)}`}>${count(outcome.lost_steps)} committed steps lost</span>`}
     ${saved && saved.snapshot_age_s !== null && html`<span>snapshot ${span(saved.snapshot_age_s, true)} ago</span>`}
+    ${saved?.mirror_age_s != null && html`<span>mirror ${span(saved.mirror_age_s, true)} ago</span>`}
     ${saved && html`<span>${saved.checkpoint_age_s === null ? "no checkpoint" : `checkpoint ${span(saved.checkpoint_age_s, true)} ago`}</span>`}
     ${saved?.is_failing && html`<span class="bad" title="The trainers' logs give the reason">checkpoints are failing</span>`}
     <span>${alive} of ${counted(sizeOf(job), "replica")} alive</span>

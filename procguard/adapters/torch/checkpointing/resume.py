@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from procguard.adapters.torch.checkpointing.reader import Reader
+from procguard.adapters.torch.checkpointing.spill import Spill
 from procguard.adapters.torch.rank_group import RankGroup
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.directory import CheckpointDirectory
@@ -42,9 +43,21 @@ class Resumption:
 
     Args:
         slots: the snapshot buffers of all ranks on this node.
+        mirrors: another node's snapshots that this node holds. None except on the node's first rank.
+        is_only_replica: whether no other replica can heal this one.
     """
 
-    def __init__(self, directory: CheckpointDirectory, ranks: RankGroup, slots: list[Slot]) -> None:
+    def __init__(
+        self,
+        directory: CheckpointDirectory,
+        ranks: RankGroup,
+        slots: list[Slot],
+        mirrors: list[Snapshot] | None,
+        *,
+        is_only_replica: bool,
+    ) -> None:
+        self._mirrors, self._is_only_replica = mirrors, is_only_replica
+        self._has_spilled, self._lost_step = False, 0
         self._directory, self._ranks = directory, ranks
         self._snapshots = {each.name: each for each in snapshots_in(slots)}
 
@@ -77,6 +90,7 @@ class Resumption:
                         f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
                         "failed before they completed a step"
                     )
+                self._report_rollback(chosen.step)
                 self._warn(f"Resuming from {where}")
                 return Resumed(
                     *outcome, snapshot.by_rank[self._ranks.rank].slot if snapshot else None, damaged
@@ -91,6 +105,7 @@ class Resumption:
                 f"all checkpoints in {self._directory.path} are damaged ({next(filter(None, problems))}); "
                 "restore one from a backup, or move them away to train from the start"
             )
+        self._report_rollback(0)
         return None
 
     def _try_read(
@@ -121,7 +136,7 @@ class Resumption:
         in_memory = [
             min(Candidate(*offer) for each in offers for offer in each if offer[2] == name) for name in names
         ]
-        if not in_memory and any(self._ranks.gather(bool(self._snapshots))):
+        if not in_memory and not self._has_spilled:
             self._spill()
         steps = self._ranks.run_on_all_ranks(
             partial(self._list_checkpoint_steps, self._directory.steps if rank == 0 else list)
@@ -129,20 +144,19 @@ class Resumption:
         return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
 
     def _spill(self) -> None:
-        """Write this node's snapshots to disk, where all ranks can read them.
-
-        Needed when some ranks have no snapshot in local memory, because nodes were lost or ranks reassigned.
-        """
+        """Write the snapshots to disk, where all ranks can read them."""
         snapshots, self._snapshots = list(self._snapshots.values()), {}
-        nodes = self._ranks.gather(snapshots and [snapshots[0].name, min(snapshots[0].by_rank)])
-        if not snapshots or nodes.index(nodes[self._ranks.rank]) != self._ranks.rank:
-            snapshots = []  # only the first rank on each node writes that node's snapshots
-        for write in (Snapshot.write, Snapshot.write_alone):
-            try:
-                any(write(each, self._directory) for each in snapshots)
-            except OSError as error:
-                _log.warning("Could not write a snapshot to %s: %s", self._directory.path, error)
-            self._ranks.gather(None)
+        mirrors = self._mirrors
+        spill = Spill(self._directory, self._ranks, snapshots if mirrors is not None else [], mirrors or [])
+        spill.run(awaits_any_node=self._is_only_replica)
+        self._lost_step, self._has_spilled = spill.newest_step, True
+
+    def _report_rollback(self, step: int) -> None:
+        if self._lost_step > step:
+            self._warn(
+                f"Going back from step {self._lost_step} to step {step}: the newer snapshots are incomplete "
+                "without a node that was lost or could not write its part"
+            )
 
     def _list_checkpoint_steps(self, steps: Callable[[], list[int]]) -> list[int]:
         try:

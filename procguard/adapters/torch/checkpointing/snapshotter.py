@@ -20,7 +20,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -30,6 +30,7 @@ import torch
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
 from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, Source, lay_out
 from procguard.adapters.torch.checkpointing.generators import generator_state
+from procguard.adapters.torch.checkpointing.mirroring import CONSEQUENCE, Mirroring, needs_mirror
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.options import CheckpointOptions
 from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
@@ -44,9 +45,10 @@ from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
 from procguard.snapshots.format import Chunk, Damaged, Job, Part
 from procguard.snapshots.memory import spare_bytes
+from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.owners import Ownership, check_owner
 from procguard.snapshots.schedule import Schedule, Vote
-from procguard.snapshots.slots import PIECE_BYTES, Index, Slot
+from procguard.snapshots.slots import PIECE_BYTES, Index, Slot, Snapshot, snapshots_in
 from procguard.system.threads import JobThread
 
 STALL_S = 30.0
@@ -57,9 +59,7 @@ OTHER_WRITER_TIMEOUT_S = 2.0
 _log = logging.getLogger(__name__)
 
 
-class CheckpointStatus(NamedTuple):
-    """What this rank knows about its saved state. Steps and ages are None if nothing was saved."""
-
+class _StatusFields(NamedTuple):
     snapshot_step: int | None
     """The step of the newest snapshot that would outlive this process."""
     snapshot_age_s: float | None
@@ -70,6 +70,17 @@ class CheckpointStatus(NamedTuple):
     """The number of snapshot buffers in use, which is less than requested if memory is short."""
     error: str | None
     """Why the last write failed or is stalled. A successful write resets it to None."""
+
+
+class CheckpointStatus(_StatusFields):
+    """What this rank knows about its saved state. Steps and ages are None if nothing was saved.
+
+    The mirror's attributes are not items of the tuple, because scripts may unpack it.
+    """
+
+    mirror_step: int | None = None
+    """The step of the newest snapshot of which every node's part has a copy on another node."""
+    mirror_age_s: float | None = None
 
 
 class _SnapshotHandle(NamedTuple):
@@ -96,6 +107,7 @@ class Snapshotter:
         read: returns extra state to save, such as a scheduler's. Model, optimizer and RNG state are always
             saved.
         job: identifies a job with several replicas. None for a single-replica job.
+        is_only_replica: whether the job has no other replica that could heal this one.
         exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this option if the
             process catches SIGTERM, in which case the signal alone would not stop the process.
 
@@ -112,12 +124,17 @@ class Snapshotter:
         *,
         replica: str = "0",
         job: Job | None = None,
+        is_only_replica: bool = True,
         exits_on_restart: bool = False,
     ) -> None:
         self._options, self._ranks, self._model = options, ranks, model
         self._read, self._replica, self._exits_on_restart = read, replica, exits_on_restart
         self.directory = CheckpointDirectory(options.checkpoint_dir)
         self.files, self._resources = ExitStack(), ExitStack()
+        self._is_only_replica = is_only_replica
+        self._mirror_link: MirrorLink | None = None
+        self._mirroring: Mirroring | None = None
+        self._needs_mirror = False
         self._connect(job)
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
@@ -148,10 +165,16 @@ class Snapshotter:
             try:
                 link = keeper.KeeperLink(path)
                 self._resources.callback(link.close)
+                if link.has_mirrors:
+                    self._mirror_link = MirrorLink(path, self.directory.path)
+                    self._resources.callback(self._mirror_link.close)
             except OSError as error:
                 _log.warning("Snapshots will not outlive this process: %s", error)
-        nodes, sessions, paths = zip(
-            *ranks.gather([link and link.node, uuid4().hex[:16], self.directory.path.name]), strict=True
+        nodes, sessions, paths, can_mirror = zip(
+            *ranks.gather(
+                [link and link.node, uuid4().hex[:16], self.directory.path.name, bool(self._mirror_link)]
+            ),
+            strict=True,
         )
         if len(set(paths)) > 1:
             self._resources.close()
@@ -159,6 +182,8 @@ class Snapshotter:
                 f"checkpoint_dir differs between ranks ({sorted(set(paths))}); use one directory"
             )
         self._session = sessions[0]
+        if not all(can_mirror):
+            self._mirror_link = None
         # Any surviving node identifies the job, because a lost node's lock can linger on NFS.
         places = sorted(filter(None, {*nodes, TrainerSettings.read().job_key}))
         self._job = job or Job("a job with one replica", tuple(places or [self._session]))
@@ -197,8 +222,12 @@ class Snapshotter:
         """
         ranks = self._ranks
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
-        resumption = Resumption(self.directory, ranks, self._slots)
-        resumed = resumption.run(partial(self._read_state, read), self.files)
+        with ExitStack() as stack:
+            mirrors = self._held_mirrors(stack) if ranks.rank == self._neighbors[0] else None
+            resumption = Resumption(
+                self.directory, ranks, self._slots, mirrors, is_only_replica=self._is_only_replica
+            )
+            resumed = resumption.run(partial(self._read_state, read), self.files)
         if resumed is not None:
             if (slot := resumed.slot) is not None:
                 slot.resumes += 1
@@ -206,7 +235,29 @@ class Snapshotter:
             ranks.run_on_all_ranks(partial(self._load, load, resumed))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(self._acquire_directory, resumed)))
         self._disk.newest = (found := ranks.gather(self._disk.newest)[0]) and tuple(found)
-        self._plan_buffers(resumed)
+        self._plan_buffers(resumed, self._pair(resumed, mirrors))
+
+    def _held_mirrors(self, stack: ExitStack) -> list[Snapshot]:
+        with suppress(OSError):
+            if self._mirror_link is not None:
+                return snapshots_in([stack.enter_context(closing(each)) for each in self._mirror_link.held()])
+        return []
+
+    def _pair(self, resumed: Resumed | None, mirrors: list[Snapshot] | None) -> Buffer | None:
+        """Set up mirroring if the job can use it. Return the buffer whose mirrors outlived a restart."""
+        if self._mirror_link is None:
+            return None
+        mirroring = Mirroring(self._mirror_link, self._ranks, self._nodes)
+        step = resumed.reader.part.step if resumed and resumed.slot else -1
+        kept = mirroring.find_mirrored(
+            [each for each in snapshots_in(self._slots) if each.step <= step], mirrors
+        )
+        is_wanted = self._is_only_replica and self._options.num_buffers(survives_restart=True) > 1
+        if not mirroring.pair(self._session, kept, is_wanted=is_wanted):
+            return None
+        self._mirroring = mirroring
+        slot = kept.by_rank[self._ranks.rank].slot if kept else None
+        return next((each for each in self._buffers if each.slot is slot), None)
 
     def _read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
         own, part = self._model.read(), reader.part
@@ -254,9 +305,10 @@ class Snapshotter:
             with suppress(Damaged):
                 self._disk.newest = step, self.directory.read(step)[1]
 
-    def _plan_buffers(self, resumed: Resumed | None) -> None:
+    def _plan_buffers(self, resumed: Resumed | None, mirrored: Buffer | None) -> None:
         """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
-        order = sorted(range(len(self._buffers)), key=lambda i: self._buffers[i].slot is self._resumed_slot)
+        importance = [(each.slot is self._resumed_slot, each is mirrored) for each in self._buffers]
+        order = sorted(range(len(self._buffers)), key=importance.__getitem__)
         unused = len(order) - self._options.num_buffers(self._link is not None)
         for index in order[:unused]:
             self._buffers[index].release()
@@ -269,7 +321,12 @@ class Snapshotter:
         age_s = max(0.0, time.time() - self._disk.newest[1]) if self._disk.newest else 0.0
         every = self._options.snapshot_every if self._link else 0
         self._schedule = Schedule(
-            order[unused:], every, self._options.checkpoint_every, time.monotonic() - age_s
+            order[unused:],
+            every,
+            self._options.checkpoint_every,
+            time.monotonic() - age_s,
+            spare=order[0] if self._mirroring else None,
+            mirrored=self._buffers.index(mirrored) if mirrored else None,
         )
 
     # --- each step ----------------------------------------------------------------------------------
@@ -300,6 +357,13 @@ class Snapshotter:
                 write = Write(self.directory, held.metadata.part.step, self._options.keep_checkpoints)
                 write.start(lambda write: write.write(held.metadata.part, held.read))
 
+    def set_blocked(self, is_blocked: bool) -> None:
+        """While training is blocked, have ``procguard-run`` write the newest snapshot. Thread-safe."""
+        if self._link is not None:
+            self._link.request_save(is_blocked)
+        elif is_blocked:
+            self.save_soon()
+
     def vote(self, step: int | None, *, is_writer: bool = True, wants_stop: bool = False) -> None:
         """Start the all-reduce in which the ranks decide whether to snapshot, checkpoint or stop.
 
@@ -323,6 +387,8 @@ class Snapshotter:
             is_writing=self._is_writing(),
             wants_stop=wants_stop,
         )
+        if self._mirroring is not None:
+            vote = self._mirroring.vote(vote._replace(needs_mirror=self._needs_mirror), time.monotonic())
         self._votes = self._ranks.begin_max(vote)
 
     def step_ended(self, step: int) -> bool:
@@ -334,23 +400,30 @@ class Snapshotter:
         if agreed.is_discarded:
             return False
         plan, self._own_vote = self._schedule.decide(agreed), Vote()
+        if self._mirroring is not None:
+            self._mirroring.observe(agreed)
+            if plan.drop_mirrors:
+                self._mirroring.drop()
+                self._mirroring = None
         if plan.buffer_to_release is not None:
-            self._release_unused()
+            self._release_unused(dropped_mirrors=plan.drop_mirrors)
         buffer = None if plan.copy_to is None else self._buffers[plan.copy_to]
-        if buffer is not None and not self._begin_snapshot(step, buffer):
+        if buffer is not None and not self._begin_snapshot(step, buffer, mirror=plan.mirror):
             self._own_vote = Vote(lacks_memory=True)
         elif plan.write_checkpoint:
             self._begin_write(step, self._in_flight, self._write_periodic)
         return agreed.wants_stop
 
-    def _release_unused(self) -> None:
+    def _release_unused(self, *, dropped_mirrors: bool) -> None:
         kept = [self._buffers[index] for index in self._schedule.buffers]
         for buffer in self._buffers:
             if buffer not in kept:
                 buffer.release()
         if self._newest is not None and self._newest.buffer not in kept:
             self._newest = None
-        if self._ranks.rank == 0:
+        if self._ranks.rank == 0 and dropped_mirrors:
+            _log.warning("Memory is short: snapshots are no longer mirrored to another node, %s", CONSEQUENCE)
+        elif self._ranks.rank == 0:
             effect = "so a failure during a copy loses it" if kept else "so each checkpoint pauses training"
             _log.warning(
                 "Memory is short: keeping %d snapshots in memory, %s",
@@ -364,12 +437,15 @@ class Snapshotter:
         capture = self._capturer.capture(state)
         if self._layout is None or self._layout[0] != capture.shards:
             self._layout = capture.shards, *lay_out(capture.shards, rank, self._nodes)
+            self._needs_mirror = not self._is_symmetric or needs_mirror(capture, self._nodes)
         _, chunks, end = self._layout
         name, size = f"{self._session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
         return part, capture.sources, end
 
-    def _begin_snapshot(self, step: int, buffer: Buffer, *, blocking: bool = False) -> bool:
+    def _begin_snapshot(
+        self, step: int, buffer: Buffer, *, blocking: bool = False, mirror: bool = False
+    ) -> bool:
         """Begin a snapshot. Returns False if the buffer does not fit in memory."""
         began = time.perf_counter()
         part, sources, end = self._capture(step)
@@ -404,12 +480,23 @@ class Snapshotter:
         copy = Copy(later)
         index = Index(part, self._neighbors, self._job, self._options.keep_checkpoints)
         self._cost_s = None if is_new else time.perf_counter() - began
-        finish = partial(self._seal, copy, self._versions if later else [], buffer.slot, index, end)
+        mirroring = self._mirroring if mirror else None
+        if mirroring is not None:
+            mirroring.begin(part.snapshot, step)
+        finish = partial(
+            self._seal, copy, self._versions if later else [], buffer.slot, index, end, mirroring
+        )
         self._in_flight = _SnapshotHandle(step, buffer, self._copier.submit(finish), time.time())
         return True
 
     def _seal(
-        self, copy: Copy, versions: list[tuple[str, torch.Tensor, int]], slot: Slot, index: Index, end: int
+        self,
+        copy: Copy,
+        versions: list[tuple[str, torch.Tensor, int]],
+        slot: Slot,
+        index: Index,
+        end: int,
+        mirroring: Mirroring | None,
     ) -> None:
         """Copy the remaining tensors and mark the snapshot as complete. Runs on the copy thread."""
         began = time.thread_time()
@@ -423,6 +510,8 @@ class Snapshotter:
             raise CheckpointError(str(error)) from None
         if self._cost_s is not None and copy.uses_cpu:  # a background copy competes with training for CPU
             self._cost_s += time.thread_time() - began
+        if mirroring is not None:
+            mirroring.send(slot, index.part.snapshot)
 
     # --- writing to disk ----------------------------------------------------------------------------
 
@@ -489,7 +578,7 @@ class Snapshotter:
     def status(self) -> CheckpointStatus:
         """Never blocks on disk I/O."""
         now, newest, checkpoint = time.time(), self._newest if self._link else None, self._disk.newest
-        return CheckpointStatus(
+        status = CheckpointStatus(
             newest.step if newest else None,
             max(0.0, now - newest.at) if newest else None,
             checkpoint[0] if checkpoint else None,
@@ -497,6 +586,9 @@ class Snapshotter:
             len(self._schedule.buffers),
             self._disk.error,
         )
+        if mirrored := self._mirroring and self._mirroring.newest:
+            status.mirror_step, status.mirror_age_s = mirrored.step, max(0.0, now - mirrored.at)
+        return status
 
     # --- shutdown -----------------------------------------------------------------------------------
 
@@ -554,9 +646,7 @@ class Snapshotter:
         write.wait(FINAL_STALL_S)
         if write.is_published:
             self._disk.record_checkpoint(step)
-            self._newest = None
-            for buffer in self._buffers:
-                buffer.release()
+            self._release_all()
         elif write.error is not None:
             raise CheckpointError(f"could not write {self.directory.dir_of(step)}: {write.error}")
         elif max_wait_s:
@@ -564,6 +654,13 @@ class Snapshotter:
                 f"{self.directory.dir_of(step)} is incomplete, because other ranks did not write their parts "
                 f"within {max_wait_s:g} s; end the training on all ranks, and share the directory among them"
             )
+
+    def _release_all(self) -> None:
+        self._newest = None
+        if self._mirroring is not None:
+            self._mirroring.drop()
+        for buffer in self._buffers:
+            buffer.release()
 
     def announce_stop(self) -> None:
         """Tell ``procguard-run`` that this process is exiting on request and must not be restarted."""

@@ -172,12 +172,13 @@ def test_replicated_tensors_are_stored_once_per_node_in_snapshots_and_once_in_a_
 @pytest.mark.parametrize(
     ("mode", "min_resume_step", "max_resume_step"), [((), 6, 7), (("--fsdp",), 4, 4)], ids=["plain", "fsdp"]
 )
-def test_after_losing_a_node_a_replicated_model_resumes_from_a_snapshot_and_fsdp_from_disk(
+def test_without_mirrors_after_losing_a_node_a_replicated_model_resumes_from_a_snapshot_and_fsdp_from_disk(
     runs, make_keeper, mode, min_resume_step, max_resume_step
 ):
     runs.run(*mode, "--steps", "4")
     survivor, lost = make_keeper(), make_keeper()
-    runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=[survivor, lost], snapshot_every=1))
+    job = {"keepers": [survivor, lost], "environ": {"PROCGUARD_MIRRORS": 0}}
+    runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", **job, snapshot_every=1))
     lost._slots.clear()
     runs.run(*mode, keepers=[make_keeper(), survivor], snapshot_every=1)
     assert min_resume_step <= runs.starts()[2] <= max_resume_step

@@ -63,6 +63,8 @@ def inject(options, step):
         if int(at) == step and victim in (rank, "*") and not marker.exists():
             marker.touch()
             note(options, event=action)
+            if action.isdecimal():
+                os._exit(int(action))
             time.sleep(3600) if action == "hang" else os.kill(os.getpid(), getattr(signal, action))
 
 

@@ -1,0 +1,170 @@
+"""One rank's part in mirroring: copying its snapshots into the memory of another node."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+
+from procguard.adapters.torch.checkpointing.capture import Capture
+from procguard.adapters.torch.rank_group import RankGroup
+from procguard.client.checkpoint.transport import healing_address
+from procguard.env import MIRRORS, TrainerSettings
+from procguard.errors import ConfigError
+from procguard.snapshots.memory import below_peak_bytes
+from procguard.snapshots.mirrors.link import CopyOutcome, MirrorLink
+from procguard.snapshots.mirrors.schedule import Pace, targets
+from procguard.snapshots.mirrors.transfer import Peer
+from procguard.snapshots.schedule import Vote
+from procguard.snapshots.slots import Slot, Snapshot
+from procguard.system.addresses import reachable_address
+
+CONSEQUENCE = "so a lost node takes the job back to its last checkpoint"
+
+_log = logging.getLogger(__name__)
+
+
+class Mirrored(NamedTuple):
+    snapshot: str
+    step: int
+    at: float
+    """The Unix time at which the snapshot was taken."""
+
+
+def needs_mirror(capture: Capture, nodes: Sequence[str]) -> bool:
+    """Return whether some node has no copy of this rank's parameters or optimizer state.
+
+    Scalars do not count, because each rank has its own step counter for a sharded parameter.
+    """
+    groups = {each.holders for each in capture.shards if each.sizes and capture.sources[each.key].is_trained}
+    return any({nodes[rank] for rank in holders} != set(nodes) for holders in groups)
+
+
+class Mirroring:
+    """Requests this rank's copies, and turns their outcomes into votes.
+
+    Args:
+        nodes: the node of each rank.
+
+    Attributes:
+        newest: the newest snapshot that all ranks have mirrored.
+    """
+
+    def __init__(self, link: MirrorLink, ranks: RankGroup, nodes: Sequence[str]) -> None:
+        self._link, self._ranks, self._nodes = link, ranks, nodes
+        self._neighbors = [rank for rank, node in enumerate(nodes) if node == nodes[ranks.rank]]
+        self.newest: Mirrored | None = None
+        self._sending: Mirrored | None = None
+        self._outcome: CopyOutcome | None = None
+        self._pace = Pace()
+        self._voted_at = 0.0
+        self._target = self._problem = ""
+
+    def find_mirrored(self, own: list[Snapshot], mirrors: list[Snapshot] | None) -> Snapshot | None:
+        """Return the first of this node's snapshots that all nodes have, along with a mirror. Collective.
+
+        Only the first rank of a node passes the ``mirrors`` that the node holds.
+        """
+        names = {each.name for each in own} & {each.name for each in (own if mirrors is None else mirrors)}
+        common = names.intersection(*self._ranks.gather(sorted(names)))
+        return next((each for each in own if each.name in common), None)
+
+    def pair(self, session: str, kept: Snapshot | None, *, is_wanted: bool) -> bool:
+        """Assign each node its target. Collective. Returns whether snapshots can be mirrored.
+
+        ``kept`` is a snapshot from before a restart whose mirrors are still complete.
+        """
+        ranks, link, own = self._ranks, self._link, None
+        is_wanted = is_wanted and len(self._neighbors) < ranks.size and MIRRORS.read(os.environ) is not False
+        try:
+            if is_wanted and ranks.rank == self._neighbors[0]:
+                host = healing_address(reachable_address(TrainerSettings.read().master_addr))
+                own = [socket.gethostname(), msgspec.to_builtins(link.listen(host, self._neighbors))]
+        except (OSError, ConfigError) as error:
+            _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
+        found = [each for each in ranks.gather(own) if each]
+        if len(found) < len(set(self._nodes)):
+            self.drop()
+            return False
+        peers = [msgspec.convert(peer, Peer) for _, peer in found]
+        place = next(index for index, peer in enumerate(peers) if ranks.rank in peer.ranks)
+        target_of = targets([name for name, _ in found])
+        target, is_paired = peers[target_of[place]], True
+        self._target = f"{found[target_of[place]][0]} ({target.host}, port {target.port})"
+        try:
+            if own is not None:
+                source, following = peers[target_of.index(place)], peers[(place + 1) % len(peers)]
+                link.pair(session, source.ranks, kept.name if kept else "", following)
+            link.open(session, ranks.rank, target)
+        except OSError as error:
+            _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
+            is_paired = False
+        is_paired = all(ranks.gather(is_paired))
+        self.newest = Mirrored(kept.name, kept.step, time.time()) if kept else None
+        return is_paired
+
+    def begin(self, snapshot: str, step: int) -> None:
+        """Record that a snapshot will be mirrored. ``send`` follows when it is sealed."""
+        self._sending, self._outcome = Mirrored(snapshot, step, time.time()), None
+        self._pace.copy_began(self._voted_at)
+
+    def send(self, slot: Slot, snapshot: str) -> None:
+        """Have the keeper copy a sealed slot. Runs on the copy thread, and does not block."""
+        keep, reserved = (
+            self.newest.snapshot if self.newest else "",
+            len(self._neighbors) * below_peak_bytes(),
+        )
+        try:
+            self._link.copy(slot, snapshot, keep, reserved)
+        except OSError as error:
+            self._outcome = CopyOutcome(snapshot, 0.0, str(error), lacks_memory=False)
+
+    def vote(self, vote: Vote, now: float) -> Vote:
+        """Return ``vote`` with the state of this rank's copy."""
+        self._voted_at = now
+        self._pace.step_ended(now)
+        if self._sending is None:
+            return vote._replace(skip_mirror=not self._pace.allows_copy(now, 0.0))
+        if (outcome := self._poll(self._sending.snapshot)) is None:
+            return vote._replace(is_mirroring=True)
+        if outcome.error != self._problem and outcome.error and not outcome.lacks_memory:
+            _log.warning("Cannot mirror snapshots to %s, %s: %s", self._target, CONSEQUENCE, outcome.error)
+        self._problem = outcome.error
+        return vote._replace(
+            skip_mirror=not self._pace.allows_copy(now, outcome.copy_s),
+            mirror_failed=bool(outcome.error),
+            mirror_lacks_memory=outcome.lacks_memory,
+        )
+
+    def observe(self, agreed: Vote) -> None:
+        """Record what the all-reduced vote says about the copy in progress."""
+        if self._sending is None or (agreed.is_mirroring and not agreed.abandons_mirror):
+            return
+        if agreed.abandons_mirror or self._outcome is None:
+            self._pace.copy_failed(self._voted_at if agreed.mirror_failed else -inf)
+        else:
+            self.newest = self._sending
+            self._pace.copy_ended(self._outcome.copy_s)
+        self._sending = None
+
+    def drop(self) -> None:
+        """Free the mirrors that this node holds."""
+        self.newest = self._sending = None
+        with suppress(OSError):
+            self._link.drop()
+
+    def _poll(self, snapshot: str) -> CopyOutcome | None:
+        try:
+            while self._outcome is None and (outcome := self._link.poll()):
+                if outcome.snapshot == snapshot:  # others belong to abandoned copies
+                    self._outcome = outcome
+        except OSError as error:
+            self._outcome = CopyOutcome(snapshot, 0.0, str(error), lacks_memory=False)
+        return self._outcome

@@ -1,0 +1,100 @@
+"""Marker files with which a node announces that it is writing its snapshots to disk.
+
+A node that leaves a job may hold the only copy of its shard. It creates its marker before the other nodes
+learn that it has left, so that they wait for the shard instead of resuming from an older checkpoint.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from uuid import uuid4
+
+import msgspec
+
+from procguard.snapshots.directory import STAGING, CheckpointDirectory
+from procguard.snapshots.slots import Snapshot
+
+STALL_S = 60.0
+"""A write that makes no progress for this long is abandoned, by its node and by those that wait for it."""
+REFRESH_S = 1.0
+POLL_S = 0.1
+MARKER_BYTES_MAX = 1 << 16
+
+
+class Marker(msgspec.Struct, frozen=True):
+    session: str
+    step: int
+    ranks: tuple[int, ...]
+    progress: int
+    """Increases while the node writes. It is in the content because NFS caches modification times."""
+
+
+class Handover:
+    """This node's marker in one checkpoint directory. Failures are left for the write itself to report."""
+
+    def __init__(self, directory: CheckpointDirectory) -> None:
+        self._path = directory.path / STAGING / f"handover-{uuid4().hex}.json"
+        self._marker: Marker | None = None
+        self._written_at = 0.0
+
+    def announce(self, snapshot: Snapshot) -> None:
+        self._write(Marker(snapshot.session, snapshot.step, tuple(snapshot.by_rank), 0))
+
+    def record_progress(self) -> None:
+        if self._marker is not None and time.monotonic() - self._written_at > REFRESH_S:
+            self._write(msgspec.structs.replace(self._marker, progress=self._marker.progress + 1))
+
+    def close(self) -> None:
+        if self._marker is not None:
+            self._marker = None
+            with suppress(OSError):
+                self._path.unlink()
+
+    def _write(self, marker: Marker) -> None:
+        self._marker, self._written_at = marker, time.monotonic()
+        temporary = self._path.with_suffix(".new")
+        with suppress(OSError):
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                temporary.write_bytes(msgspec.json.encode(marker))
+                temporary.replace(self._path)
+            finally:
+                temporary.unlink(missing_ok=True)
+
+
+def markers(directory: CheckpointDirectory) -> dict[Path, Marker]:
+    """Return the current markers, and delete those of nodes that were lost long ago."""
+    found = {}
+    for path in (directory.path / STAGING).glob("handover-*.json"):
+        with suppress(OSError, msgspec.DecodeError, ValueError, RecursionError), path.open("rb") as file:
+            if time.time() - path.stat().st_mtime > 10 * STALL_S:  # generous, because clocks differ
+                path.unlink()
+            else:
+                found[path] = msgspec.json.decode(file.read(MARKER_BYTES_MAX), type=Marker)
+    return found
+
+
+def await_handovers(
+    directory: CheckpointDirectory, is_needed: Callable[[Marker], bool], is_done: Callable[[], bool]
+) -> bool:
+    """Wait until ``is_done``, or until the needed markers are gone. Returns False if their writes stall."""
+    seen, changed_at = None, time.monotonic()
+    while needed := {path: each for path, each in markers(directory).items() if is_needed(each)}:
+        if is_done():
+            break
+        files = [
+            entry
+            for entry in directory.staging_mtimes()
+            if any(each.session in entry[0] for each in needed.values())
+        ]
+        if (needed, files) != seen:
+            seen, changed_at = (needed, files), time.monotonic()
+        elif time.monotonic() - changed_at > STALL_S:
+            for path in needed:  # so that no later resume waits for them again
+                path.unlink(missing_ok=True)
+            return False
+        time.sleep(POLL_S)
+    return True

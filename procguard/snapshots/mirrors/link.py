@@ -1,0 +1,90 @@
+"""A trainer's requests to the ``MirrorService`` of its node."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from procguard.snapshots import channel
+from procguard.snapshots.mirrors.transfer import Peer
+from procguard.snapshots.slots import Slot
+
+
+class CopyOutcome(NamedTuple):
+    snapshot: str
+    copy_s: float
+    error: str
+    lacks_memory: bool
+
+
+class MirrorLink:
+    """Methods raise ``OSError`` if the keeper is unreachable."""
+
+    def __init__(self, path: str, directory: Path) -> None:
+        self._path, self._directory = path, directory
+        self._copies: socket.socket | None = None
+
+    def held(self) -> list[Slot]:
+        """Return the slots with another node's snapshots. The caller must close them."""
+        slots = []
+        with self._request(op="held") as connection:
+            while descriptors := channel.receive(connection)[1]:
+                slots.append(Slot(descriptors[0]))
+        return slots
+
+    def listen(self, host: str, ranks: Sequence[int]) -> Peer:
+        """Have the keeper accept connections from other nodes, which will reach it at ``host``."""
+        if "error" in (reply := self._call(op="listen", host=host)):
+            raise OSError(reply["error"])
+        return Peer(host, reply["port"], reply["token"], tuple(ranks))
+
+    def pair(self, session: str, ranks: Sequence[int], keep: str, watch: Peer) -> None:
+        """Have the keeper hold the mirrors of ``ranks``, and watch a node. See ``MirrorStore.expect``."""
+        self._call(op="pair", session=session, ranks=ranks, keep=keep, watch=msgspec.to_builtins(watch))
+
+    def drop(self) -> None:
+        """Free the mirrors that this node holds, and accept no more."""
+        self._call(op="drop")
+
+    def open(self, session: str, rank: int, target: Peer) -> None:
+        """Choose where ``copy`` sends this rank's snapshots."""
+        self._copies = self._request(
+            op="copy", session=session, rank=rank, target=msgspec.to_builtins(target)
+        )
+        self._copies.setblocking(False)
+
+    def copy(self, slot: Slot, snapshot: str, keep: str, reserved_bytes: int) -> None:
+        """Begin to copy a sealed slot, without overwriting the mirror of the snapshot ``keep``."""
+        assert self._copies is not None
+        request = {"snapshot": snapshot, "keep": keep, "reserved_bytes": reserved_bytes}
+        channel.send(self._copies, request, [slot.descriptor])
+
+    def poll(self) -> CopyOutcome | None:
+        """Return the outcome of the next copy, if it has ended."""
+        assert self._copies is not None
+        try:
+            return CopyOutcome(**channel.receive(self._copies)[0])
+        except BlockingIOError:
+            return None
+
+    def close(self) -> None:
+        if self._copies is not None:
+            self._copies.close()
+
+    def _call(self, **request: Any) -> Any:
+        with self._request(**request) as connection:
+            return channel.receive(connection)[0]
+
+    def _request(self, **request: Any) -> socket.socket:
+        connection = channel.connect(self._path)[0]
+        try:
+            channel.send(connection, {"directory": str(self._directory), "mirrors": True})
+            channel.send(connection, request)
+        except OSError:
+            connection.close()
+            raise
+        return connection

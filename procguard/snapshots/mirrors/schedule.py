@@ -1,0 +1,95 @@
+"""Decides where and when snapshots are mirrored. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from math import inf
+from statistics import median_low
+from typing import NamedTuple
+
+OVERHEAD = 0.02
+"""The fraction of training time that mirrors may cost. It leaves a margin for errors of the estimate."""
+RETRY_S = 30.0
+QUIET_STEPS, COPIES = 15, 5
+"""How many measurements the estimate uses."""
+QUIET_STEPS_MIN = 3
+REMEASURE_EVERY = 20
+
+
+def targets(hosts: Sequence[str]) -> list[int]:
+    """Return the index of the node that holds each node's mirror, given the nodes' host names.
+
+    Adjacent nodes often share a rack, so the target is half of the job away, and on another host if possible.
+    """
+    order = sorted(range(len(hosts)), key=lambda node: hosts.index(hosts[node]))
+    target_of = {node: order[(place + len(order) // 2) % len(order)] for place, node in enumerate(order)}
+    return [target_of[node] for node in range(len(hosts))]
+
+
+class _Copy(NamedTuple):
+    steps: int
+    steps_s: float
+    """The total duration of the steps that overlapped with the copy."""
+    copy_s: float
+
+
+class Pace:
+    """Spaces copies so that they slow training by at most ``OVERHEAD``.
+
+    A copy competes with training for the network and the CPU to a degree that only measurement shows. Its
+    cost is how much longer its steps took than *quiet* steps, during which nothing was copied.
+    """
+
+    def __init__(self) -> None:
+        self._quiet: deque[float] = deque(maxlen=QUIET_STEPS)
+        self._copies: deque[_Copy] = deque(maxlen=COPIES)
+        self._overlapping: list[float] | None = None
+        self._since_quiet = 0
+        self._is_first = True
+        self._began_at = self._retry_at = -inf
+        self._step_began_at: float | None = None
+
+    def step_ended(self, now: float) -> None:
+        began_at, self._step_began_at = self._step_began_at, now
+        if began_at is None:
+            return
+        if self._overlapping is None:
+            self._quiet.append(now - began_at)
+            self._since_quiet = 0
+        else:
+            self._overlapping.append(now - began_at)
+            self._since_quiet += 1
+
+    def copy_began(self, now: float) -> None:
+        self._overlapping, self._began_at = [], now
+
+    def copy_ended(self, copy_s: float) -> None:
+        # The first copy overlaps with warm-up and with the allocation of buffers.
+        if self._overlapping and not self._is_first:
+            self._copies.append(_Copy(len(self._overlapping), sum(self._overlapping), copy_s))
+        self._overlapping, self._is_first = None, False
+
+    def copy_failed(self, now: float) -> None:
+        self._overlapping, self._retry_at = None, now + RETRY_S
+
+    def allows_copy(self, now: float, last_copy_s: float) -> bool:
+        """Return whether the next copy may begin. ``last_copy_s`` is the duration of this rank's last one."""
+        if now < self._retry_at:
+            return False
+        copies, budget_s = [*self._copies], OVERHEAD * (now - self._began_at)
+        if self._overlapping and not self._is_first:
+            copies.append(_Copy(len(self._overlapping), sum(self._overlapping), last_copy_s))
+        # A copy cannot cost more than it lasts, so short copies need no quiet steps.
+        if not copies or median_low(each.copy_s for each in copies) <= budget_s:
+            return True
+        # While copies fit into a step, neither measuring nor noise may make the mirrors much older. Longer
+        # copies are worth less, so doubts about their cost are settled in favor of training.
+        fits = median_low(each.steps for each in copies) == 1
+        interval = REMEASURE_EVERY if fits and len(self._quiet) >= QUIET_STEPS_MIN else 1
+        if self._since_quiet >= interval or not self._quiet:
+            return False
+        quiet_s = median_low(self._quiet)
+        noise_s = median_low(abs(each - quiet_s) for each in self._quiet)
+        cost_s = median_low(each.steps_s - each.steps * quiet_s for each in copies)
+        return cost_s + (-noise_s if fits else noise_s) <= budget_s

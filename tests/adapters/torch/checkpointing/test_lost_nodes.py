@@ -1,0 +1,186 @@
+"""Jobs that lose a node: mirrors, handovers, and survivors that save. Results must equal plain PyTorch's.
+
+A node is a snapshot keeper with the ranks that use it. A mirror is a copy of its snapshots on another node.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack
+
+import pytest
+from click.testing import CliRunner
+
+pytest.importorskip("torch")
+
+from benchmarks.fleet import lighthouse
+from procguard.main import main
+from procguard.snapshots.mirrors import store
+from procguard.snapshots.slots import snapshots_in
+from tests.adapters.torch.checkpointing import test_ranks, trainer
+from tests.adapters.torch.checkpointing.runs import DEADLINE_S, until
+from tests.adapters.torch.jobs import require_fsdp2
+
+forkserver, runs, make_keeper = test_ranks.forkserver, test_ranks.runs, test_ranks.make_keeper
+
+FSDP = ("--fsdp", "--checkpointer")
+NO_MIRRORS = {"PROCGUARD_MIRRORS": 0}
+PATIENT = ("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000")
+
+
+def lose(node):
+    node._slots.clear()
+    for each in node._mirrors.values():
+        each.close()
+
+
+def mirrored_steps(node):
+    return [each.step for mirrors in node._mirrors.values() for each in snapshots_in(mirrors.store.slots)]
+
+
+def train_until_hung(runs, *words, keepers, holder, **options):
+    """Hang all ranks in step 8, and kill them. Return the newest step of the mirrors on ``holder``."""
+    runs.start(*words, "--pause=0.05", "--faults=8:*:hang", ranks=len(keepers), keepers=keepers, **options)
+    until(lambda: len(runs.events("hang")) == len(keepers), runs.logs)
+    runs.kill()
+    return max(mirrored_steps(holder), default=0)
+
+
+@pytest.mark.parametrize(
+    ("words", "has_spare"),
+    [
+        (FSDP, True),
+        pytest.param(FSDP, False, marks=pytest.mark.slow),
+        pytest.param(("--fsdp",), False, marks=pytest.mark.slow),
+    ],
+    ids=["spare", "smaller world", "prepare"],
+)
+def test_a_sharded_job_resumes_from_the_mirror_of_a_lost_node(runs, make_keeper, words, has_spare):
+    lost, survivor = make_keeper(), make_keeper()
+    survivor._save = lambda _: None  # leaves the mirror to the resuming ranks
+    keepers = [lost] * (2 if words == FSDP else 1) + [survivor] * 2  # prepare()'s batch needs three ranks
+    mirrored = train_until_hung(runs, *words, keepers=keepers, holder=survivor)
+    lose(lost)
+    keepers = [survivor] * 2 + [make_keeper()] * 2 * has_spare
+    runs.run(*words, ranks=len(keepers), keepers=keepers)
+    assert runs.starts()[1] >= mirrored > 0
+    runs.assert_trained(12)
+
+
+@pytest.mark.slow
+def test_mirrors_outlive_a_restart_and_protect_the_job_before_its_first_step(runs, make_keeper):
+    keepers = lost, survivor = [make_keeper(), make_keeper()]
+    mirrored = train_until_hung(runs, *FSDP, keepers=keepers, holder=survivor, snapshot_every=1)
+    runs.wait(runs.start(*FSDP, "--faults=8:0:SIGKILL", keepers=keepers, snapshot_every=1))
+    assert runs.checkpoints.steps() == []
+    lose(lost)
+    (saved,) = until_saved(runs)
+    assert saved >= mirrored > 0
+    runs.assert_trained(saved)
+
+
+def until_saved(runs):
+    until(runs.checkpoints.steps, runs.logs)
+    return runs.checkpoints.steps()
+
+
+def test_a_replicated_model_is_not_mirrored(runs, make_keeper):
+    keepers = [make_keeper(), make_keeper()]
+    assert train_until_hung(runs, "--checkpointer", keepers=keepers, holder=keepers[0]) == 0
+
+
+def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollback_after_a_loss(
+    runs, make_keeper, monkeypatch
+):
+    monkeypatch.setattr(store, "spare_bytes", lambda _: 0)
+    keepers = lost, survivor = [make_keeper(), make_keeper()]
+    assert train_until_hung(runs, *FSDP, keepers=keepers, holder=survivor, snapshot_every=1) == 0
+    assert "no longer mirrored to another node, so a lost node takes the job back" in runs.logs()
+    assert [each.step for each in snapshots_in(*survivor._slots.values())] == [7, 6, 5]
+    lose(lost)
+    runs.run(*FSDP, ranks=1, keepers=[survivor])
+    assert "Going back from step 7 to step 0" in runs.logs()
+
+
+@pytest.mark.parametrize("size", [1, 2], ids=["only node", "one of two nodes"])
+def test_a_resume_waits_for_a_leaving_node_with_a_slow_disk(runs, make_keeper, monkeypatch, size):
+    keepers = [make_keeper() for _ in range(size)]
+    words = FSDP[2 - size :]
+    train_until_hung(runs, *words, keepers=keepers, holder=keepers[0], environ=NO_MIRRORS, snapshot_every=1)
+    disk = threading.Event()
+    monkeypatch.setattr(os, "fsync", lambda _: disk.wait(DEADLINE_S))
+    keepers[0].before_leaving()
+    children = runs.start(*words, ranks=1, keepers=keepers[1:] or [make_keeper()])
+    until(lambda: "Waiting for the node that left" in runs.logs(), runs.logs)
+    disk.set()
+    assert runs.wait(children) == [0]
+    assert runs.starts() == [0, 7]
+    runs.assert_trained(12)
+
+
+@pytest.mark.parametrize("keeps_lighthouse", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_replica_that_cannot_train_saves_although_another_was_the_writer(
+    runs, make_keeper, keeps_lighthouse
+):
+    with ExitStack() as stack:
+        job = {"PROCGUARD_LIGHTHOUSE": stack.enter_context(lighthouse(*PATIENT)), "NUM_REPLICA_GROUPS": 2}
+        (writer,), _ = (
+            runs.start(
+                "--steps=100000",
+                "--pause=0.05",
+                ranks=1,
+                keepers=[make_keeper()],
+                environ=job | {"REPLICA_GROUP_ID": each},
+                snapshot_every=1,
+            )
+            for each in range(2)
+        )
+        until(lambda: len(runs.events("step")) > 10, runs.logs)
+        os.kill(writer.pid, signal.SIGKILL if keeps_lighthouse else signal.SIGSTOP)
+        if not keeps_lighthouse:
+            stack.close()
+        (saved,) = until_saved(runs)
+    assert saved == max(each["step"] for each in runs.events("step") if each["replica"] == "1")
+    runs.assert_trained(saved)
+
+
+def test_the_status_command_shows_the_age_of_the_mirrors(runs, make_keeper):
+    with lighthouse(*PATIENT) as address:
+        job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0, "NUM_REPLICA_GROUPS": 1}
+        keepers = [make_keeper(), make_keeper()]
+        runs.start("--fsdp", "--steps=100000", "--pause=0.05", keepers=keepers, environ=job)
+        pattern = re.compile(r"Saved: snapshot .* ago, mirror .* ago, no checkpoint")
+        until(
+            lambda: pattern.search(CliRunner().invoke(main, ["status", "--lighthouse", address]).output),
+            runs.logs,
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["retires", "is killed"])
+def test_procguard_run_continues_on_one_node_after_the_other(runs, fault):
+    require_fsdp2()
+    with ExitStack() as stack:
+        address = stack.enter_context(lighthouse(*PATIENT))
+        command = [sys.executable, "-m", "procguard.agent", "--nnodes=1:2", "--nproc-per-node=2"]
+        command += ["--rdzv-backend=procguard", f"--rdzv-endpoint={address}", "--rdzv-id=job"]
+        command += ["--local-addr=127.0.0.1", "--max-restarts=2", "--rdzv-conf=last_call_timeout=10"]
+        command += [trainer.__file__, runs.directory, *FSDP, "--pause=0.3", "--options"]
+        nodes = []
+        for index, faults in enumerate([[], ["--faults", "8:*:" + ("94" if fault == "retires" else "hang")]]):
+            log = stack.enter_context(open(runs.directory / f"node{index}.log", "w"))
+            environ = os.environ | {"PROCGUARD_MIRRORS": str(fault == "is killed"), "OMP_NUM_THREADS": "1"}
+            words = [*command, '{"snapshot_every": 1}', *faults]
+            nodes.append(stack.enter_context(subprocess.Popen(words, stdout=log, stderr=log, env=environ)))
+            stack.callback(nodes[-1].kill)
+        if fault == "is killed":
+            until(lambda: runs.events("hang"), runs.logs)
+            nodes[1].kill()
+        assert nodes[0].wait(3 * DEADLINE_S) == 0, runs.logs()
+    assert runs.starts()[-1] >= 6, runs.logs()
+    runs.assert_trained(12)

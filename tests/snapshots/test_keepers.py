@@ -1,0 +1,206 @@
+"""The snapshot keepers of several nodes: mirrors, lost nodes, and handovers. No trainer runs."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+from msgspec.structs import replace
+
+from procguard.snapshots import handover, keeper
+from procguard.snapshots.dcp_files import data_file
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import Chunk, Job, Part
+from procguard.snapshots.mirrors import service, store, transfer
+from procguard.snapshots.mirrors.link import MirrorLink
+from procguard.snapshots.mirrors.schedule import targets
+from procguard.snapshots.mirrors.transfer import Hello, Offer, Reply
+from procguard.snapshots.slots import DATA_START, Index, snapshots_in
+
+SIZE = 3 << 19
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while not (result := condition()):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    return result
+
+
+class Node:
+    """A keeper, and what the node's only rank would tell it."""
+
+    def __init__(self, stack, directory, rank, size):
+        self.rank, self.size, self.data = rank, size, {}
+        self.keeper = stack.enter_context(closing(keeper.SnapshotKeeper()))
+        path = self.keeper.environment[keeper.SOCKET_ENV_VAR]
+        self.trainer = stack.enter_context(closing(keeper.KeeperLink(path)))
+        (slots,) = self.trainer.slots(directory, 1, lambda: None)
+        self.slots = [stack.enter_context(closing(each)) for each in slots]
+        self.link = stack.enter_context(closing(MirrorLink(path, directory)))
+        self.peer = self.link.listen("127.0.0.1", [rank])
+        (self.service,) = self.keeper._mirrors.values()
+
+    def snapshot(self, step):
+        """Seal a shard, which follows a replicated tensor that another node would write."""
+        slot, self.data[step] = self.slots[step % len(self.slots)], os.urandom(SIZE)
+        spare = Chunk("spare", 0, "uint8", (0,), (SIZE,), DATA_START, SIZE, is_spare=True)
+        shard = Chunk("w", 0, "uint8", (self.rank * SIZE,), (SIZE,), DATA_START + SIZE, SIZE)
+        state = ["dict", "w", ["tensor", "w", 0, "uint8", [self.size * SIZE], [0]]]
+        part = Part(f"session-{step}", step, self.rank, self.size, "0", True, state, (spare, shard))
+        os.pwrite(slot.descriptor, self.data[step], shard.start)
+        slot.seal(Index(part, (self.rank,), Job("job", ()), 3), shard.start + SIZE)
+        return slot
+
+    def mirror(self, step, keep=0):
+        self.link.copy(self.snapshot(step), f"session-{step}", f"session-{keep}", 0)
+        return until(self.link.poll)
+
+    def held(self):
+        return [each.step for each in snapshots_in(self.service.store.slots)]
+
+    def lose(self):
+        self.keeper._slots.clear()
+        self.service.close()
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    monkeypatch.setattr(keeper, "GRACE_S", 0.1)
+    monkeypatch.setattr(keeper, "OTHER_WRITER_S", 0.01)
+    monkeypatch.setattr(service, "HEARTBEAT_S", 0.02)
+
+    def start(size):
+        nodes = [Node(stack, tmp_path, rank, size) for rank in range(size)]
+        target_of = targets(["host"] * size)
+        for rank, node in enumerate(nodes):
+            node.link.pair("session", [target_of.index(rank)], "", nodes[(rank + 1) % size].peer)
+            node.link.open("session", rank, nodes[target_of[rank]].peer)
+        return nodes
+
+    with ExitStack() as stack:
+        yield start
+
+
+def saved_shards(path, step):
+    directory = CheckpointDirectory(path)
+    return [
+        (directory.dir_of(step) / data_file(part.rank)).read_bytes()[part.chunks[0].start :][:SIZE]
+        for part in directory.read(step)[0]
+    ]
+
+
+@pytest.mark.parametrize(("size", "lost"), [(2, 0), (3, 1), (5, 4)])
+def test_the_survivors_of_a_lost_node_write_a_complete_checkpoint_without_their_trainers(
+    start, tmp_path, size, lost
+):
+    nodes = start(size)
+    for node in nodes:
+        assert not node.mirror(7).error
+        node.snapshot(8)
+    nodes[lost].lose()
+    assert until(CheckpointDirectory(tmp_path).steps) == [7]
+    assert saved_shards(tmp_path, 7) == [node.data[7] for node in nodes]
+
+
+def test_a_mirror_omits_spare_chunks_and_never_replaces_the_snapshot_to_keep(start):
+    source, target = start(2)
+    for step, keep, held in [(1, 0, [1]), (2, 1, [2, 1]), (3, 1, [3, 1]), (4, 3, [4, 3])]:
+        assert not source.mirror(step, keep).error
+        assert target.held() == held
+    assert all(os.fstat(each.descriptor).st_size < SIZE + 8192 for each in target.service.store.slots)
+
+
+def test_a_snapshot_that_is_overwritten_during_its_copy_leaves_no_mirror(start, monkeypatch):
+    source, target = start(2)
+    assert not source.mirror(1).error
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "spare_bytes", lambda _: source.slots[2].clear() or 1 << 40)
+        assert "replaced" in source.mirror(2, keep=1).error
+    assert target.held() == [1]
+    assert not source.mirror(3, keep=1).error
+
+
+def test_a_node_without_spare_memory_rejects_a_mirror_and_can_free_the_others(start, monkeypatch):
+    source, target = start(2)
+    assert not source.mirror(1).error
+    monkeypatch.setattr(store, "spare_bytes", lambda _: SIZE // 2)
+    assert source.mirror(2, keep=1).lacks_memory
+    target.link.drop()
+    assert not any(os.fstat(each.descriptor).st_size for each in target.service.store.slots)
+
+
+def is_closed(connection):
+    with suppress(ConnectionError):
+        return connection.recv(1) == b""
+    return True
+
+
+@pytest.mark.parametrize(
+    ("token", "hello", "offer"),
+    [
+        ("0" * 32, Hello("session", 0), Offer("a", "", 1, 1)),
+        ("0" * 32, Hello("session", None), None),
+        (None, Hello("earlier", 0), Offer("a", "", 1, 1)),
+        (None, Hello("session", 5), Offer("a", "", 1, 1)),
+        (None, Hello("session", 0), Offer("a", "", -1, 1)),
+        (None, Hello("session", 0), Offer("a", "", 1, 1 << 40)),
+        (None, Hello("session", 0), "x" * (1 << 17)),
+    ],
+    ids=["token", "watch token", "session", "rank", "negative size", "index size", "message size"],
+)
+def test_a_keeper_closes_an_invalid_connection_and_keeps_working(start, token, hello, offer):
+    source, target = start(2)
+    with transfer.connect(replace(target.peer, token=token or target.peer.token), hello) as connection:
+        with suppress(ConnectionError):
+            transfer.send(connection, offer)
+        assert is_closed(connection)
+    assert not source.mirror(1).error
+
+
+def test_a_copy_that_is_too_large_or_corrupt_is_rejected(start):
+    _, target = start(2)
+    with transfer.connect(target.peer, Hello("session", 0)) as connection:
+        transfer.send(connection, Offer("a", "", 1 << 47, 1))
+        assert transfer.receive(connection, Reply).lacks_memory
+        transfer.send(connection, Offer("a", "", 1, 1))
+        assert not transfer.receive(connection, Reply).error
+        connection.sendall(b"ab")
+        transfer.send(connection, 0)
+        assert "checksum" in transfer.receive(connection, Reply).error
+    assert target.held() == []
+
+
+def test_a_copy_to_an_unreachable_node_ends_with_an_error(start):
+    source, target = start(2)
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        source.link.close()
+        source.link.open("session", 0, replace(target.peer, port=unused.getsockname()[1]))
+        assert "refused" in source.mirror(1).error
+
+
+def test_a_leaving_node_is_announced_until_its_part_is_written(start, tmp_path, monkeypatch):
+    (_, leaving), directory, disk = start(2), CheckpointDirectory(tmp_path), threading.Event()
+    monkeypatch.setattr(os, "fsync", lambda _: disk.wait(60))
+    leaving.snapshot(7)
+    leaving.keeper.before_leaving()
+    assert [(each.step, each.ranks) for each in handover.markers(directory).values()] == [(7, (1,))]
+    disk.set()
+    assert handover.await_handovers(directory, lambda _: True, lambda: False)
+    assert directory.staged_ranks(7, "session-7") == {1}
+
+
+def test_the_wait_for_a_node_that_was_lost_during_its_handover_ends_and_is_not_repeated(
+    start, tmp_path, monkeypatch
+):
+    (_, lost), directory = start(2), CheckpointDirectory(tmp_path)
+    monkeypatch.setattr(handover, "STALL_S", 1.0)
+    handover.Handover(directory).announce(*snapshots_in([lost.snapshot(7)]))
+    assert not handover.await_handovers(directory, lambda _: True, lambda: False)
+    assert not handover.markers(directory)
