@@ -111,7 +111,7 @@ SLOW = {
         "test_a_listener_thread_registers_and*",
     ],
     "tests/client/membership/test_process_watch.py": [
-        "test_the_watcher_wakes_through_the*",
+        "test_the_watcher_wakes_through_the*[SIGKILL]",
         "test_a_process_that_is_still*",
         "test_an_exit_status_that_procfs*",
         "test_without_robust_mutexes_the_pidfd*",
