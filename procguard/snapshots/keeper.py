@@ -46,6 +46,8 @@ GRACE_S = 3.0
 ANNOUNCE_TIMEOUT_S = 5.0
 OTHER_WRITER_S = 1.0
 """A replica that cannot train saves after other replicas have written nothing for one to two times this."""
+READY_SUFFIX = ".ready"
+"""Names the file, next to the directory report, that the launcher creates once it has read the lease."""
 POLL_S = 0.05
 
 _log = logging.getLogger(__name__)
@@ -373,7 +375,15 @@ def _await_writers(
 
 
 def announce_directory(directory: Path) -> None:
-    """Tell this trainer's launcher, if it has one, which checkpoint directory the job uses."""
+    """Tell this trainer's launcher, if it has one, which checkpoint directory the job uses.
+
+    Then wait until the launcher has read the lease there. A replaced node 0 could otherwise train with its
+    own lighthouse, although the job has moved to another.
+    """
     if isinstance(path := Variable(SOCKET_ENV_VAR, str).read(os.environ), str):
         with suppress(OSError), closing(KeeperLink(path)) as link:
             link.announce_directory(directory)
+            if isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
+                ready, deadline = report.with_suffix(READY_SUFFIX), time.monotonic() + STALL_S
+                while report.parent.exists() and not ready.exists() and time.monotonic() < deadline:
+                    time.sleep(POLL_S)

@@ -28,6 +28,7 @@ from procguard.agent.hosting.core import Hosting, Settings
 from procguard.agent.hosting.identity import digest
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
+from procguard.snapshots.keeper import READY_SUFFIX
 from procguard.system.addresses import reachable_address
 from procguard.system.files import replace_file
 from procguard.system.logs import printable
@@ -43,7 +44,6 @@ from procguard.wire.roster_messages import Presence, RosterAnswer
 _log = logging.getLogger(__name__)
 
 JOB_KEY_VARIABLE = "PROCGUARD_JOB_KEY"
-READY_SUFFIX = ".ready"
 RECONNECT_S, UNUSED_S = 1.5, 5.0
 LEGACY_PROBES = 3
 """A lighthouse that answers this many status requests, but no roster request, is from an earlier release."""
