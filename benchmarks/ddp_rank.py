@@ -19,6 +19,7 @@ from typing import Any
 import click
 
 from benchmarks.managers import PROCGUARD, TIMEOUT, TORCHFT, new_manager
+from procguard.system.kernel_calls import sched_getaffinity
 
 os.environ["OMP_NUM_THREADS"] = "1"  # two ranks share the machine
 WIDTH = 1024
@@ -72,7 +73,7 @@ KINDS: dict[str, Callable[[Any, int, str], Trainer]] = {
 
 def pin_to_core(rank: int) -> None:
     """Pin this rank to one core, as CPU launchers do. Otherwise step times vary by about 50%."""
-    cores = sorted(os.sched_getaffinity(0))
+    cores = sorted(sched_getaffinity())
     os.sched_setaffinity(0, {cores[rank % len(cores)]})
 
 

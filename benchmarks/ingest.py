@@ -27,6 +27,7 @@ from benchmarks.crowd import INTERVAL_S
 from benchmarks.fleet import HelperProcesses, lighthouse_process
 from benchmarks.report import Case, Report, Target, median, new_report
 from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, torchft_lighthouse
+from procguard.system.kernel_calls import sched_getaffinity
 from procguard.transport.zmq.key_files import make_directory
 
 FLOOD_MEMBERS = 20
@@ -195,7 +196,7 @@ def cpu_percent(process: psutil.Process, windows: int, window_s: float) -> Itera
 @contextmanager
 def on_one_core(process: psutil.Process) -> Iterator[None]:
     """Pin all threads of ``process`` to one core, and this process and its children to the others."""
-    ours = os.sched_getaffinity(0)
+    ours = sched_getaffinity()
     mine, *others = sorted(ours)
     for thread in process.threads():
         os.sched_setaffinity(thread.id, {mine})

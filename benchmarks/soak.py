@@ -7,7 +7,6 @@ networks in virtual time; this benchmark covers the real OS scheduler.
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import time
@@ -20,6 +19,7 @@ from benchmarks.fleet import DEADLINE_S, Fleet, Lighthouse, lighthouse_process
 from benchmarks.report import Case, Report, Target, new_report
 from procguard.cli import lighthouse_status as status
 from procguard.env import parse_address
+from procguard.system.kernel_calls import sched_getaffinity
 from procguard.wire.messages import Incarnation
 from procguard.wire.snapshot_messages import MemberState
 
@@ -32,7 +32,7 @@ FAILED = "members that failed"
 @contextmanager
 def busy_processes(per_core: int) -> Iterator[int]:
     """Run ``per_core`` busy processes per core, and yield their total number."""
-    count = per_core * len(os.sched_getaffinity(0))
+    count = per_core * len(sched_getaffinity())
     with ExitStack() as stack:
         for _ in range(count):
             busy = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))

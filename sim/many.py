@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from procguard.system.kernel_calls import sched_getaffinity
 from sim.fleet import Result, run
 from sim.jobs import cluster
 from sim.jobs.plan import plan_of
@@ -55,7 +56,7 @@ def _prepare_worker(started: Any) -> None:
     gc.freeze()
     with started.get_lock():
         started.value += 1
-        cores = sorted(os.sched_getaffinity(0))
+        cores = sorted(sched_getaffinity())
         os.sched_setaffinity(0, {cores[started.value % len(cores)]})
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 

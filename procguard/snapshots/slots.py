@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Job, Part, missing_tensor
-from procguard.system.kernel_calls import memfd_create
+from procguard.system.kernel_calls import memfd_create, posix_fallocate
 
 SLOTS_MAX = 3
 SLOTS_PER_RANK = SLOTS_MAX + 1
@@ -67,7 +67,7 @@ class Slot:
             if size - present > (spare := spare_bytes()):
                 raise MemoryError(f"it needs {size >> 20} MiB, and {max(0, spare) >> 20} MiB are spare")
             try:
-                os.posix_fallocate(self.descriptor, present, min(GROWTH_BYTES, size - present))
+                posix_fallocate(self.descriptor, present, min(GROWTH_BYTES, size - present))
             except OSError as error:
                 raise MemoryError(str(error)) from None
 

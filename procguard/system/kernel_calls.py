@@ -58,6 +58,32 @@ def sendfile(target: int, source: int, offset: int, size: int) -> int:
     return os.write(target, os.pread(source, size, offset))
 
 
+def pread_into(descriptor: int, buffer: memoryview, offset: int) -> int:
+    """Read into a buffer of bytes, and return the number of bytes read."""
+    if hasattr(os, "preadv"):
+        return os.preadv(descriptor, [buffer], offset)  # noqa: TID251
+    content = os.pread(descriptor, len(buffer), offset)
+    buffer[: len(content)] = content
+    return len(content)
+
+
+def posix_fallocate(descriptor: int, start: int, size: int) -> None:
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, start, size)  # noqa: TID251
+    else:
+        _call("fallocate", descriptor, 0, start, size)
+
+
+def sched_getaffinity() -> set[int]:
+    """Return the cores that the calling thread may run on."""
+    if hasattr(os, "sched_getaffinity"):
+        return os.sched_getaffinity(0)  # noqa: TID251
+    with open("/proc/thread-self/status", "rb") as status:
+        (line,) = [each for each in status if each.startswith(b"Cpus_allowed:")]
+    mask = int(line.split()[1].replace(b",", b""), 16)
+    return {core for core in range(mask.bit_length()) if mask >> core & 1}
+
+
 def collapse_range(descriptor: int, start: int, size: int) -> bool:
     """Atomically remove whole blocks from a file. Returns False if unsupported; ext4 and XFS support it."""
     try:

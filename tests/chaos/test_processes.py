@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from procguard.system.kernel_calls import sched_getaffinity
 from procguard.wire.snapshot_messages import MemberState
 from tests.job import Job, Trainer
 
@@ -35,7 +36,7 @@ DEFAULT_SEED = 1
 def busy_processes() -> Iterator[None]:
     """Run ``BUSY_PER_CORE`` busy processes per core."""
     with ExitStack() as stack:
-        for _ in range(BUSY_PER_CORE * len(os.sched_getaffinity(0))):
+        for _ in range(BUSY_PER_CORE * len(sched_getaffinity())):
             busy = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
             stack.callback(busy.kill)
         yield

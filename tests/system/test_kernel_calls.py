@@ -10,6 +10,7 @@ import select
 import signal
 import subprocess
 
+import psutil
 import pytest
 
 from procguard.snapshots.slots import Slot
@@ -21,6 +22,8 @@ from procguard.system.kernel_calls import (
     memfd_create,
     pidfd_open,
     pidfd_send_signal,
+    pread_into,
+    sched_getaffinity,
     sendfile,
 )
 
@@ -30,6 +33,8 @@ def syscall_implementation(request: pytest.FixtureRequest, monkeypatch: pytest.M
     """Run each test twice, the second time as on a Python build without these system calls."""
     if request.param == "libc fallback":
         for name in ("memfd_create", "pidfd_open", "eventfd", "eventfd_read", "eventfd_write", "sendfile"):
+            monkeypatch.delattr(os, name, raising=False)
+        for name in ("preadv", "posix_fallocate", "sched_getaffinity"):
             monkeypatch.delattr(os, name, raising=False)
         monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
 
@@ -94,3 +99,15 @@ def test_a_snapshot_buffer_can_be_created_and_grown():
         assert os.fstat(slot.descriptor).st_blocks * 512 >= 8192
     finally:
         slot.close()
+
+
+def test_pread_into_fills_the_start_of_the_buffer_at_the_end_of_the_file(tmp_path):
+    (tmp_path / "source").write_bytes(b"0123456789")
+    buffer = bytearray(b"....")
+    with open(tmp_path / "source", "rb") as source:
+        assert pread_into(source.fileno(), memoryview(buffer), 8) == 2
+    assert buffer == b"89.."
+
+
+def test_sched_getaffinity_agrees_with_psutil():
+    assert sched_getaffinity() == set(psutil.Process().cpu_affinity())

@@ -7,7 +7,6 @@ GPUs are listed in sysfs. For other devices, torch is queried in a subprocess.
 from __future__ import annotations
 
 import ctypes
-import os
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -15,6 +14,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from procguard.errors import UsageError
+from procguard.system.kernel_calls import sched_getaffinity
 
 NVML = "libnvidia-ml.so.1"
 AMD_TOPOLOGY_DIR = Path("/sys/class/kfd/kfd/topology/nodes")
@@ -36,7 +36,7 @@ def count(kind: str, environment: Mapping[str, str]) -> int:
     if kind == "xpu" and (found := _torch_device_count("torch.xpu")):
         return found
     if kind in ("cpu", "auto"):
-        return len(os.sched_getaffinity(0))
+        return len(sched_getaffinity())
     raise UsageError(
         f"--nproc-per-node: no {kind} is available. Use a number, or cpu for one worker per core."
     )

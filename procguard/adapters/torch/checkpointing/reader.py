@@ -36,6 +36,7 @@ from procguard.snapshots.format import (
 )
 from procguard.snapshots.slots import Snapshot
 from procguard.system.files import opened
+from procguard.system.kernel_calls import pread_into
 
 PIECE_BYTES = 1 << 20
 """Reads are kept small so that the data is still in the CPU cache when it is checksummed."""
@@ -158,7 +159,7 @@ class Reader:
     def _read_into(self, holder: int, chunk: Chunk, view: memoryview) -> None:
         descriptor, done, crc32 = self._get_fd(holder), 0, 0
         while done < len(view):
-            count = os.preadv(descriptor, [view[done : done + PIECE_BYTES]], chunk.start + done)
+            count = pread_into(descriptor, view[done : done + PIECE_BYTES], chunk.start + done)
             if not count:
                 raise Damaged(f"{data_file(holder)} is truncated")
             if self._verify_checksums:
