@@ -37,6 +37,7 @@ WINDOW_INTERVAL_S = 0.01
 SEGMENT_BYTES_MAX = 4096
 """The smallest window must hold several segments, or it would wait for delayed acknowledgments."""
 _NUMBER = struct.Struct("<I")
+_TCP_INFO_RTT = struct.Struct("=68xI")
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -126,20 +127,19 @@ class Sender:
 
     def __init__(self, peer: Peer, hello: Hello) -> None:
         self._connection = connect(peer, hello)
-        self._round_trip_s = TIMEOUT_S
+        self._round_trip_s = _round_trip_s(self._connection)
         self._resize(4 * WINDOW_BYTES_MIN)
 
     def copy(self, held: SealedSlot, keep: str) -> Reply:
         """Copy a snapshot. After ``OSError`` or ``Overwritten``, this object must be closed."""
         index, spans = _compact(held.metadata)
         content, connection = msgspec.json.encode(index), self._connection
-        began = time.monotonic()
         connection.settimeout(ALLOCATION_TIMEOUT_S)
         send(connection, Offer(index.part.snapshot, keep, sum(each.length for each in spans), len(content)))
         if (reply := receive(connection, Reply)).error:
             return reply
         connection.settimeout(TIMEOUT_S)
-        self._round_trip_s = min(self._round_trip_s, time.monotonic() - began, 10 * QUEUE_DELAY_S)
+        self._round_trip_s = min(self._round_trip_s, _round_trip_s(connection))
 
         def pieces() -> Iterator[bytes]:
             for span in spans:
@@ -169,6 +169,12 @@ class Sender:
     def _resize(self, window: int) -> None:
         window = min(max(window, WINDOW_BYTES_MIN), WINDOW_BYTES_MAX)
         self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, window)
+
+
+def _round_trip_s(connection: socket.socket) -> float:
+    """Return the kernel's estimate, which excludes the time that a busy keeper takes to reply."""
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size)
+    return float(_TCP_INFO_RTT.unpack(info.ljust(_TCP_INFO_RTT.size, b"\0"))[0] / 1e6)
 
 
 def _compact(index: Index) -> tuple[Index, list[Chunk]]:

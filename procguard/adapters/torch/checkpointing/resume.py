@@ -152,7 +152,7 @@ class Resumption:
         self._lost_step, self._has_spilled = spill.newest_step, True
 
     def _report_rollback(self, step: int) -> None:
-        if self._lost_step > step:
+        if self._lost_step > step and self._is_only_replica:  # otherwise, a peer may still heal this replica
             self._warn(
                 f"Going back from step {self._lost_step} to step {step}: the newer snapshots are incomplete "
                 "without a node that was lost or could not write its part"

@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from click.testing import CliRunner
@@ -161,26 +161,55 @@ def test_the_status_command_shows_the_age_of_the_mirrors(runs, make_keeper):
         )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", ["retires", "is killed"])
-def test_procguard_run_continues_on_one_node_after_the_other(runs, fault):
-    require_fsdp2()
+SLOW_DISK = """
+import os, pathlib, runpy, time
+def fsync(descriptor):
+    while "Waiting for the node that left" not in pathlib.Path("node0.log").read_text():
+        time.sleep(0.1)
+os.fsync = fsync
+runpy.run_module("procguard.agent", run_name="__main__")
+"""
+
+
+@contextmanager
+def two_launchers(runs, *words, nnodes, fault, mirrors, python=("-m", "procguard.agent")):
+    """Run ``procguard-run`` on two nodes. ``fault`` and ``python`` apply to the second."""
     with ExitStack() as stack:
-        address = stack.enter_context(lighthouse(*PATIENT))
-        command = [sys.executable, "-m", "procguard.agent", "--nnodes=1:2", "--nproc-per-node=2"]
-        command += ["--rdzv-backend=procguard", f"--rdzv-endpoint={address}", "--rdzv-id=job"]
-        command += ["--local-addr=127.0.0.1", "--max-restarts=2", "--rdzv-conf=last_call_timeout=10"]
-        command += [trainer.__file__, runs.directory, *FSDP, "--pause=0.3", "--options"]
+        options = [f"--nnodes={nnodes}", "--nproc-per-node=2", "--max-restarts=2", "--rdzv-id=job"]
+        options += [
+            "--rdzv-backend=procguard",
+            f"--rdzv-endpoint={stack.enter_context(lighthouse(*PATIENT))}",
+        ]
+        options += ["--local-addr=127.0.0.1", "--rdzv-conf=last_call_timeout=10", trainer.__file__]
+        options += [runs.directory, *words, "--pause=0.3", "--options", '{"snapshot_every": 1}']
+        environ = os.environ | {"PROCGUARD_MIRRORS": str(mirrors), "OMP_NUM_THREADS": "1"}
+        commands = ["-m", "procguard.agent", *options], [*python, *options, f"--faults=8:*:{fault}"]
         nodes = []
-        for index, faults in enumerate([[], ["--faults", "8:*:" + ("94" if fault == "retires" else "hang")]]):
+        for index, command in enumerate(commands):
             log = stack.enter_context(open(runs.directory / f"node{index}.log", "w"))
-            environ = os.environ | {"PROCGUARD_MIRRORS": str(fault == "is killed"), "OMP_NUM_THREADS": "1"}
-            words = [*command, '{"snapshot_every": 1}', *faults]
-            nodes.append(stack.enter_context(subprocess.Popen(words, stdout=log, stderr=log, env=environ)))
+            place = {"stdout": log, "stderr": log, "env": environ, "cwd": runs.directory}
+            nodes.append(stack.enter_context(subprocess.Popen([sys.executable, *command], **place)))
             stack.callback(nodes[-1].kill)
-        if fault == "is killed":
-            until(lambda: runs.events("hang"), runs.logs)
-            nodes[1].kill()
-        assert nodes[0].wait(3 * DEADLINE_S) == 0, runs.logs()
-    assert runs.starts()[-1] >= 6, runs.logs()
+        yield nodes
+
+
+@pytest.mark.slow
+def test_procguard_run_hands_over_its_shard_when_a_worker_exits_with_code_94(runs):
+    require_fsdp2()
+    with two_launchers(runs, *FSDP, nnodes="1:2", fault=94, mirrors=False, python=("-c", SLOW_DISK)) as nodes:
+        assert nodes[0].wait(4 * DEADLINE_S) == 0, runs.logs()
+    assert runs.starts()[-1] == 7, runs.logs()
     runs.assert_trained(12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("words", "mirrors"), [(FSDP, True), (FSDP[1:], False)], ids=["fsdp", "ddp"])
+def test_procguard_run_saves_when_the_other_node_is_killed_and_no_round_can_form(runs, words, mirrors):
+    require_fsdp2()
+    with two_launchers(runs, *words, nnodes=2, fault="hang", mirrors=mirrors) as nodes:
+        until(runs.checkpoints.path.exists, runs.logs)
+        until(lambda: len(runs.events("hang")) == 2, runs.logs)
+        nodes[1].kill()
+        (saved,) = until_saved(runs)
+    assert saved > 0
+    runs.assert_trained(saved)
