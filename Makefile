@@ -104,6 +104,7 @@ chaos: $(INTEGRATIONS_READY)
 nemesis: $(TORCH_READY) $(READY)
 	$(BIN)/python -m nemesis
 	$(BIN)/python -m nemesis --checkpoints
+	$(BIN)/python -m nemesis --nodes
 
 # A sample of chaos and nemesis, in at most 20 minutes on an idle machine. SEED=n repeats one.
 release-check: $(INTEGRATIONS_READY)

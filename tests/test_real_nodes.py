@@ -1,4 +1,5 @@
 """Jobs on hosts with their own network and host name, compared with one plain PyTorch process."""
+
 from __future__ import annotations
 
 import json

@@ -1,4 +1,5 @@
 """Which jobs run without a lighthouse."""
+
 from __future__ import annotations
 
 import pytest

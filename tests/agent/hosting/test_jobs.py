@@ -67,7 +67,9 @@ def await_steps(tmp_path, replicas, name="job"):
 
 
 def await_log(launcher, text):
-    assert any(text in line for line in iter(launcher.stderr.readline, "")), f"exited without logging {text!r}"
+    assert any(text in line for line in iter(launcher.stderr.readline, "")), (
+        f"exited without logging {text!r}"
+    )
 
 
 def assert_exact(tmp_path, rate, name="job"):

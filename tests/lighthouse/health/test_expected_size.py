@@ -1,4 +1,5 @@
 """A job's health and goodput are measured against the size with which it was launched."""
+
 from __future__ import annotations
 
 import pytest
