@@ -11,7 +11,7 @@
 #SBATCH --signal=USR1@120
 
 # --stop-scope group: at this job's time limit, the replicas in the other jobs continue.
-srun procguard-run --from-slurm --max-restarts 3 train.py --stop-scope group "$@"
+srun procguard-run --from-slurm --max-restarts 3 --checkpoint-dir checkpoints train.py --stop-scope group "$@"
 code=$?
 if ((code == 0)) && [[ ! -e finished ]]; then
     exit 143 # stopped at the time limit, so it must be resubmitted

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import time
@@ -156,13 +157,18 @@ class Cluster:
 
     def lose(self, node: str) -> None:
         """Simulate a power failure of the node by killing its slurmd and everything that it started."""
+        doomed = []
         for process in self._processes():
             with suppress(psutil.Error):
                 if process.environ().get("SLURMD_NODENAME") == node or node in process.cmdline():
-                    parent = process.parent()
-                    process.kill()
-                    if parent and "slurmstepd" in " ".join(parent.cmdline()):
-                        parent.kill()
+                    doomed.append(process)
+                    if (parent := process.parent()) and "slurmstepd" in " ".join(parent.cmdline()):
+                        doomed.append(parent)
+        # Stop all first. Otherwise srun's helper process sees srun die, and cancels the step on all nodes.
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for process in doomed:
+                with suppress(psutil.Error):
+                    process.send_signal(number)
 
     def _processes(self) -> Iterator[psutil.Process]:
         """Yield this cluster's processes.

@@ -33,16 +33,22 @@ class Job:
 
     def __init__(self, cluster: Cluster, directory: Path, *words: str, **variables: str) -> None:
         self._cluster, self.directory = cluster, directory
+        self._log, self._lines_read = "", {}
         paths = {"PYTHONPATH": str(REPOSITORY), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         self.id = cluster.run("sbatch", "--parsable", *words, cwd=directory, **paths, **variables)
 
     @property
     def log(self) -> str:
-        return "".join(path.read_text(errors="replace") for path in self.directory.glob("*.log"))
+        """The complete lines of all log files, in the order in which they were first seen here."""
+        for path in sorted(self.directory.glob("*.log")):
+            lines = path.read_text(errors="replace").split("\n")[:-1]
+            self._log += "".join(f"{line}\n" for line in lines[self._lines_read.get(path, 0) :])
+            self._lines_read[path] = len(lines)
+        return self._log
 
     def log_matches(self, pattern: str) -> list[str]:
-        """Return the matches of ``pattern`` at the start of the job's log lines."""
-        return re.findall(f"^{pattern}", self.log, re.MULTILINE)
+        """Return the matches of ``pattern`` at the start of the job's log lines, after any prefix."""
+        return re.findall(rf"^(?:\[replica \d\] )?{pattern}", self.log, re.MULTILINE)
 
     def until(self, condition: Callable[[], object], what: str, within_s: float = DEADLINE_S) -> None:
         deadline = time.monotonic() + within_s

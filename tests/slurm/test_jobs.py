@@ -55,13 +55,14 @@ def test_preemption_signal_stops_all_replicas_at_the_same_step_and_the_requeued_
     job.until(lambda: len(job.log_matches(BEGINS)) > 3, "a replica restarts")
     assert job.log_matches(BEGINS)[3] == step
     assert job.shown("Restarts") == "1"
+    assert "eio_message_socket_accept" not in job.log, "a healthy job does not probe srun"
 
 
 def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit) -> None:
     job = submit(*ENDLESS_JOB)
     wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.log_matches("replica 1 begins")) == 2, "the worker restarts")
+    job.until(lambda: len(job.log_matches(BEGINS)) == 4, "the worker restarts")
     wait_until_training(job, 3)
     job.process(2, "procguard-run").kill()
     wait_until_training(job, 2)
@@ -160,20 +161,64 @@ def test_killing_one_nodes_slurmstepd_stops_its_processes_while_the_other_replic
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued despite srun", within_s=200)
 
 
+@pytest.fixture
+def own():
+    """A cluster that may lose nodes."""
+    if why := missing():
+        pytest.skip(why)
+    with running(slurmd_timeout_s=10) as cluster:
+        yield cluster
+
+
+@pytest.mark.chaos
+def test_job_continues_after_losing_its_third_and_first_nodes_and_is_requeued_only_once_it_stops(
+    own, directory
+):
+    """The job has three nodes, of which the first runs the batch script."""
+    job = Job(own, directory, *ENDLESS_JOB)
+    wait_until_training(job, 3)
+    own.lose(NODES[2])
+    job.until(lambda: job.shown("NumNodes") == "2", "Slurm detects the loss", within_s=120)
+    wait_until_training(job, 2)
+    own.lose(NODES[0])
+    job.until(lambda: "The job continues" in job.log, "the agent detects the loss", within_s=300)
+    wait_until_training(job, 1)
+    assert (job.shown("JobState"), job.shown("Restarts")) == ("RUNNING", "0")
+    job.signal("USR1")
+    stopped(job, 1)
+    job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=120)
+
+
 @pytest.mark.chaos
 @pytest.mark.skipif(bool(missing()), reason=missing())
-def test_job_continues_after_losing_its_third_node_and_is_requeued_after_losing_its_first_node(
-    directory: Path,
-) -> None:
-    """The job has three nodes, of which the first runs the batch script."""
-    with running(slurmd_timeout_s=10) as own:
-        job = Job(own, directory, *ENDLESS_JOB)
-        wait_until_training(job, 3)
-        own.lose(NODES[2])
-        job.until(lambda: job.shown("NumNodes") == "2", "Slurm detects the loss", within_s=120)
+def test_job_with_a_spare_finishes_without_its_first_node_and_is_released_before_slurm_detects_the_loss(
+    directory,
+):
+    script = directory / "train.py"
+    held = "    while manager.current_step() < options.steps and not manager.should_stop():\n"
+    assert held in script.read_text()
+    slow = "        __import__('time').sleep(0 if Path('hurry').exists() else 0.1)\n"
+    script.write_text(script.read_text().replace(held, held + slow))
+    with running() as own:
+        job = Job(own, directory, "train.sbatch", "--steps=2000", SPARES="1")
         wait_until_training(job, 2)
         own.lose(NODES[0])
-        job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=300)
+        wait_until_training(job, 2)
+        (directory / "hurry").touch()
+        assert stopped(job, 2)[0] == "2000"
+        job.until(lambda: job.shown("JobState") != "RUNNING", "the nodes are released", within_s=120)
+        assert "Releasing the nodes after exit code 0" in job.log
+        assert (job.shown("Restarts"), (directory / "finished").exists()) == ("0", True)
+
+
+@pytest.mark.chaos
+def test_job_without_a_checkpoint_directory_is_requeued_after_losing_its_first_node(own, directory):
+    (directory / "train.py").write_text(GROUP, encoding="utf-8")
+    step = "srun --no-kill --kill-on-bad-exit=0 --wait=0 procguard-run --from-slurm --nnodes 1 train.py"
+    job = Job(own, directory, "--nodes=3", "--no-kill", "--requeue", "--output=group.log", f"--wrap={step}")
+    job.until(lambda: len(job.log_matches("0 of 1")) == 3, "three nodes run")
+    own.lose(NODES[0])
+    job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=300)
 
 
 @pytest.mark.chaos
@@ -188,7 +233,7 @@ def test_agent_with_the_replicas_option_starts_its_own_lighthouse_and_restarts_a
     job = submit("replicas.sbatch")
     wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.log_matches(r"\[replica 1\] replica 1 begins")) == 2, "the worker restarts")
+    job.until(lambda: len(job.log_matches("replica 1 begins")) == 2, "the worker restarts")
     wait_until_training(job, 3)
     job.signal("USR1")
     job.until(lambda: len(job.log_matches(f".*{ENDS}")) >= 3, "all replicas stop")

@@ -11,6 +11,7 @@ from math import inf
 
 from procguard.agent.command_line import devices, slurm
 from procguard.agent.command_line.options import CommandLine, parse
+from procguard.agent.command_line.slurm_stand_in import StandIn
 from procguard.agent.failures import launcher_exit_code, root_cause
 from procguard.agent.files.error_files import propagate_error
 from procguard.agent.files.logs import DefaultLogsSpecs
@@ -26,12 +27,13 @@ from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
 from procguard.system import ctrl_c
 from procguard.system.logs import log_output
 
+LOG_FORMAT = "procguard-run: %(message)s"
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
-    status = DONE
+    status, stand_in = DONE, None
     # A scheduler may send SIGUSR1 to announce preemption. Treat it like SIGTERM, so that this process shuts
     # down gracefully and has time to write the workers' in-memory checkpoints to disk.
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
@@ -39,11 +41,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         with ctrl_c.Interruptible():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
-            with log_output("procguard-run: %(message)s", _log_level(os.environ)):
+            with log_output(LOG_FORMAT, _log_level(os.environ)):
                 program, words = command(line, os.environ)
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()
-                    slurm.watch_first_node(os.environ)
+                    stand_in = StandIn(line.options["checkpoint_dir"], os.environ)
+                    slurm.watch_first_node(os.environ, slurm.run_command, stand_in.why_job_cannot_continue)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
                 if line.options["replicas"]:
                     from procguard.agent.replicas.supervisor import run_replicas
@@ -61,6 +64,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except ProcGuardError as error:
         print(f"procguard-run: {error}", file=sys.stderr)
         status = code_for(error)
+    if stand_in is not None:
+        with log_output(LOG_FORMAT, "WARNING"):
+            stand_in.finish(status)
     raise SystemExit(status)
 
 

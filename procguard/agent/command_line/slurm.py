@@ -129,8 +129,12 @@ def exit_with_slurmstepd() -> None:
         threading.Thread(target=wait, name="procguard-slurmstepd", daemon=True).start()
 
 
-def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = run_command) -> None:
-    """Requeue the job if it loses its first node, which runs the batch script and ``srun``.
+def watch_first_node(
+    environment: Mapping[str, str],
+    run_command: RunCommand = run_command,
+    why_job_cannot_continue: Callable[[], str] = lambda: "The job depends on that node",
+) -> None:
+    """Requeue the job if it cannot continue without its first node, which runs the batch script and ``srun``.
 
     With ``--no-kill``, Slurm would leave such a job running indefinitely. To limit the load on Slurm, only
     the second and third nodes poll for this failure, each from a single task.
@@ -142,7 +146,10 @@ def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = r
             # Ignore errors: Slurm may be unreachable, or may refuse to requeue the job.
             with suppress(OSError, subprocess.SubprocessError, ValueError):
                 if has_lost_first_node(environment["SLURM_JOB_ID"], run_command):
-                    _log.warning("Requeuing the job: the node that ran its batch script was lost")
+                    if not (why := why_job_cannot_continue()):
+                        _log.warning("The node that ran the batch script was lost. The job continues")
+                        return
+                    _log.warning("Requeuing the job: the node that ran its batch script was lost. %s", why)
                     run_command(("scontrol", "requeue", environment["SLURM_JOB_ID"]))
 
     if environment.get("SLURM_NODEID") in ("1", "2") and environment.get("SLURM_LOCALID") == "0":
