@@ -54,8 +54,10 @@ class WorkerRunner:
         self._standby = None
         """Manages the process that preloads packages and forks the workers. None if preloading is off."""
         if options.preload is not None:
+            spec = state.group.spec
+            command = () if callable(spec.entrypoint) else tuple(map(str, (spec.entrypoint, *spec.args)))
             self._standby = stack.enter_context(
-                closing(Standby(preparation.hook, events.write, options.preload))
+                closing(Standby.for_agent(command, options.preload, preparation.hook, events.write))
             )
         self.console = stack.enter_context(
             closing(Console(state.group.spec, options.log_line_prefix_template, state.hostname))

@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         with ctrl_c.Interruptible():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
-            with log_output(LOG_FORMAT, _log_level(os.environ)):
+            with log_output(LOG_FORMAT, log_level(os.environ)):
                 program, words = command(line, os.environ)
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()
@@ -70,7 +70,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     raise SystemExit(status)
 
 
-def _log_level(environment: Mapping[str, str]) -> str:
+def log_level(environment: Mapping[str, str]) -> str:
     level = environment.get("LOGLEVEL") or "WARNING"
     level = {"WARN": "WARNING", "FATAL": "CRITICAL", "NOTSET": "WARNING"}.get(level.upper(), level)
     if level.upper() not in LOG_LEVELS:

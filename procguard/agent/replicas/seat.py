@@ -81,7 +81,9 @@ def _start_at_home(job: Job, home: Address, settings: Settings) -> EmbeddedLight
     return lighthouse
 
 
-def wait_for_seat(hosting: HostingThread, pause: Callable[[float], None]) -> int | None:
+def wait_for_seat(
+    hosting: HostingThread, pause: Callable[[float], None], on_spare: Callable[[], None]
+) -> int | None:
     """Return this node's rank once it has one, or None if the job ends first."""
     state, log_at = hosting.state, time.monotonic() + CLAIMS_S + 1
     has_logged = False
@@ -93,6 +95,7 @@ def wait_for_seat(hosting: HostingThread, pause: Callable[[float], None]) -> int
         if not has_logged and (is_full or time.monotonic() > log_at):
             has_logged = True
             _log.warning("The job has all its nodes, so this node waits as a spare")
+            on_spare()
         pause(POLL_S)
     if has_logged:
         _log.warning("This spare takes the place of node %d", rank)

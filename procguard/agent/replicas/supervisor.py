@@ -11,9 +11,11 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from tempfile import TemporaryDirectory
@@ -32,6 +34,7 @@ from procguard.agent.replicas.layout import GroupPlacement
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.replicas.reporter import Reporter
 from procguard.agent.replicas.seat import presence_after, spare_exit_code, start_hosting, wait_for_seat
+from procguard.agent.warm.spare_agent import SpareAgent
 from procguard.agent.watch.health_port import report_healthy
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
@@ -90,14 +93,34 @@ def _run_when_seated(
                 raise SignalException(f"received {signal_name(number)}", number)
 
     while True:
-        with stop_signals(signals.put, stops | forwarded):
-            address = hosting.wait_until_joined(pause)
-            if (rank := wait_for_seat(hosting, pause)) is None:
-                return spare_exit_code(hosting.state.outcome)
-        name = hosting.state.job
-        job = replace(job.at_rank(rank), job_id=job.job_id or name, launch_id=job.launch_id or name)
-        if (code := _supervise(job, line, address, environment, hosting)) is not None:
-            return code
+        with ExitStack() as stack:
+            agents: list[SpareAgent] = []
+            with stop_signals(signals.put, stops | forwarded):
+                address = hosting.wait_until_joined(pause)
+                name = hosting.state.job
+                job = replace(job, job_id=job.job_id or name, launch_id=job.launch_id or name)
+                on_spare = partial(_start_spare_agents, job, line, address, environment, agents, stack)
+                if (rank := wait_for_seat(hosting, pause, on_spare)) is None:
+                    return spare_exit_code(hosting.state.outcome)
+            job = job.at_rank(rank)
+            if (code := _supervise(job, line, address, environment, hosting, agents)) is not None:
+                return code
+
+
+def _start_spare_agents(
+    job: Job,
+    line: CommandLine,
+    address: Address,
+    environment: Mapping[str, str],
+    agents: list[SpareAgent],
+    stack: ExitStack,
+) -> None:
+    """With ``--warm-restart``, add a waiting agent to ``agents`` for each of this node's groups."""
+    for placement in job.placements if line.options["warm_restart"] and not job.is_rank_fixed else ():
+        variables = group_environment(job, placement, address, environment)
+        with suppress(OSError):  # the group then starts cold
+            agent = SpareAgent(group_command(job, placement, line, address), variables)
+            agents.append(stack.enter_context(closing(agent)))
 
 
 def _supervise(
@@ -106,11 +129,12 @@ def _supervise(
     address: Address,
     environment: Mapping[str, str],
     hosting: HostingThread | None,
+    spare_agents: Sequence[SpareAgent] = (),
 ) -> int | None:
     with ExitStack() as stack:
         transport = ZmqMemberTransport(address.host, address.port, _load_auth_keys(job, environment))
         reporter = stack.enter_context(closing(Reporter(transport)))
-        return Supervisor(job, line, address, environment, stack).run(reporter, hosting)
+        return Supervisor(job, line, address, environment, stack, spare_agents).run(reporter, hosting)
 
 
 class _Group(NamedTuple):
@@ -133,6 +157,7 @@ class Supervisor:
         lighthouse: Address,
         environment: Mapping[str, str],
         stack: ExitStack,
+        spare_agents: Sequence[SpareAgent] = (),
     ) -> None:
         self._lighthouse, self._node_rank, self._is_rank_fixed = lighthouse, job.node_rank, job.is_rank_fixed
         self._stop_signals = _parse_signals(line.options["signals_to_handle"])
@@ -146,14 +171,14 @@ class Supervisor:
         stack.callback(self._tee.close)
         stack.callback(self._tee.flush_and_close_files)
         self._groups: dict[str, _Group] = {}
-        for placement in job.placements:
+        for placement, spare in zip_longest(job.placements, spare_agents):
             path, departure = (
                 self._directory / f"{placement.replica}.{kind}" for kind in ("json", "departure")
             )
             variables = group_environment(job, placement, lighthouse, environment)
             variables |= {link.STATUS_PATH_VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
             stdout, stderr = (self._open_prefixed_pipe(placement, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
-            output = Output(stdout, stderr, True)
+            output = Output(stdout, stderr, True, forker=spare.place if spare else None)
             self._groups[str(placement.replica)] = _Group(variables, output, SupervisorLink(path), departure)
         self._manager = stack.enter_context(ProcessManager())
         self._manager.subscribe(self._inbox.put)

@@ -9,15 +9,40 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
+from msgspec import Struct
+from msgspec.structs import asdict
+
 from procguard.agent.environment import ERROR_FILE
 from procguard.agent.hook.locations import unlisted_package
 from procguard.agent.warm.packages import SAFE_PACKAGES
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
 PER_RESTART_ENV_VARS = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, PROCESS_TAGS_VARIABLE)
+PER_SEAT_ENV_VARS = (
+    *("RANK", "GROUP_RANK", "ROLE_RANK", "MASTER_ADDR"),
+    *("REPLICA_GROUP_ID", "PROCGUARD_LIGHTHOUSE"),
+)
+"""The environment variables that a spare cannot know until it replaces a node."""
 
 EnvChanges = dict[str, str | None]
 """Environment variables that a worker had set or unset (None) by the time it imported a module."""
+
+
+class SeatImports(Struct, frozen=True):
+    """A worker's import report, as one node publishes it for the spares."""
+
+    modules: list[tuple[str, str, int]]
+    changes: list[EnvChanges]
+    own: list[str]
+    volatile: list[str]
+    environment: dict[str, str]
+    """The variables that the agent set for the worker."""
+    key: str = ""
+    """Identifies the job and its command."""
+
+    def __post_init__(self) -> None:
+        if not all(0 <= index < len(self.changes) for _, _, index in self.modules):
+            raise ValueError("a module refers to environment changes that do not exist")
 
 
 class Plan:
@@ -61,6 +86,21 @@ class Plan:
             [{item for changes in report["changes"] for item in changes.items()} for report in reports]
         )
         return before != (len(self._modules), len(self._user_modules), len(self._volatile))
+
+    def add_seats(self, seats: Sequence[SeatImports]) -> dict[str, str]:
+        """Merge other nodes' imports into the plan. Return the variables on which all their workers agree."""
+        self._volatile.update(PER_SEAT_ENV_VARS, *(seat.volatile for seat in seats))
+        self.add([asdict(seat) for seat in seats], [seat.environment for seat in seats])
+        return {key: value for key, value in seats[0].environment.items() if key not in self._volatile}
+
+    def seat_imports(self, report: Mapping[str, Any], environment: dict[str, str]) -> SeatImports:
+        """Return what to publish for the spares, given a worker's report that was passed to ``add``."""
+        own, volatile = sorted(self._user_modules), sorted(self._volatile)
+        return SeatImports(report["modules"], report["changes"], own, volatile, environment)
+
+    def is_as_strict_as(self, other: Plan) -> bool:
+        """Return whether every module that is unsafe under ``other`` is also unsafe under this plan."""
+        return self._volatile >= other._volatile and self._user_modules >= other._user_modules
 
     def request(self) -> dict[str, Any]:
         """Return the message that tells the standby which modules to import, and in which environment."""

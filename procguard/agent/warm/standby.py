@@ -2,6 +2,8 @@
 
 A *standby* process imports the packages in advance, and later forks the new workers. If no standby is ready,
 the workers are started from scratch (a *cold start*).
+
+A spare node has no workers to learn from, so it *borrows* the imports that the other nodes have published.
 """
 
 from __future__ import annotations
@@ -16,14 +18,15 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any
+from typing import Any, ClassVar
 
 import psutil
 
 from procguard.agent import hook
 from procguard.agent.hook import channel
-from procguard.agent.warm.plan import Plan
-from procguard.agent.worker_hook import WorkerHook, query_hook
+from procguard.agent.warm.plan import Plan, SeatImports
+from procguard.agent.warm.shared_imports import SharedImports, seat_of
+from procguard.agent.worker_hook import STARTUP_DIRECTORY, WorkerHook, query_hook
 from procguard.agent.workers import WorkerStart
 from procguard.process.records import KEY_LENGTH
 from procguard.process.spawn import Forker, MainProcess, environment_of
@@ -42,6 +45,9 @@ BUSY_TIMEOUT_S = 2.0
 PRELOAD_ATTEMPTS_MAX = 5
 """If preloading finds fork-unsafe modules, it is retried in a new standby without them, up to this limit."""
 REASONS_SHOWN_MAX = 3
+SEATS_MIN = 2
+"""A spare needs the imports of this many nodes, to see which variables the script sets per node."""
+HOOK_VARIABLES = (hook.VARIABLE, "PYTHONPATH")
 PLACEHOLDER_TOKEN = "0" * 2 * KEY_LENGTH
 """A dummy value for the token by which the agent identifies a worker.
 
@@ -52,16 +58,16 @@ Each forked worker overwrites this value in place, so that the real token appear
 class StandbyProcess:
     """A handle to a standby process. Methods raise ``OSError`` if the process exits or stops responding."""
 
-    def __init__(self, start: WorkerStart) -> None:
+    def __init__(self, command: Sequence[str], variables: Mapping[str, str]) -> None:
         self._control, theirs = socket.socketpair()
         with ExitStack() as undo, theirs:
             undo.enter_context(self._control)
             self._output = undo.enter_context(tempfile.TemporaryFile())
-            environment = environment_of(os.environ, {}, start.environment, PLACEHOLDER_TOKEN)
+            environment = environment_of(os.environ, {}, variables, PLACEHOLDER_TOKEN)
             settings = {**json.loads(environment[hook.VARIABLE]), "standby": theirs.fileno()}
             with fork_lock:
                 self._process = subprocess.Popen(
-                    list(start.command),
+                    list(command),
                     stdin=subprocess.DEVNULL,
                     stdout=self._output,
                     stderr=self._output,
@@ -117,14 +123,20 @@ class Standby:
     """Discovers in the background which modules the workers import, and preloads them in a standby process.
 
     Args:
-        record_event: Writes an event to the agent's event log, given its name and fields.
+        command: The workers' command line, or empty if they run a function.
         packages: Glob patterns for packages to preload in addition to the default allowlist.
     """
 
-    def __init__(
-        self, worker_hook: WorkerHook, record_event: Callable[..., None], packages: Sequence[str] = ()
-    ) -> None:
-        self._hook, self._record_event, self._packages = worker_hook, record_event, packages
+    early: ClassVar[Standby | None] = None
+    """The standby that this process started before it became an agent (see ``spare_program``)."""
+
+    def __init__(self, command: Sequence[str], packages: Sequence[str] = ()) -> None:
+        self._command, self._packages = command, packages
+        self._hook: WorkerHook | None = None
+        self._record_event: Callable[..., None] = lambda *_, **__: None
+        self._shared = SharedImports.of_job(command, os.environ)
+        self._borrowed: Mapping[str, SeatImports] = {}
+        """The source of the plan, until this node has workers of its own."""
         self._starts: Sequence[WorkerStart] = ()
         self._plan: Plan | None = None
         self._process: StandbyProcess | None = None
@@ -139,13 +151,28 @@ class Standby:
         self._thread = threading.Thread(target=self._run, name="procguard-standby", daemon=True)
         self._thread.start()
 
+    @classmethod
+    def for_agent(
+        cls,
+        command: Sequence[str],
+        packages: Sequence[str],
+        hook: WorkerHook,
+        record_event: Callable[..., None],
+    ) -> Standby:
+        """Return the agent's standby. ``record_event`` logs an event, given its name and fields."""
+        standby, cls.early = cls.early or cls(command, packages), None
+        standby._hook, standby._record_event = hook, record_event
+        return standby
+
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart]) -> Iterator[Forker | None]:
         """Lock the standby while the workers start. Yield a function that forks a worker, or None."""
-        is_first, self._starts = not self._starts, starts
+        is_first, self._starts = not (self._starts or self._borrowed), starts
         is_reserved = not is_first and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
-        self._is_forking = is_reserved and self._process is not None
         try:
+            if is_reserved:
+                self._end_borrowing(starts[0])
+            self._is_forking = is_reserved and self._process is not None
             if not (is_first or self._is_forking):
                 self._log_cold_start(
                     self._cold_start_reason if is_reserved else "the standby is still importing"
@@ -165,6 +192,8 @@ class Standby:
                 process.kill()
             self._thread.join(0.1)
         self._discard("")
+        if self._shared:
+            self._shared.close()
 
     def _fork(
         self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]
@@ -192,7 +221,11 @@ class Standby:
         previous = learned = None
         polls = 0
         while not self._closed.wait(POLL_S):
-            starts = self._starts
+            if not (starts := self._starts):
+                self._borrow()
+                continue
+            with self._lock:
+                self._end_borrowing(starts[0])
             counts = self._query_all(starts, "import count")
             polls = polls + 1 if counts and counts != learned else 0
             # The workers have stopped importing, or the wait has timed out
@@ -207,12 +240,40 @@ class Standby:
             if self._needs_preload and self._plan:
                 with self._lock:
                     self._needs_preload = False
-                    self._preload(self._plan, starts[0])
+                    self._preload(self._plan, starts[0].command, starts[0].environment)
+
+    def _borrow(self) -> None:
+        seats = self._shared.seats if self._shared else {}
+        was_killed = self._process is not None and self._process.has_exited
+        if len(seats) < SEATS_MIN or (seats is self._borrowed and not was_killed):
+            return
+        with self._lock:
+            # Start over, because variables can appear to differ while some nodes are still importing.
+            plan = Plan(self._command, self._packages)
+            variables = plan.add_seats(list(seats.values()))
+            if self._plan and plan.is_as_strict_as(self._plan) and not was_killed:
+                plan.unsafe = self._plan.unsafe
+            else:
+                self._discard("the standby is still importing")
+            self._plan, self._borrowed = plan, seats
+            # Without this node's own hook, the standby would run the script.
+            paths = os.pathsep.join(filter(None, [STARTUP_DIRECTORY, os.environ.get("PYTHONPATH")]))
+            variables |= {hook.VARIABLE: json.dumps({"path": STARTUP_DIRECTORY}), "PYTHONPATH": paths}
+            self._preload(plan, self._command, variables)
+
+    def _end_borrowing(self, start: WorkerStart) -> None:
+        """Drop a borrowed plan that lacks this seat, on which the script may set other variables."""
+        if self._shared:
+            self._shared.stop_reading()
+        if self._borrowed and seat_of({**os.environ, **start.environment}) not in self._borrowed:
+            self._discard("the node that this one replaces had not published its imports")
+            self._plan = None
+        self._borrowed = {}
 
     def _query_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
         answers = {}
         for start in starts:
-            for pid, path in self._hook.sockets_by_pid(start.local_rank).items():
+            for pid, path in self._hook.sockets_by_pid(start.local_rank).items() if self._hook else ():
                 with suppress(OSError):
                     answers[pid] = query_hook(path, request, ANSWER_TIMEOUT_S)
         if starts and not (answers or self._plan):
@@ -239,6 +300,12 @@ class Standby:
         self._plan = self._plan or Plan(commands[0], self._packages)
         known = len(self._plan.unlisted)
         self._needs_preload |= self._plan.add(reports, [start.environment for start in starts])
+        if self._shared:
+            variables = starts[0].environment
+            published = {key: value for key, value in variables.items() if key not in HOOK_VARIABLES}
+            self._shared.publish(
+                seat_of({**os.environ, **variables}), self._plan.seat_imports(reports[0], published)
+            )
         if unlisted := list(self._plan.unlisted)[known:]:
             _log.warning(
                 "--warm-restart: these packages are not known to be safe, and will be imported at every "
@@ -246,13 +313,13 @@ class Standby:
                 ",".join(unlisted),
             )
 
-    def _preload(self, plan: Plan, start: WorkerStart) -> None:
+    def _preload(self, plan: Plan, command: Sequence[str], variables: Mapping[str, str]) -> None:
         self._record_event("standby importing")
         try:
             for _ in range(PRELOAD_ATTEMPTS_MAX):
                 if self._closed.is_set():
                     return
-                self._process = process = self._process or StandbyProcess(start)
+                self._process = process = self._process or StandbyProcess(command, variables)
                 answer = process.call(plan.request(), IMPORT_TIMEOUT_S)
                 if not answer["unsafe"]:
                     memory_mib = round(psutil.Process(process.pid).memory_info().rss / 2**20)

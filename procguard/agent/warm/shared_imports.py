@@ -1,0 +1,134 @@
+"""Shares what the workers import through the checkpoint directory, so that a spare can preload it.
+
+A *seat* is a node's position in the job: its replica and its rank within the replica. Each seat has one file.
+All disk access is on a separate thread, because the disk may hang.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.admin.lease import LEASE_DIRECTORY
+from procguard.agent.hosting.identity import digest
+from procguard.agent.hosting.thread import JOB_KEY_VARIABLE
+from procguard.agent.warm.plan import SeatImports
+from procguard.env import TrainerSettings
+from procguard.system.files import opened, write_all
+
+_log = logging.getLogger(__name__)
+
+POLL_S = 1.0
+TOUCH_S = 5.0
+"""How often a node touches its file. An untouched file may be from an earlier version of the script."""
+CLOSE_TIMEOUT_S = 1.0
+FILE_BYTES_MAX = 1 << 23
+PREFIX = "imports-"
+
+
+def seat_of(environment: Mapping[str, str]) -> str:
+    """Return the seat of the worker that has this environment."""
+    return digest([environment.get(name, "") for name in ("REPLICA_GROUP_ID", "GROUP_RANK")])
+
+
+class SharedImports:
+    """Reads the other nodes' imports until ``stop_reading``, and publishes this node's.
+
+    Attributes:
+        seats: what each seat has published. It is replaced on every change, and never modified.
+    """
+
+    def __init__(self, directory: Path, key: str) -> None:
+        self.seats: Mapping[str, SeatImports] = {}
+        self._place, self._key = directory / LEASE_DIRECTORY, key
+        self._versions: dict[str, tuple[int, int]] = {}
+        self._modified_at: dict[str, int] = {}
+        self._own: tuple[str, SeatImports] | None = None
+        self._is_reading, self._closed = True, threading.Event()
+        self._thread = threading.Thread(target=self._run, name="procguard-shared-imports", daemon=True)
+        self._thread.start()
+
+    @classmethod
+    def of_job(cls, command: Sequence[str], environment: Mapping[str, str]) -> SharedImports | None:
+        """Return None unless the nodes of the job have a checkpoint directory and run a command."""
+        directory, job = TrainerSettings.read(environment).checkpoint_dir, environment.get(JOB_KEY_VARIABLE)
+        return cls(Path(directory), digest([job, *command])) if directory and job and command else None
+
+    def stop_reading(self) -> None:
+        self._is_reading = False
+
+    def publish(self, seat: str, imports: SeatImports) -> None:
+        self._own = seat, replace(imports, key=self._key)
+
+    def close(self) -> None:
+        self._closed.set()
+        self._thread.join(CLOSE_TIMEOUT_S)
+
+    def _run(self) -> None:
+        written, touch_at = None, 0.0
+        while True:
+            if (own := self._own) is not None and own is not written:
+                written = own
+                self._write(*own)
+            elif own is not None and time.monotonic() >= touch_at:
+                touch_at = time.monotonic() + TOUCH_S
+                with suppress(OSError):
+                    os.utime(self._place / f"{PREFIX}{own[0]}")
+            with suppress(OSError):
+                for name in os.listdir(self._place) if self._is_reading else ():
+                    if name.startswith(PREFIX) and "." not in name:
+                        self._read(name)
+            if self._closed.wait(POLL_S):
+                break
+        if written is not None:
+            with suppress(OSError):
+                (self._place / f"{PREFIX}{written[0]}").unlink()
+
+    def _write(self, seat: str, imports: SeatImports) -> None:
+        path = self._place / f"{PREFIX}{seat}"
+        partial = path.with_suffix(f".{digest([socket.gethostname(), str(os.getpid())])}")
+        try:
+            content = msgspec.json.encode(imports)
+            # The file holds the environment variables that the script has set, which may be secret.
+            descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            try:
+                write_all(descriptor, content)
+            finally:
+                os.close(descriptor)
+            partial.replace(path)
+        except (OSError, ValueError) as error:
+            _log.warning("--warm-restart: spares will start cold, because writing %s failed: %s", path, error)
+            with suppress(OSError):
+                partial.unlink()
+
+    def _read(self, name: str) -> None:
+        with suppress(OSError, ValueError), opened(self._place / name, os.O_RDONLY | os.O_NOFOLLOW) as file:
+            status = os.fstat(file)
+            version = status.st_ino, status.st_size
+            if self._modified_at.setdefault(name, status.st_mtime_ns) == status.st_mtime_ns:
+                return
+            # The file decides what the standby imports, so no other user may have written it.
+            is_trusted = status.st_uid == os.geteuid() and not status.st_mode & 0o022
+            if not is_trusted or status.st_size > FILE_BYTES_MAX or self._versions.get(name) == version:
+                return
+            with open(file, "rb", closefd=False) as stream:
+                content = stream.read(FILE_BYTES_MAX)
+            self._versions[name] = version
+            imports = msgspec.json.decode(content, type=SeatImports)
+            if imports.key == self._key:
+                self.seats = _with_one_module_list({**self.seats, name.removeprefix(PREFIX): imports})
+
+
+def _with_one_module_list(seats: dict[str, SeatImports]) -> dict[str, SeatImports]:
+    """Keep only the longest list of modules. The lists are nearly equal, and a job may have thousands."""
+    longest = max(seats.values(), key=lambda each: len(each.modules))
+    return {seat: each if each is longest else replace(each, modules=[]) for seat, each in seats.items()}
