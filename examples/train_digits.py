@@ -12,6 +12,8 @@ loads their weights. The five ProcGuard-specific parts are numbered.
 SIGUSR1, which Slurm can send before the time limit, stops all replicas after the same step. SIGTERM, which
 Kubernetes sends, stops only the receiving replica after its current step, with exit code 143.
 
+With ``procguard-run --checkpoint-dir``, replicas of one rank save the model there and resume from it.
+
 In a replica group with multiple ranks, each rank trains its own model, as in an ensemble. It averages
 gradients with the same rank of the other groups, and a step is committed only if it succeeds on every rank.
 """
@@ -26,6 +28,7 @@ import signal
 import time
 import zlib
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, BinaryIO
 
 import click
@@ -75,11 +78,39 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
         if committed and manager.current_step() % PRINT_EVERY_STEPS == 0:
             progress = f"step {manager.current_step()}: accuracy {model.accuracy(*data.test):.3f}"
             click.echo(f"{progress}, {manager.num_participants()} replicas")
+            if manager.participating_rank() == 0:
+                save_checkpoint(manager, model)
         if committed and stop_flag.any() and manager.current_step() % END_EVERY_STEPS == 0:
             break
+    if manager.participating_rank() == 0 or manager.current_step() >= steps:  # any replica may fail here
+        save_checkpoint(manager, model)
     accuracy, digest = model.accuracy(*data.test), model.digest()
     journal.write("end", step=manager.current_step(), accuracy=accuracy, digest=digest)
     click.echo(f"done at step {manager.current_step()}: accuracy {accuracy:.3f}, weights {digest}")
+
+
+def checkpoint_path() -> Path | None:
+    directory = os.environ.get("PROCGUARD_CHECKPOINT_DIR")
+    return Path(directory, "digits.npz") if directory and os.environ.get("WORLD_SIZE", "1") == "1" else None
+
+
+def save_checkpoint(manager: Manager, model: Model) -> None:
+    if path := checkpoint_path():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        partial = path.with_suffix(f".{zlib.crc32(manager.replica_id().encode())}.partial")
+        content: dict[str, Any] = {"manager": json.dumps(manager.state_dict()), **model.weights}
+        with partial.open("wb") as file:
+            np.savez(file, **content)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path)  # atomic, so a crash leaves the previous checkpoint
+
+
+def load_checkpoint(manager: Manager, model: Model) -> None:
+    if (path := checkpoint_path()) and path.exists():
+        with np.load(path) as saved:
+            model.load({name: saved[name] for name in model.weights})
+            manager.load_state_dict(json.loads(saved["manager"].item()))
 
 
 class Digits:
@@ -205,6 +236,7 @@ def main(
             stop_signals=["SIGTERM"],
         )
         manager.on_failure(diary.record_failure)
+        load_checkpoint(manager, model)
         train(manager, model, steps, step_time_ms / 1000, diary)
         manager.shutdown()  # 5: leave the job gracefully
         if manager.should_stop() and manager.current_step() < steps:

@@ -93,6 +93,7 @@ SLOW = {
     ],
     "tests/agent/test_torchrun_command_lines.py": [],
     "tests/agent/test_worker_resources.py": ["test_a_restarted_worker_can_recreate*"],
+    "tests/agent/warm/test_spares.py": ["test_a_spares_first_workers*"],
     "tests/agent/warm/test_warm_restart.py": [
         "test_killing_the_agent_also_kills_the_standby*",
         "test_the_preload_option_rejects_invalid*",

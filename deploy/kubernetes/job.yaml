@@ -1,24 +1,40 @@
-# A training job of three replicas, a pod each. A pod may have several GPUs: --nproc-per-node=gpu.
+# A training job of three replicas, one pod each. All pods run the same command and find each other through the
+# shared volume. One of them hosts the lighthouse, and another takes over if it is lost.
 apiVersion: v1
-kind: Service
+kind: PersistentVolumeClaim
 metadata:
-  name: digits # gives pods names such as digits-0.digits; ProcGuard itself goes by their addresses
+  name: digits
 spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    job-name: digits
+  accessModes: [ReadWriteMany] # add the storageClassName of a shared file system, such as NFS or CephFS
+  resources:
+    requests:
+      storage: 1Gi
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: digits # the job's lighthouse has no keys, so only the job's own pods may connect
+spec:
+  podSelector:
+    matchLabels:
+      job-name: digits
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              job-name: digits
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: digits
 spec:
-  completionMode: Indexed # a pod's index is its replica's name, also after a restart
+  completionMode: Indexed # required by backoffLimitPerIndex
   completions: 3 # all must succeed: with a successPolicy, the first to exit would end the one that saves the model
-  parallelism: 3
+  parallelism: 3 # raise both above --nnodes to add spares
   backoffLimitPerIndex: 5
-  podReplacementPolicy: Failed # never two pods of one replica
+  podReplacementPolicy: Failed # required by podFailurePolicy
   podFailurePolicy: # the first rule that fits counts; any other failure is one of the five
     rules:
       - action: Ignore # evicted, preempted, or its node was lost
@@ -33,13 +49,12 @@ spec:
         onExitCodes:
           operator: In
           values: [2]
-      - action: FailIndex # it would fail again, or it came back after the end; another pod may still be saving
+      - action: FailIndex # it would fail again, or the final save was interrupted; another pod may still be saving
         onExitCodes:
           operator: In
           values: [93]
   template:
     spec:
-      subdomain: digits
       restartPolicy: Never # the rules above need it
       terminationGracePeriodSeconds: 120 # for the last step and a checkpoint
       automountServiceAccountToken: false
@@ -56,28 +71,18 @@ spec:
           imagePullPolicy: IfNotPresent
           command:
             - procguard-run # as process 1 it outlives a trainer, and so the others know at once who died
-            - --max-restarts=3
+            - --replicas=3
+            - --nnodes=3 # a multiple of --replicas; add --nproc-per-node=gpu for pods with several GPUs
+            - --checkpoint-dir=/checkpoints/digits
             - --shutdown-timeout=110
             - --module
             - procguard.demo.train_digits # your own: /app/train.py, without --module
             - --steps=20000
           env:
-            - name: PROCGUARD_LIGHTHOUSE
-              value: procguard-lighthouse:29510
-            - name: PROCGUARD_KEYS
-              value: /keys/trainers.key
-            - name: PROCGUARD_JOB_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['job-name']
             - name: PROCGUARD_LAUNCH_ID # a late replacement does not train again, but a recreated Job does
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
-            - name: REPLICA_GROUP_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
           terminationMessagePolicy: FallbackToLogsOnError # `kubectl describe pod` shows who failed, and why
           resources:
             requests:
@@ -88,18 +93,16 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
-            - name: keys
-              mountPath: /keys
-              readOnly: true
+            - name: checkpoints
+              mountPath: /checkpoints
             - name: logs
               mountPath: /tmp
             - name: shared-memory
               mountPath: /dev/shm
       volumes:
-        - name: keys
-          secret:
-            secretName: procguard-trainers
-            defaultMode: 0400
+        - name: checkpoints
+          persistentVolumeClaim:
+            claimName: digits
         - name: logs # procguard-run keeps each worker's last words here
           emptyDir: {}
         - name: shared-memory # data loaders pass batches through it; without this it has 64 MiB

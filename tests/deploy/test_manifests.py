@@ -39,6 +39,7 @@ SECRETS = {"procguard-lighthouse/token": "0123456789abcdef"}
 ALL = [manifest for documents in manifests().values() for manifest in documents]
 CONTAINERS = containers()
 TRAINERS = [container for name, container in CONTAINERS.items() if name != "lighthouse.yaml"]
+WITH_KEYS = [container for name, container in CONTAINERS.items() if name != "job.yaml"]
 JOBS = [job for manifest in ALL for job in jobs(manifest)]
 
 
@@ -107,13 +108,14 @@ def test_trainer_commands_and_environment_variables_are_valid(container: Contain
     line = parse(arguments, environment)
     config = build_launch_config(line, environment)
     assert config.shutdown_timeout < container.pod["terminationGracePeriodSeconds"]
-    for address in [settings.lighthouse, *filter(None, [config.rdzv_endpoint])]:
+    assert (settings.lighthouse is not None) == (container in WITH_KEYS)
+    for address in filter(None, [settings.lighthouse, config.rdzv_endpoint]):
         found = parse_address(str(address))
         assert of_kind("Service", found.host)
         assert found.port == settings_of_lighthouse().port
 
 
-@pytest.mark.parametrize("job", JOBS, ids=["Job", "JobSet"])
+@pytest.mark.parametrize("job", JOBS, ids=["Job with keys", "Job", "JobSet"])
 def test_pod_failure_policy_ignores_disruptions_and_sigterm_but_fails_on_non_retryable_exits(
     job: Manifest,
 ) -> None:
@@ -140,7 +142,7 @@ def test_pod_failure_policy_ignores_disruptions_and_sigterm_but_fails_on_non_ret
     assert job["podReplacementPolicy"] == "Failed"
 
 
-@pytest.mark.parametrize("container", CONTAINERS.values(), ids=lambda each: each.file)
+@pytest.mark.parametrize("container", WITH_KEYS, ids=lambda each: each.file)
 def test_each_container_mounts_a_secret_that_the_docs_create_with_the_key_file_it_needs(
     container: Container,
 ) -> None:
@@ -185,7 +187,28 @@ def test_a_job_is_complete_only_when_all_pods_have_succeeded_because_any_of_them
 
 
 @pytest.mark.parametrize(
-    ("file", "uid"), [("job.yaml", "uid-of-the-job"), ("jobset.yaml", "uid-of-the-jobset")]
+    ("file", "uid"),
+    [
+        ("job.yaml", "uid-of-the-job"),
+        ("job-with-keys.yaml", "uid-of-the-job"),
+        ("jobset.yaml", "uid-of-the-jobset"),
+    ],
 )
 def test_the_launch_id_is_the_uid_of_the_object_that_owns_all_replicas(file, uid):
     assert TrainerSettings.read(CONTAINERS[file].environment(LABELS, SECRETS)).launch_id == uid
+
+
+def test_the_jobs_pods_meet_on_a_shared_volume_and_accept_connections_only_from_each_other():
+    container = CONTAINERS["job.yaml"]
+    options = parse(container.command({})[1:], {}).options
+    (mount,) = [
+        each
+        for each in container.spec["volumeMounts"]
+        if options["checkpoint_dir"].startswith(each["mountPath"])
+    ]
+    (volume,) = [each for each in container.pod["volumes"] if each["name"] == mount["name"]]
+    claim = of_kind("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"])
+    assert claim["spec"]["accessModes"] == ["ReadWriteMany"]
+    assert of_kind("Job", "digits")["spec"]["parallelism"] >= options["nnodes"][1]
+    policy, own = of_kind("NetworkPolicy", "digits")["spec"], {"matchLabels": {"job-name": "digits"}}
+    assert (policy["podSelector"], policy["ingress"]) == (own, [{"from": [{"podSelector": own}]}])

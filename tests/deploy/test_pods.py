@@ -5,6 +5,7 @@ One container runs the lighthouse (the coordination server), and the others run 
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
@@ -15,11 +16,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import httpx
+import numpy as np
 import pytest
 
+from procguard.admin.lease import read_lease
 from procguard.transport.zmq.key_files import make_directory
-from tests.deploy.manifests import containers
+from tests.deploy.manifests import REPOSITORY, containers
 from tests.deploy.pods import Pod, skip_reason
+from tests.guard.processes import until
 from tests.lighthouse.running import DEADLINE_S, free_ports
 
 pytestmark = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
@@ -76,7 +80,9 @@ def cluster(directory: Path) -> Iterator[Cluster]:
 
         def trainer(index: int) -> Pod:
             labels = {"job-name": "digits", "batch.kubernetes.io/controller-uid": "uid", INDEX: str(index)}
-            return start("job.yaml", f"digits-{index}-{time.monotonic_ns()}", labels, keys / "members")
+            return start(
+                "job-with-keys.yaml", f"digits-{index}-{time.monotonic_ns()}", labels, keys / "members"
+            )
 
         yield Cluster(lighthouse, page, trainer)
 
@@ -111,3 +117,98 @@ def test_all_replicas_train_again_after_a_worker_is_killed_and_after_a_pod_is_re
         here.until(lambda: "3 replicas" in pods[1].log, *pods)
 
         assert here.lighthouse.terminate() == 0
+
+
+SAVER = """\
+import os, sys, time
+from pathlib import Path
+import numpy as np
+from procguard.adapters.collective import RingProcessGroup
+from procguard.client import Manager
+
+directory = Path(os.environ["PROCGUARD_CHECKPOINT_DIR"])
+print("started")
+manager = Manager(RingProcessGroup(), lambda state: None, dict, min_replica_size=2)
+while manager.current_step() < 3:
+    manager.start_quorum()
+    manager.allreduce([np.ones(1)]).wait()
+    manager.should_commit()
+manager.shutdown()
+if os.environ["REPLICA_GROUP_ID"] == "1":
+    print("saving")
+    while not (directory / "exit").exists():
+        time.sleep(0.05)
+    sys.exit(int((directory / "exit").read_text()))
+"""
+
+
+@pytest.fixture
+def start_pod(tmp_path):
+    """Yield a function that starts a pod of job.yaml in a Job of two, given substitutions for its command."""
+    container = containers()["job.yaml"]
+    size = {"--replicas=3": "--replicas=2", "--nnodes=3": "--nnodes=2"}
+    with ExitStack() as stack:
+
+        def start(replaced, uid="uid"):
+            environment = container.environment({"batch.kubernetes.io/controller-uid": uid}, {})
+            environment |= {"PET_MASTER_PORT": str(free_ports()), "PYTHONPATH": f"{tmp_path}:{REPOSITORY}"}
+            directory, volumes = (
+                tmp_path / f"pod-{time.monotonic_ns()}",
+                {"/checkpoints": tmp_path / "shared"},
+            )
+            pod = Pod(container, directory, environment, size | replaced, volumes)
+            stack.callback(pod.close)
+            return pod
+
+        yield start
+
+
+def test_the_job_survives_the_lighthouses_pod_and_saves_its_model_and_a_recreated_job_resumes(
+    start_pod, tmp_path
+):
+    directory = tmp_path / "shared/digits"
+    host = start_pod({})
+    until(lambda: read_lease(directory), "a lighthouse")
+    other = start_pod({})
+    until(lambda: "2 replicas" in host.log + other.log, "both replicas train")
+    host.close()
+    replacement = start_pod({})
+    until(lambda: "2 replicas" in replacement.log, "the replacement trains")
+    assert [pod.terminate() for pod in (other, replacement)] == [143, 143]
+
+    def saved_step():
+        with np.load(directory / "digits.npz") as saved:
+            return json.loads(saved["manager"].item())["step"]
+
+    end = saved_step() + 50
+    pods = [start_pod({"--steps=20000": f"--steps={end}"}, "new uid") for _ in range(2)]
+    assert [pod.exit_code() for pod in pods] == [0, 0]
+    assert saved_step() == end
+    assert "step 100:" not in pods[0].log + pods[1].log
+
+
+@pytest.mark.parametrize("save", ["succeeds", "crashes", "is evicted"])
+def test_all_pods_succeed_only_if_the_final_save_did_and_a_late_pod_does_not_train(start_pod, tmp_path, save):
+    (tmp_path / "saver.py").write_text(SAVER)
+    script = {"procguard.demo.train_digits": "saver"}
+    pods = [start_pod(script) for _ in range(2)]
+    (saver,) = until(lambda: [pod for pod in pods if "saving" in pod.log], "the final save")
+    (other,) = set(pods) - {saver}
+    directory = tmp_path / "shared/digits"
+
+    def has_other_succeeded():
+        outcome = read_lease(directory).outcome
+        return outcome and any(each.exit_code == 0 for each in outcome.departures)
+
+    until(has_other_succeeded, "the other replica exits")
+    late = start_pod(script)
+    if save == "is evicted":
+        assert saver.terminate() == 143
+    else:
+        (directory / "code").write_text("0" if save == "succeeds" else "1")
+        (directory / "code").rename(directory / "exit")
+        assert saver.exit_code() == (0 if save == "succeeds" else 93), saver.log
+    assert other.exit_code() == 0
+    if save != "crashes":
+        assert late.exit_code() == (0 if save == "succeeds" else 93), late.log
+    assert "started" not in late.log

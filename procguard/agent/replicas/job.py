@@ -62,6 +62,11 @@ class Job:
     is_rank_fixed: bool = True
     """False if the lighthouse assigns the node rank. ``placements`` is then provisional."""
     gpus: tuple[str, ...] = ()
+    is_named_launch: bool = False
+    """Whether the nodes meet in the checkpoint directory, and a scheduler has set their launch ID.
+
+    The scheduler may replace a node after the end, and counts the job as complete if all nodes exit with 0.
+    """
 
     def at_rank(self, node_rank: int) -> Job:
         placements = place_groups(self.replicas, self.nodes, node_rank, self.gpus, None)
@@ -131,6 +136,7 @@ def parse_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         quorum_timeout_s=(settings.quorum_timeout or QUORUM_TIMEOUT).total_seconds(),
         is_rank_fixed=not uses_directory or "node_rank" in line.given,
         gpus=tuple(gpus),
+        is_named_launch=uses_directory and bool(settings.launch_id),
     )
 
 

@@ -6,20 +6,22 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from uuid import uuid4
 
+from procguard.admin.lease import read_lease
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, Locked, PortPair, bind_address, warn_off
-from procguard.agent.hosting.core import DEPENDS_ON_NODE_0, Settings
+from procguard.agent.hosting.core import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings
 from procguard.agent.hosting.identity import describe_launch, digest
 from procguard.agent.hosting.thread import POLL_S, HostingThread
 from procguard.agent.replicas.job import Job
 from procguard.client.options import DEFAULT_JOB
 from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
 from procguard.errors import UsageError
-from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, STOPPED, UNFIT_NODE
+from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, SIGNAL_BASE, STOPPED, UNFIT_NODE
 from procguard.lighthouse.roster import CLAIMS_S
 from procguard.system.addresses import LOOPBACK
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
@@ -28,8 +30,7 @@ from procguard.wire.roster_messages import Presence
 _log = logging.getLogger(__name__)
 
 
-def start_hosting(job: Job, line: CommandLine, environment: Mapping[str, str]) -> HostingThread:
-    """Start the lighthouse if this is node 0 of a job with a fixed address, and start tracking it."""
+def _settings(job: Job, line: CommandLine, environment: Mapping[str, str]) -> Settings:
     token, command = uuid4().hex, (line.script, *line.arguments)
     home = Address(job.host, job.port or LIGHTHOUSE_PORT) if job.host else None
     launch = describe_launch(
@@ -39,7 +40,7 @@ def start_hosting(job: Job, line: CommandLine, environment: Mapping[str, str]) -
         home,
         command,
     )
-    settings = Settings(
+    return Settings(
         token,
         socket.gethostname(),
         launch,
@@ -51,6 +52,12 @@ def start_hosting(job: Job, line: CommandLine, environment: Mapping[str, str]) -
         home,
         is_alone=job.nodes == 1,
     )
+
+
+def start_hosting(job: Job, line: CommandLine, environment: Mapping[str, str]) -> HostingThread:
+    """Start the lighthouse if this is node 0 of a job with a fixed address, and start tracking it."""
+    settings = _settings(job, line, environment)
+    home = settings.home
     directory, lighthouse = line.options["checkpoint_dir"] or "", None
     if home is not None and job.node_rank == 0:
         lighthouse = _start_at_home(job, home, settings)
@@ -79,6 +86,47 @@ def _start_at_home(job: Job, home: Address, settings: Settings) -> EmbeddedLight
         lighthouse = EmbeddedLighthouse(ports, settings.token, settings.launch)
         undo.pop_all()
     return lighthouse
+
+
+def late_exit_code(
+    job: Job, line: CommandLine, environment: Mapping[str, str], pause: Callable[[float], None]
+) -> int | None:
+    """If this node's launch has already finished, wait for its nodes to exit and return the exit code.
+
+    Only for a job with ``is_named_launch``. Any other node that arrives after the end starts another run.
+    """
+    launch, directory = _settings(job, line, environment).launch, Path(line.options["checkpoint_dir"])
+    number, renewed_at = -1, 0.0
+    while True:
+        try:
+            record = read_lease(directory)
+        except OSError:
+            return None  # reported when this node tries to join
+        if record is None or record.launch != launch or not has_finished(outcome := record.outcome):
+            return None
+        if record.number != number:
+            number, renewed_at = record.number, time.monotonic()
+        if record.is_released or time.monotonic() - renewed_at > 2 * LAPSED_S:
+            break
+        pause(RENEW_S)
+    assert outcome is not None
+    if groups := [each.group for each in outcome.departures if each.exit_code != DONE]:
+        return unsaved_exit_code(groups)
+    return spare_exit_code(outcome)
+
+
+def has_finished(outcome: OutcomeView | None) -> bool:
+    return outcome is not None and outcome.outcome is JobOutcome.FINISHED
+
+
+def unsaved_exit_code(groups: Sequence[str]) -> int:
+    """Return the exit code that keeps a scheduler from counting the job as complete."""
+    _log.warning(
+        "Training finished, but replica %s did not exit successfully afterward, so the final model may not "
+        "be saved. Run the job again with a new PROCGUARD_LAUNCH_ID to resume from its checkpoint",
+        ", ".join(groups),
+    )
+    return DO_NOT_RETRY
 
 
 def wait_for_seat(

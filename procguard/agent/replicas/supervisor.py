@@ -11,8 +11,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import zip_longest
@@ -33,14 +33,22 @@ from procguard.agent.replicas.job import Job, group_command, group_environment, 
 from procguard.agent.replicas.layout import GroupPlacement
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.replicas.reporter import Reporter
-from procguard.agent.replicas.seat import presence_after, spare_exit_code, start_hosting, wait_for_seat
+from procguard.agent.replicas.seat import (
+    has_finished,
+    late_exit_code,
+    presence_after,
+    spare_exit_code,
+    start_hosting,
+    unsaved_exit_code,
+    wait_for_seat,
+)
 from procguard.agent.warm.spare_agent import SpareAgent
 from procguard.agent.watch.health_port import report_healthy
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.env import Address, TrainerSettings
 from procguard.errors import ConfigError, LighthouseUnreachable, SignalException
-from procguard.exit_codes import SIGNAL_BASE
+from procguard.exit_codes import DONE, SIGNAL_BASE
 from procguard.process.events import WorkerEnded, WorkerEvent
 from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
@@ -51,6 +59,7 @@ from procguard.system.signals import signal_name, signal_number
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.wire.messages import LeaveReason
 from procguard.wire.outcome_messages import OutcomeView
 
 _log = logging.getLogger(__name__)
@@ -74,16 +83,24 @@ def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
             return code
         # The embedded lighthouse does not use authentication.
         environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
-        with closing(start_hosting(job, line, environment)) as hosting:
-            code = _run_when_seated(job, line, environment, hosting)
-            hosting.close(presence_after(code), LINGER_S if job.nodes > 1 else 0.0)
-            return code
+        while True:
+            with _interruptible(line) as pause:
+                code = late_exit_code(job, line, environment, pause) if job.is_named_launch else None
+            if code is not None:
+                return code
+            with closing(start_hosting(job, line, environment)) as hosting, suppress(_ArrivedLate):
+                code = _run_when_seated(job, line, environment, hosting)
+                hosting.close(presence_after(code), LINGER_S if job.nodes > 1 else 0.0)
+                return code
 
 
-def _run_when_seated(
-    job: Job, line: CommandLine, environment: Mapping[str, str], hosting: HostingThread
-) -> int:
-    """Run the replica groups of whichever node rank this node has, and wait as a spare while it has none."""
+class _ArrivedLate(Exception):
+    """The launch finished while this node was joining it."""
+
+
+@contextmanager
+def _interruptible(line: CommandLine) -> Iterator[Callable[[float], None]]:
+    """Yield a ``sleep`` function that raises ``SignalException`` on a stop signal."""
     stops, forwarded = (_parse_signals(line.options[key]) for key in ("signals_to_handle", "forward_signals"))
     signals: SimpleQueue[int] = SimpleQueue()
 
@@ -92,11 +109,27 @@ def _run_when_seated(
             if (number := signals.get(timeout=seconds)) not in forwarded:
                 raise SignalException(f"received {signal_name(number)}", number)
 
+    with stop_signals(signals.put, stops | forwarded):
+        yield pause
+    pause(0.0)
+
+
+def _run_when_seated(
+    job: Job, line: CommandLine, environment: Mapping[str, str], hosting: HostingThread
+) -> int:
+    """Run the replica groups of whichever node rank this node has, and wait as a spare while it has none."""
+
+    def pause_unless_late(seconds: float) -> None:
+        answer = None if hosting.state.has_joined else hosting.state.answer
+        if job.is_named_launch and answer is not None and has_finished(answer.outcome):
+            raise _ArrivedLate
+        pause(seconds)
+
     while True:
         with ExitStack() as stack:
             agents: list[SpareAgent] = []
-            with stop_signals(signals.put, stops | forwarded):
-                address = hosting.wait_until_joined(pause)
+            with _interruptible(line) as pause:
+                address = hosting.wait_until_joined(pause_unless_late)
                 name = hosting.state.job
                 job = replace(job, job_id=job.job_id or name, launch_id=job.launch_id or name)
                 on_spare = partial(_start_spare_agents, job, line, address, environment, agents, stack)
@@ -164,6 +197,9 @@ class Supervisor:
         self._forwarded_signals = _parse_signals(line.options["forward_signals"])
         self._is_stopping = False
         self._running: set[str] = set()
+        self._is_named_launch = job.is_named_launch
+        self._finished_at: dict[str, int] = {}
+        """The step at which each group completed training, until the group exits successfully."""
         self._inherited: OutcomeView | None = None
         self._inbox: SimpleQueue[WorkerEvent | int] = SimpleQueue()
         self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_replicas_")))
@@ -217,17 +253,28 @@ class Supervisor:
                 if hosting is not None and not self._follow(hosting):
                     self._stop_replaced_groups()
                     return SIGNAL_BASE + signal.SIGTERM if self._is_stopping else None
-                for name, group in self._groups.items():
-                    self._core.observe(name, group.status())
+                for name in self._running:
+                    self._observe(name)
                 reporter.exchange(self._core)
                 for effect in self._core.step(time.monotonic()):
                     if isinstance(effect, core.Exit):
-                        return effect.code
+                        return self._exit_code(effect.code, hosting.state.outcome if hosting else None)
                     self._perform(effect)
                 self._update_no_restart_marker()
                 self._check_join_timeout(reporter)
                 with suppress(Empty):
                     self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
+
+    def _observe(self, name: str) -> None:
+        status = self._groups[name].status()
+        self._core.observe(name, status)
+        if status.departure is not None and status.departure.reason is LeaveReason.FINISHED:
+            self._finished_at[name] = status.departure.step
+
+    def _exit_code(self, code: int, outcome: OutcomeView | None) -> int:
+        """In a named launch, another replica's success does not excuse a failed final save."""
+        unsaved = [name for name, step in self._finished_at.items() if not outcome or step >= outcome.step]
+        return unsaved_exit_code(unsaved) if self._is_named_launch and code == DONE and unsaved else code
 
     def _follow(self, hosting: HostingThread) -> bool:
         """Pass on what is known about the lighthouse's host. Return False if this node has lost its rank."""
@@ -267,7 +314,9 @@ class Supervisor:
             self._handle_signal(event)
         elif isinstance(event, WorkerEnded):
             self._running.discard(event.worker_id)
-            self._core.observe(event.worker_id, self._groups[event.worker_id].status())
+            self._observe(event.worker_id)
+            if exit_code_of(event.exit) == DONE:
+                self._finished_at.pop(event.worker_id, None)
             self._core.agent_exited(event.worker_id, exit_code_of(event.exit), event.exit.text)
 
     def _handle_signal(self, number: int) -> None:
