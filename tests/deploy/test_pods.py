@@ -21,7 +21,7 @@ import pytest
 
 from procguard.admin.lease import read_lease
 from procguard.transport.zmq.key_files import make_directory
-from tests.deploy.manifests import REPOSITORY, containers
+from tests.deploy.manifests import containers
 from tests.deploy.pods import Pod, skip_reason
 from tests.guard.processes import until
 from tests.lighthouse.running import DEADLINE_S, free_ports
@@ -151,7 +151,7 @@ def start_pod(tmp_path):
 
         def start(replaced, uid="uid"):
             environment = container.environment({"batch.kubernetes.io/controller-uid": uid}, {})
-            environment |= {"PET_MASTER_PORT": str(free_ports()), "PYTHONPATH": f"{tmp_path}:{REPOSITORY}"}
+            environment |= {"PET_MASTER_PORT": str(free_ports()), "PYTHONPATH": "/checkpoints"}
             directory, volumes = (
                 tmp_path / f"pod-{time.monotonic_ns()}",
                 {"/checkpoints": tmp_path / "shared"},
@@ -189,7 +189,8 @@ def test_the_job_survives_the_lighthouses_pod_and_saves_its_model_and_a_recreate
 
 @pytest.mark.parametrize("save", ["succeeds", "crashes", "is evicted"])
 def test_all_pods_succeed_only_if_the_final_save_did_and_a_late_pod_does_not_train(start_pod, tmp_path, save):
-    (tmp_path / "saver.py").write_text(SAVER)
+    (tmp_path / "shared").mkdir()
+    (tmp_path / "shared/saver.py").write_text(SAVER)
     script = {"procguard.demo.train_digits": "saver"}
     pods = [start_pod(script) for _ in range(2)]
     (saver,) = until(lambda: [pod for pod in pods if "saving" in pod.log], "the final save")
