@@ -1,0 +1,110 @@
+"""How a task continues, requeues or releases a job that has lost its batch script, with a fake Slurm."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+from itertools import count
+
+import pytest
+
+from procguard.admin.lease import append_lease
+from procguard.agent.command_line import slurm_stand_in
+from procguard.agent.command_line.slurm_stand_in import StandIn
+from procguard.wire.lease_record import LeaseRecord
+
+REQUEUE, CANCEL = ("scontrol", "requeue", "7"), ("scancel", "7")
+
+
+class Task:
+    """The lighthouse's last host, on the second node. srun is unreachable until ``srun.listen``."""
+
+    def __init__(self, directory, srun):
+        self.directory, self.srun, self._numbers = directory, srun, count(1)
+        self.commands, self.state, self.may_requeue, self.has_successor = [], "1 RUNNING", True, False
+        self.write_lease(is_released=True)
+
+    def write_lease(self, **fields):
+        record = LeaseRecord(next(self._numbers), "token", socket.gethostname(), "127.0.0.1:1", **fields)
+        append_lease(self.directory, record)
+
+    def sleep(self, seconds):
+        if self.has_successor:
+            self.write_lease()
+
+    def stand_in(self, **variables):
+        def run_command(command):
+            if command[0] == "squeue":
+                return self.state
+            self.commands.append(command)
+            if command == REQUEUE and not self.may_requeue:
+                raise subprocess.CalledProcessError(1, command)
+            return ""
+
+        environment = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_NODEID": "1"}
+        environment["SLURM_SRUN_COMM_HOST"], port = self.srun.getsockname()
+        environment["SLURM_SRUN_COMM_PORT"] = str(port)
+        return StandIn(str(self.directory), environment | variables, run_command)
+
+
+@pytest.fixture
+def task(tmp_path, monkeypatch):
+    with socket.socket() as srun:
+        srun.bind(("127.0.0.1", 0))
+        task = Task(tmp_path, srun)
+        monkeypatch.setattr(slurm_stand_in, "time", task)
+        yield task
+
+
+@pytest.mark.parametrize(
+    ("code", "restarts", "command"),
+    [(0, 0, CANCEL), (93, 0, CANCEL), (143, 50, REQUEUE), (200, 9, REQUEUE), (200, 10, CANCEL)],
+)
+def test_the_last_task_ends_the_job_as_the_example_script_would(task, code, restarts, command):
+    task.stand_in(SLURM_RESTART_COUNT=str(restarts)).finish(code)
+    assert task.commands == [command]
+
+
+def test_a_job_that_cannot_be_requeued_is_released(task):
+    task.may_requeue = False
+    task.stand_in().finish(143)
+    assert task.commands == [REQUEUE, CANCEL]
+
+
+@pytest.mark.parametrize(
+    "case", ["srun is alive", "first node exited", "not the host", "taken over", "canceled", "interactive"]
+)
+def test_a_task_leaves_the_job_alone_unless_it_is_the_last_of_a_running_job_without_a_script(task, case):
+    if case == "srun is alive":
+        task.srun.listen()
+    elif case == "first node exited":
+        task.stand_in(SLURM_NODEID="0").finish(143)
+    elif case == "not the host":
+        task.write_lease()
+    task.has_successor = case == "taken over"
+    task.state = {"canceled": "1 COMPLETING", "interactive": "0 RUNNING"}.get(case, task.state)
+    task.stand_in().finish(143)
+    assert task.commands == []
+
+
+def test_the_first_nodes_note_from_before_a_requeue_does_not_count(task):
+    task.stand_in(SLURM_NODEID="0").finish(143)
+    task.stand_in(SLURM_RESTART_COUNT="1").finish(143)
+    assert task.commands == [REQUEUE]
+
+
+def test_a_job_continues_only_if_a_node_hosts_the_lighthouse_and_the_output_bypasses_srun(task, monkeypatch):
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb"), open(task.directory / "log", "wb") as log:
+        for name in ("STDOUT_FD", "STDERR_FD"):
+            monkeypatch.setattr(slurm_stand_in, name, log.fileno())
+        assert "lighthouse" in task.stand_in().why_job_cannot_continue()
+        task.has_successor = True
+        assert task.stand_in().why_job_cannot_continue() == ""
+        monkeypatch.setattr(slurm_stand_in, "STDERR_FD", writer)
+        assert "--output" in task.stand_in().why_job_cannot_continue()
+    assert (
+        "--checkpoint-dir"
+        in StandIn(None, {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"}).why_job_cannot_continue()
+    )
