@@ -38,6 +38,7 @@ from sklearn.datasets import load_digits
 
 from procguard.adapters.collective import RingProcessGroup
 from procguard.client import Manager
+from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError
 from procguard.exit_codes import SIGNAL_BASE, code_for
 from procguard.wire.messages import Notice
@@ -90,7 +91,7 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
 
 
 def checkpoint_path() -> Path | None:
-    directory = os.environ.get("PROCGUARD_CHECKPOINT_DIR")
+    directory = TrainerSettings.read(os.environ).checkpoint_dir
     return Path(directory, "digits.npz") if directory and os.environ.get("WORLD_SIZE", "1") == "1" else None
 
 

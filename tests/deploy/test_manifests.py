@@ -51,6 +51,7 @@ def of_kind(kind: str, name: str) -> Manifest:
 def settings_of_lighthouse() -> Any:
     _, *arguments = CONTAINERS["lighthouse.yaml"].command({})
     flags = lighthouse.make_context("procguard-lighthouse", arguments).params
+    del flags["owner"]  # internal to procguard-run, and not a setting
     return load_lighthouse_config(None, {name: flag for name, flag in flags.items() if "tick" not in name})
 
 

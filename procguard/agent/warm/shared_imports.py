@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from procguard.admin.lease import LEASE_DIRECTORY
 from procguard.agent.hosting.identity import digest
-from procguard.agent.hosting.thread import JOB_KEY_VARIABLE
 from procguard.agent.warm.plan import SeatImports
 from procguard.env import TrainerSettings
 from procguard.system.files import opened, write_all
@@ -60,7 +59,8 @@ class SharedImports:
     @classmethod
     def of_job(cls, command: Sequence[str], environment: Mapping[str, str]) -> SharedImports | None:
         """Return None unless the nodes of the job have a checkpoint directory and run a command."""
-        directory, job = TrainerSettings.read(environment).checkpoint_dir, environment.get(JOB_KEY_VARIABLE)
+        settings = TrainerSettings.read(environment)
+        directory, job = settings.checkpoint_dir, settings.job_key
         return cls(Path(directory), digest([job, *command])) if directory and job and command else None
 
     def stop_reading(self) -> None:
