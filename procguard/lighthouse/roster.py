@@ -64,7 +64,8 @@ class Roster:
         outbox: Outbox,
         now: float,
     ) -> None:
-        self.lease_until = inf
+        # A successor whose owner freezes before its first update must not stay unfenced.
+        self.lease_until = now + CLAIMS_S if options.restarted and options.owner else inf
         self.is_retired = False
         self._owner, self._launch = options.owner, options.launch
         self._launches, self._runs, self._ids, self._outbox = launches, runs, ids, outbox
@@ -178,7 +179,8 @@ class Roster:
                 now - other.heard_at >= LAUNCHER_SILENCE_S and not self._is_training(request.job_id, rank)
             )
             if is_free and rank not in launcher.barred:
-                self._seat(launcher, rank, None)
+                if not self._awaits_last_copy(request.job_id):
+                    self._seat(launcher, rank, None)
                 return
 
     def _is_training(self, job_id: str, rank: int) -> bool:
@@ -188,6 +190,20 @@ class Roster:
             return False
         return any(
             name in launch.members and launch.members[name].live for name in launch.nodes[rank].running
+        )
+
+    def _awaits_last_copy(self, job_id: str) -> bool:
+        """Return whether a rendezvous waits for a silent node, because its replica has the only state.
+
+        A spare could not train before that wait ends, and would make the node stop its workers if it returns.
+        """
+        launch = self._launches.latest.get(job_id)
+        rounds = [run.round for run in self._runs.values() if run.round and not run.cancel_reason]
+        replicas = {node.offer.replica for each in rounds for node in each.nodes}
+        return launch is not None and any(
+            not (member.live and member.complete) and launch.may_lose_state_without(member)
+            for each in replicas
+            if each and each.job_id == job_id and (member := launch.members.get(each.group))
         )
 
     def _seat(self, launcher: _Launcher, rank: int, grant: Incarnation | None) -> None:

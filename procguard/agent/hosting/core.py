@@ -139,7 +139,8 @@ class Hosting:
         self._valid_until: float | None = None
         self._accessed_at: float | None = None
         """When the pending ``AccessLease`` began."""
-        self._ask_at = self._access_at = self._contend_at = now
+        self._ask_at = self._access_at = self._contend_at = self._start_at = now
+        self._failing_since = inf
         self._seen_at = self._contact_at = self._waiting_since = now
         self._holder_answered_at = -inf
         self._conflict, self._conflict_since = "", inf
@@ -165,11 +166,15 @@ class Hosting:
 
     def may_train(self, now: float) -> bool:
         """Return whether the lease has confirmed ``address``, so that the workers may use it."""
-        record = self._record
-        if record is None or not self._is_ours(record) or record.is_released or self.is_holder:
-            return self._has_read and not (self.is_serving and self._writing and not self.is_holder)
-        is_confirmed = self.answer is not None and self.answer.owner == record.holder
-        return is_confirmed or now - self._seen_at > LAPSED_S + NEWCOMER_DELAY_S
+        record, answer = self._record, self.answer
+        if now - self._failing_since > LAPSED_S + NEWCOMER_DELAY_S:
+            return True  # an unusable directory must not block the workers indefinitely
+        if self.is_holder:
+            return not self._needs_start and answer is not None and answer.epoch > self._started_after_epoch
+        if record is None or (record.holder and not self._is_ours(record)) or record.is_released:
+            return self._has_read and not (self.is_serving and self._writing)
+        is_confirmed = answer is not None and answer.owner == record.holder
+        return is_confirmed or (not self.is_serving and now - self._seen_at > LAPSED_S + NEWCOMER_DELAY_S)
 
     def _is_ours(self, record: LeaseRecord) -> bool:
         return record.launch == self._settings.launch and self.job in ("", record.job)
@@ -203,7 +208,9 @@ class Hosting:
         self.has_joined, self.rank = True, self._settings.rank
 
     def storage_failed(self, text: str, now: float) -> None:
-        self._accessed_at, self._writing, self._access_at, self._has_read = None, None, now + RENEW_S, True
+        if self._writing is not None or self._record is None:
+            self._failing_since = min(self._failing_since, now)
+        self._accessed_at, self._writing, self._access_at = None, None, now + RENEW_S
         if self.address is None:
             self.error = UsageError(f"--checkpoint-dir: cannot use {self._directory!r}: {text}")
         elif not self._settings.is_alone:
@@ -218,15 +225,20 @@ class Hosting:
         self._accessed_at, self._writing, self._has_read = None, None, True
         if record is None:  # the directory is new, or was deleted
             return
+        if not record.holder and before is not None:
+            # No file was readable, as when all were pruned during a slow read. That is not another job.
+            is_newer, written = record.number > before.number, None
+            record = replace(before, number=record.number, is_released=False) if is_newer else before
         self._record, self._is_shared = record, self._is_shared or record.is_shared
         has_advanced = before is not None and (before.number, before.holder) != (record.number, record.holder)
         if has_advanced or before is None:
             self._seen_at = now
         if before is None or before.holder != record.holder:
+            self._failing_since = inf
             self._holder_answered_at, self._ask_at = -inf, now
         if self.is_holder:
             if written is not None and written.number == record.number and began_at is not None:
-                self._hold(record, began_at + VALID_S)
+                self._hold(record, before, began_at, now)
         elif not self._is_ours(record):
             self._valid_until = None
             self.is_serving &= bool(self.job)
@@ -239,8 +251,15 @@ class Hosting:
         elif has_advanced or not self.job:
             self._follow(record, now)
 
-    def _hold(self, record: LeaseRecord, valid_until: float) -> None:
-        self._valid_until, self._has_seen_holder = None if self._settings.is_alone else valid_until, True
+    def _hold(self, record: LeaseRecord, before: LeaseRecord | None, began_at: float, now: float) -> None:
+        is_alone, is_renewal = self._settings.is_alone, before is not None and before.holder == record.holder
+        if is_renewal and self._valid_until is not None and now > self._valid_until:
+            # A contender's unfinished file reads as this renewal. Outwait the lease that it could have.
+            self._start_at = now + VALID_S
+        if before is not None and not (is_renewal or is_alone) and self._is_ours(before):
+            # The lighthouse at home has neither its predecessor's epoch nor a reason to wait for replicas.
+            self._needs_start |= before.outcome is None
+        self._valid_until, self._has_seen_holder = None if is_alone else began_at + VALID_S, True
         self._own_address, self._ask_at = parse_address(record.address), -inf
         if not self.is_serving:
             self.is_serving, self._needs_start, self.address = True, True, self._own_address
@@ -336,9 +355,9 @@ class Hosting:
 
     def _start(self, now: float) -> Iterator[Effect]:
         record, valid_until = self._record, self._valid_until
-        is_fresh = valid_until is None or now < valid_until - VALID_S / 2
-        if self._needs_start and self.is_serving and record is not None and is_fresh:
-            known = max(record.epoch, self._epoch)
+        is_fresh = valid_until is None or self._start_at <= now < valid_until - VALID_S / 2
+        if self._needs_start and self.is_serving and is_fresh:
+            known = max(record.epoch if record else 0, self._epoch)
             self._needs_start, self._started_after_epoch = False, known and known + EPOCH_MARGIN
             self._epoch = self._started_after_epoch
             yield StartLighthouse(self._started_after_epoch)
@@ -421,6 +440,8 @@ class Hosting:
         continues = self._is_ours(last) and (self.is_holder or self.has_joined or last.outcome is None)
         if not (continues or self.has_joined):
             self._epoch = 0
+        # Record the margin in advance, in case this launcher uses it and cannot write another record.
+        margin = EPOCH_MARGIN if last.epoch and not self.is_holder else 0
         return LeaseRecord(
             last.number + 1,
             settings.token,
@@ -428,7 +449,7 @@ class Hosting:
             str(self._own_address or ""),
             settings.launch,
             self.job or (last.job if continues else f"run-{settings.token[:12]}"),
-            max(self._epoch, last.epoch if continues else 0),
+            max(self._epoch, last.epoch + margin if continues else 0),
             is_shared=self._is_shared,
             outcome=self.outcome,
         )

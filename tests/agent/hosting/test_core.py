@@ -1,0 +1,281 @@
+"""The decisions of one launcher about the lease and its seat, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from procguard.agent.hosting.core import (
+    CONFLICT_S,
+    LAPSED_S,
+    NEWCOMER_DELAY_S,
+    RENEWALS_MISSED_MAX,
+    VALID_S,
+    AccessLease,
+    Hosting,
+    Log,
+    Send,
+    Settings,
+    StartLighthouse,
+)
+from procguard.env import Address
+from procguard.errors import LighthouseUnreachable, UsageError
+from procguard.wire.lease_record import LeaseRecord
+from procguard.wire.messages import Incarnation
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+from procguard.wire.roster_messages import LeaseUpdate, RosterAnswer
+
+TICK_S, EPOCH = 0.125, 1000
+HOME, OWN, THIRD = Address("home", 29510), Address("own", 29510), Address("third", 29510)
+RECORD = LeaseRecord(10, "holder", "home", str(HOME), "launch", "home", EPOCH, is_shared=True)
+MOVED = replace(RECORD, holder="third", host="third", address=str(THIRD))
+ANSWER = RosterAnswer(
+    EPOCH, "holder", "launch", lease_number=10, rank=1, grant=Incarnation(EPOCH, 2), present=2
+)
+OWN_ANSWER = RosterAnswer(5, "me", "launch", rank=0, present=1)
+FINISHED = OutcomeView(JobOutcome.FINISHED, 9, is_final=True)
+
+
+class Launcher:
+    """A state machine, with the newest record in its directory and the answer at each address."""
+
+    def __init__(self, record, answers, **settings):
+        self.settings = Settings("me", "own", "launch", "command", "", "job", 2, 1, HOME)._replace(**settings)
+        self.state, self.now = Hosting(self.settings, "/shared", 0.0), 0.0
+        self.record, self.answers, self.storage = record, answers, "works"
+        self.effects, self._access = [], None
+
+    def run(self, seconds, *, is_renewed=False):
+        for _ in range(round(seconds / TICK_S)):
+            self.now += TICK_S
+            if is_renewed and self.now % 1 == 0:
+                self.record = replace(self.record, number=self.record.number + 1)
+            for effect in self.state.step(self.now):
+                self.effects.append(effect)
+                if isinstance(effect, AccessLease):
+                    self._access = effect
+                elif isinstance(effect, Send) and not isinstance(effect.message, LeaseUpdate):
+                    self._answer(effect.address)
+            if self._access and self.storage != "hangs":
+                self._store(self._access.record)
+        return self
+
+    def _answer(self, address):
+        if address in self.answers:
+            self.state.receive(address, self.answers[address], self.now)
+
+    def _store(self, record):
+        self._access = None
+        if self.storage == "fails":
+            self.state.storage_failed("Input/output error", self.now)
+            return
+        if record and (self.record is None or record.number > self.record.number):
+            self.record = replace(record, address=record.address or str(OWN))
+        self.state.stored(self.record, self.now)
+
+    def all(self, kind):
+        return [each for each in self.effects if isinstance(each, kind)]
+
+    @property
+    def has_contended(self):
+        return any(each.record for each in self.all(AccessLease))
+
+    @property
+    def update(self):
+        return [each.message for each in self.all(Send) if isinstance(each.message, LeaseUpdate)][-1]
+
+    @property
+    def may_train(self):
+        return self.state.may_train(self.now)
+
+
+def follower(record=RECORD, **settings):
+    return Launcher(record, {HOME: ANSWER}, **settings).run(2.0, is_renewed=record is not None)
+
+
+def node_0(record):
+    return Launcher(record, {HOME: OWN_ANSWER}, rank=0, is_home=True)
+
+
+def newcomer(record, answers):
+    return Launcher(record, answers, home=None, rank=None)
+
+
+# --- contention
+
+
+@pytest.mark.parametrize("is_reachable", [False, True])
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_launcher_contends_only_if_the_lighthouse_is_unreachable_and_the_lease_has_lapsed(
+    is_reachable, is_renewed
+):
+    launcher = follower()
+    launcher.answers = launcher.answers if is_reachable else {}
+    assert not launcher.run(LAPSED_S - 1, is_renewed=is_renewed).has_contended
+    assert launcher.run(5.0, is_renewed=is_renewed).has_contended is not (is_reachable or is_renewed)
+
+
+def test_the_winner_starts_one_lighthouse_after_the_recorded_epoch_and_keeps_renewing():
+    launcher = follower()
+    launcher.answers = {}
+    launcher.run(20.0)
+    first, *renewals = [each.record for each in launcher.all(AccessLease) if each.record]
+    (start,) = launcher.all(StartLighthouse)
+    # A second successor must pass this lighthouse even if it finds only the first record.
+    second = Launcher(RECORD, {HOME: ANSWER}, token="second").run(2.0)
+    second.record, second.answers = replace(first, address=str(THIRD)), {}
+    assert EPOCH < start.after_epoch < second.run(20.0).all(StartLighthouse)[0].after_epoch
+    assert launcher.state.address == OWN and len(renewals) >= 5
+    assert VALID_S - 1 <= launcher.update.valid_until - launcher.now <= VALID_S
+
+
+@pytest.mark.parametrize("record", [None, replace(RECORD, holder="of an earlier run")])
+def test_a_launcher_with_a_node_local_directory_never_contends_and_says_so(record):
+    launcher = Launcher(record, {HOME: ANSWER}).run(15.0)
+    assert launcher.may_train and "cannot take over" in launcher.all(Log)[0].text
+    launcher.answers = {}
+    assert not launcher.run(60.0).has_contended
+
+
+@pytest.mark.parametrize(
+    ("renewals", "contends"), [(RENEWALS_MISSED_MAX - 5, True), (RENEWALS_MISSED_MAX + 1, False)]
+)
+def test_a_launcher_that_the_lighthouse_may_have_forgotten_does_not_contend(renewals, contends):
+    launcher = follower()
+    launcher.answers = {}
+    assert launcher.run(renewals, is_renewed=True).run(20.0).has_contended is contends
+
+
+def test_time_in_which_a_launcher_was_suspended_does_not_count_toward_a_lapse():
+    launcher = follower()
+    launcher.answers, launcher.now = {}, 100.0
+    assert not launcher.run(5.0).has_contended
+
+
+@pytest.mark.parametrize(("outcome", "contends"), [(None, True), (FINISHED, False)])
+def test_a_spare_succeeds_a_holder_that_has_exited_unless_the_job_has_ended(outcome, contends):
+    launcher = newcomer(RECORD, {HOME: ANSWER._replace(rank=None, grant=None)}).run(2.0)
+    launcher.record, launcher.answers = replace(RECORD, number=11, is_released=True, outcome=outcome), {}
+    launcher.run(3.0)
+    assert (launcher.has_contended, launcher.state.has_job_exited(launcher.now)) == (contends, not contends)
+
+
+# --- holding
+
+
+def test_a_holder_with_a_hung_disk_keeps_serving_but_does_not_extend_the_lease():
+    launcher = node_0(None).run(2.0)
+    launcher.storage = "hangs"
+    launcher.run(30.0)
+    assert launcher.state.is_serving and not launcher.update.is_lost and not launcher.all(StartLighthouse)
+    assert launcher.update.valid_until <= 2.0 + VALID_S
+
+
+def test_a_holder_whose_number_was_taken_retires_its_lighthouse_and_follows():
+    launcher = node_0(None).run(2.0)
+    launcher.record = MOVED
+    launcher.run(2.0)
+    assert launcher.update.is_lost and launcher.state.address == THIRD
+
+
+def test_a_holder_that_finds_no_readable_record_does_not_conclude_that_it_needs_no_lease():
+    launcher = node_0(None).run(2.0)
+    launcher.storage = "hangs"
+    launcher.run(VALID_S).answers = {HOME: OWN_ANSWER._replace(is_retired=True)}
+    launcher.run(20.0).state.stored(LeaseRecord(50), launcher.now)
+    launcher.run(1.0)
+    assert launcher.update.valid_until < launcher.now and not launcher.all(StartLighthouse)
+
+
+def test_a_holder_that_renews_after_a_lapse_outwaits_any_contender_before_it_restarts_its_lighthouse():
+    launcher = node_0(None).run(2.0)
+    launcher.storage = "fails"
+    launcher.run(VALID_S).answers = {HOME: OWN_ANSWER._replace(is_retired=True)}
+    launcher.run(20.0).storage = "works"
+    assert not launcher.run(VALID_S).all(StartLighthouse)
+    assert len(launcher.run(3.0).all(StartLighthouse)) == 1
+
+
+# --- starting
+
+
+@pytest.mark.parametrize(
+    ("record", "restarts"),
+    [
+        pytest.param(None, False, id="new directory"),
+        pytest.param(replace(RECORD, is_released=True, outcome=FINISHED), False, id="ended job"),
+        pytest.param(replace(RECORD, host="own"), True, id="restarted launcher"),
+        pytest.param(MOVED, True, id="lost successor"),
+    ],
+)
+def test_node_0_replaces_its_lighthouse_before_training_if_it_continues_a_job(record, restarts):
+    launcher = node_0(record).run(LAPSED_S + 3)
+    starts = launcher.all(StartLighthouse)
+    assert launcher.state.is_holder and (len(starts), launcher.may_train) == (restarts, not restarts)
+    if restarts:
+        launcher.answers = {HOME: OWN_ANSWER._replace(epoch=starts[0].after_epoch + 1)}
+        assert starts[0].after_epoch > EPOCH and launcher.run(1.0).may_train
+
+
+def test_a_replaced_node_0_follows_the_lease_before_training():
+    launcher = node_0(MOVED)
+    assert not launcher.run(0.5).may_train
+    launcher.answers[THIRD] = ANSWER._replace(owner="third", rank=0)
+    assert launcher.run(2.0).may_train and launcher.state.address == THIRD
+    assert launcher.update.is_lost and not launcher.has_contended
+
+
+def test_a_replaced_node_0_does_not_train_on_its_own_lighthouse_because_its_disk_hangs():
+    launcher = node_0(MOVED).run(0.5)
+    launcher.storage = "hangs"
+    assert not launcher.run(60.0).may_train
+
+
+def test_an_unusable_directory_only_delays_a_job_with_a_home_address():
+    launcher = node_0(None)
+    launcher.storage = "fails"
+    assert not launcher.run(1.0).may_train
+    assert launcher.run(15.0).may_train and launcher.state.error is None
+    assert ["Cannot use the lease" in each.text for each in launcher.all(Log)] == [True]
+
+
+@pytest.mark.parametrize(("present", "has_joined"), [(1, False), (2, True)])
+def test_a_job_without_a_home_address_starts_only_if_most_nodes_share_the_directory(present, has_joined):
+    launcher = newcomer(None, {OWN: OWN_ANSWER._replace(present=present)}).run(2.0)
+    assert launcher.all(StartLighthouse) == [StartLighthouse(0)] and launcher.state.has_joined is has_joined
+
+
+def test_a_node_that_stays_alone_times_out_with_a_hint_about_the_file_system():
+    error = Launcher(None, {OWN: OWN_ANSWER}, home=None, rank=None, timeout_s=5.0).run(6.0).state.error
+    assert isinstance(error, LighthouseUnreachable) and "file system that all nodes share" in str(error)
+
+
+def test_a_newcomer_lets_the_jobs_own_launchers_contend_first():
+    launcher = newcomer(RECORD, {})
+    assert not launcher.run(LAPSED_S + NEWCOMER_DELAY_S).has_contended
+    assert launcher.run(1.0).has_contended and launcher.record.job == RECORD.job
+
+
+# --- seats and conflicts
+
+
+def test_a_launcher_whose_seat_was_given_away_becomes_a_spare():
+    launcher = newcomer(RECORD, {HOME: ANSWER}).run(2.0)
+    assert launcher.state.rank == 1
+    launcher.answers = {HOME: ANSWER._replace(rank=None, grant=None)}
+    assert launcher.run(1.0).state.rank is None and launcher.state.error is None
+
+
+@pytest.mark.parametrize(
+    ("record", "answer", "home", "text"),
+    [
+        (None, ANSWER._replace(launch="other"), HOME, "belongs to another job"),
+        (None, ANSWER._replace(rank=None, problem="node rank 1 is already used"), HOME, "unique --node-rank"),
+        (replace(RECORD, launch="other"), ANSWER._replace(launch="other"), None, "in use by another job"),
+    ],
+)
+def test_a_conflict_is_an_error_once_the_other_party_has_had_time_to_exit(record, answer, home, text):
+    launcher = Launcher(record, {HOME: answer}, home=home)
+    assert launcher.run(CONFLICT_S - 1, is_renewed=bool(record)).state.error is None
+    error = launcher.run(4.0, is_renewed=bool(record)).state.error
+    assert isinstance(error, UsageError) and text in str(error) and not launcher.has_contended
