@@ -67,3 +67,22 @@ class VirtualClock:
             alarm[2] = None
             call(*alarm[3])
         self.now = max(self.now, end)
+
+
+class SkewedClock:
+    """One machine's view of a ``VirtualClock``, with its own origin and rate."""
+
+    def __init__(self, clock: VirtualClock, offset_s: float, rate: float) -> None:
+        self._clock, self._offset_s, self._rate = clock, offset_s, rate
+        self.cancel = clock.cancel
+
+    @property
+    def now(self) -> float:
+        return self._offset_s + self._rate * self._clock.now
+
+    def at(self, when: float, call: Callable[..., object], *args: Any) -> Alarm:
+        """Schedule a call. It is slightly late, so that rounding cannot make it early."""
+        return self.after(when - self.now + 1e-6, call, *args)
+
+    def after(self, delay_s: float, call: Callable[..., object], *args: Any) -> Alarm:
+        return self._clock.after(delay_s / self._rate, call, *args)

@@ -16,7 +16,7 @@ from procguard.lighthouse.epoch_file import first_epoch
 from procguard.lighthouse.events import Effect, Event, LighthouseOptions, MessageReceived
 from procguard.lighthouse.service import MAX_WAIT_INTERVAL_FRACTION, Service
 from procguard.wire.messages import Drain, Settings, StopScope
-from sim.clock import Alarm, VirtualClock
+from sim.clock import Alarm, SkewedClock, VirtualClock
 from sim.network import LighthouseEnd, Network
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Lighthouse:
 
     def __init__(
         self,
-        clock: VirtualClock,
+        clock: VirtualClock | SkewedClock,
         network: Network,
         settings: Settings,
         min_replicas: int,
@@ -74,6 +74,7 @@ class Lighthouse:
         self.starts = 0
         self.clock_is_back_ms = 0
         """How far the wall clock was set back."""
+        self._owner = self._launch = ""
         self._clock = clock
         self._network = network
         self.settings = settings
@@ -94,6 +95,14 @@ class Lighthouse:
     def is_up(self) -> bool:
         return self.core is not None
 
+    @property
+    def is_serving(self) -> bool:
+        return self.core is not None and not self.core.roster.is_retired
+
+    def embed(self, owner: str, launch: str, after_epoch: int) -> None:
+        """Apply the arguments of ``EmbeddedLighthouse``, before the first start."""
+        self._owner, self._launch, self._stored = owner, launch, [after_epoch] if after_epoch else []
+
     def start(self, disk: Disk = Disk.OWN) -> None:
         """Start a new process. It counts as a restart if it finds a stored epoch."""
         if self.core is not None:
@@ -111,6 +120,7 @@ class Lighthouse:
         self.end.sending = self._sends
         self.end.notice_loss = self.notice_loss
         options = LighthouseOptions(self.settings, self._min_replicas, self.end.notice_port, restarted)
+        options = options._replace(owner=self._owner, launch=self._launch)
         self._turned_at = self._clock.now
         self.core = WatchedCore(options, epoch, self._clock.now)
         self.core.watch = self._watch
@@ -125,11 +135,12 @@ class Lighthouse:
 
     def kill(self) -> None:
         """Simulate SIGKILL between two loop iterations."""
+        if self.end is not None:  # otherwise another lighthouse may have the address
+            self._network.kill_lighthouse(UNSENT_S)
         self.core = self._service = None
         self._is_paused = False
         self._frames_left, self._dies_at_persist = inf, ""
         self._clock.cancel(self._alarm)
-        self._network.kill_lighthouse(UNSENT_S)
         self.end = None
 
     def kill_after(self, frames: int) -> None:
@@ -181,7 +192,7 @@ class Lighthouse:
         self._turned_at = self._clock.now
 
     def _input(self) -> None:
-        if self._alarm is None or self._alarm[2] is None or self._alarm[0] > self._clock.now:
+        if self._alarm is None or self._alarm[2] is None or self._alarm[0] > self._network.clock.now:
             self._clock.cancel(self._alarm)
             self._alarm = self._clock.after(0.0, self._turn)
 

@@ -14,8 +14,8 @@ import click
 
 from procguard.system.kernel_calls import sched_getaffinity
 from sim.fleet import Result, run
-from sim.jobs import cluster
 from sim.jobs.plan import plan_of
+from sim.jobs.run import run_job
 from sim.schedule import schedule_of
 
 CHUNK = 20
@@ -46,7 +46,7 @@ def run_seed(
 ) -> Result:
     """Run one schedule and collect its garbage. If ``members`` is None, simulate a whole job."""
     try:
-        return run(schedule_of(seed, *members), trace) if members else cluster.run(plan_of(seed), trace)
+        return run(schedule_of(seed, *members), trace) if members else run_job(plan_of(seed), trace)
     finally:
         gc.collect()
 

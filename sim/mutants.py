@@ -30,7 +30,8 @@ from sim.crowd import check_failed_members_expire
 from sim.fleet import run
 from sim.gray import GrayKind
 from sim.invariants import Violation
-from sim.jobs import cluster, plan
+from sim.jobs import plan
+from sim.jobs.run import run_job
 from sim.rounds import violations as violations_of_rounds
 from sim.schedule import (
     EVALUATE_EVERY,
@@ -77,12 +78,30 @@ def _only_replica_is_cut_off() -> list[Violation]:
     """Cut one of the only replica's two nodes off from the lighthouse for longer than the keep-alive."""
     partition = plan.Fault(plan.Kind.PARTITION, step=2, length_s=30.0)
     job = plan.JobPlan(1, replicas=1, nodes=2, script=plan.Script(steps=60), faults=(partition,))
-    return cluster.run(job).violations
+    return run_job(job).violations
 
 
 def _job_is_drained() -> list[Violation]:
     drain = plan.Fault(plan.Kind.STOP_JOB, step=2)
-    return cluster.run(plan.JobPlan(1, script=plan.Script(steps=60), faults=(drain,))).violations
+    return run_job(plan.JobPlan(1, script=plan.Script(steps=60), faults=(drain,))).violations
+
+
+def _outlasts_takeover(kind: plan.HostKind, standing_lease_s: float) -> list[Violation]:
+    """Disturb the node that hosts the lighthouse for longer than a takeover takes."""
+    job = plan.JobPlan(
+        1,
+        nodes=2,
+        is_embedded=True,
+        script=plan.Script(steps=60),
+        faults=(plan.Fault(kind, step=4, length_s=30.0),),
+        settings=plan.JobPlan.settings._replace(standing_lease_s=standing_lease_s),
+        start=plan.Start.HOME,
+    )
+    return run_job(job).violations
+
+
+_holder_is_cut_off = partial(_outlasts_takeover, plan.HostKind.CUT_WITH_STORAGE)
+_storage_hangs = partial(_outlasts_takeover, plan.HostKind.HUNG_STORAGE, 5.0)
 
 
 def _one_hangs() -> list[Violation]:
@@ -713,6 +732,27 @@ MUTANTS = (
         "",
         _job_is_drained,
     ),
+    Mutant(
+        "a lighthouse has no fence against its successor",
+        "lighthouse.roster:Roster.retire_if_replaceable",
+        "self.is_retired, self.lease_until = True, -inf",
+        "return False",
+        partial(_holder_is_cut_off, 0.0),
+    ),
+    Mutant(
+        "the fence does not revoke the standing quorum",
+        "lighthouse.core:Core._is_fenced",
+        "if job.standing is not None:",
+        "if False:",
+        partial(_holder_is_cut_off, 45.0),
+    ),
+    Mutant(
+        "the fence retires a lighthouse because of storage alone",
+        "lighthouse.roster:Roster.retire_if_replaceable",
+        "now - each.heard_at >= SILENT_S and ",
+        "",
+        _storage_hangs,
+    ),
 )
 
 
@@ -772,6 +812,9 @@ def run_mutant(name: str) -> Caught:
             _rounds,
             _only_replica_is_cut_off,
             _job_is_drained,
+            partial(_holder_is_cut_off, 0.0),
+            partial(_holder_is_cut_off, 45.0),
+            _storage_hangs,
         ]
     elif mutant.scenario is not None:
         scenarios = [mutant.scenario]

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from itertools import count
 from random import Random
 
+from procguard.transport.address_file import CHECK_INTERVAL_S
 from procguard.transport.base import Frame, Inbound, OneWayFrame, Subscribed, Unsubscribed
 from procguard.wire.messages import DEFAULT_PORT
 from sim.clock import VirtualClock
@@ -49,6 +50,7 @@ class Path:
         blocked: The number of active partitions in each direction.
         vanished: Whether the machine is gone, so that all traffic is silently dropped.
         disturb: Called when a stream exceeds the delay bound.
+        redirect: The content of the machine's address file, if it has one. Members use that route instead.
     """
 
     def __init__(self, delay_s: float, jitter_s: float, loss: float, random: Random) -> None:
@@ -57,6 +59,7 @@ class Path:
         self.loss = loss
         self.blocked = [0, 0]
         self.vanished = False
+        self.redirect: tuple[Network, Path] | None = None
         self.disturb: Callable[[], None] = lambda: None
         self.lost_packet: Callable[[], None] = lambda: None
         """Called for each randomly lost packet."""
@@ -374,6 +377,14 @@ class MemberSocket:
         self._retry_s = RECONNECT_FIRST_S
         self._dial()
 
+    def move(self, network: Network, path: Path) -> None:
+        """Connect to another address instead."""
+        if not self.is_closed:
+            self._network.sockets.remove(self)
+            self._network, self.path = network, path
+            network.sockets.append(self)
+            self.renew()
+
     def close(self) -> None:
         """Close the socket. This also simulates a process exit."""
         self.is_closed = True
@@ -440,15 +451,26 @@ class MemberEnd:
     """
 
     def __init__(self, network: Network, path: Path, on_input: Callable[[], None]) -> None:
-        self._network = network
-        self._path = path
+        self._network, self._path = path.redirect or (network, path)
+        self._given_path, self._follow_at = path, 0.0
         self._on_input = on_input
-        self.request_socket = MemberSocket(network, path, (), on_input)
+        self.request_socket = MemberSocket(self._network, self._path, (), on_input)
         self.notice_socket: MemberSocket | None = None
         self.waiting: Callable[[float, tuple[int, ...]], list[int]] = lambda timeout_s, fds: []
         """The implementation of ``wait``, set by the owner of the descriptors."""
 
+    def follow(self) -> None:
+        """Switch to the lighthouse in the machine's address file, as often as the real transport does."""
+        redirect = self._given_path.redirect
+        if redirect is not None and (now := self._network.clock.now) >= self._follow_at:
+            self._follow_at = now + CHECK_INTERVAL_S
+            if redirect[0] is not self._network:
+                self._network, self._path = redirect
+                for socket in self.sockets():
+                    socket.move(*redirect)
+
     def send(self, frame: bytes) -> bool:
+        self.follow()
         return self.request_socket.send(frame)
 
     def send_one_way(self, frame: bytes) -> bool:
@@ -465,6 +487,7 @@ class MemberEnd:
             socket.renew()
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
+        self.follow()
         return self.waiting(timeout_s, tuple(fds))
 
     def receive(self, count_max: int) -> list[bytes]:
@@ -492,7 +515,7 @@ class MemberEnd:
 
 
 class Network:
-    """One lighthouse at a time, and any number of members."""
+    """One address, with one lighthouse at a time and any number of members."""
 
     def __init__(self, clock: VirtualClock, random: Random) -> None:
         self.clock = clock

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import logging
 import signal
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -23,7 +21,6 @@ from sim.jobs.invariants import JobInvariants
 from sim.jobs.launcher import Launcher
 from sim.jobs.plan import QUORUM_TIMEOUT_S, Fault, JobPlan, Kind
 from sim.jobs.rank import Checkpoint, Rank
-from sim.jobs.system import virtual_system
 from sim.lighthouse import Lighthouse, WatchedCore
 from sim.listening import numbering
 from sim.member import Checker, World
@@ -38,11 +35,13 @@ Process = Launcher | Agent | Rank
 class Cluster:
     """The nodes, their network, their shared file system and the lighthouse."""
 
+    invariants_class = JobInvariants
+
     def __init__(self, plan: JobPlan, trace: Callable[[str], None] | None = None) -> None:
         self.plan, self.clock, self.random = plan, VirtualClock(), Random(f"cluster {plan.seed}")
         self.findings = Findings(self.clock, trace)
         self.line = self.findings.line
-        self.invariants = JobInvariants(self)
+        self.invariants = self.invariants_class(self)
         self.network = Network(self.clock, Random(f"network {plan.seed}"))
         fabrics = [Fabric(self.clock, self.random) for _ in range(plan.ranks)]
         group_networks = GroupNetworks(self.clock, self.random, self._path)
@@ -53,11 +52,11 @@ class Cluster:
         self.checkpoint: Checkpoint | None = None
         self.launchers: list[Launcher] = []
         """All launchers that were started, including those that have exited."""
-        self._paths = [self._path() for _ in range(plan.nodes)]
+        self._paths = [self._path() for _ in range(plan.nodes + plan.spares)]
         self._faults = list(plan.faults)
         self._launches = self._pending_starts = 0
-        self._pauses: Counter[OsProcess | None] = Counter()
-        """The number of active pauses per process. The key None stands for the lighthouse."""
+        self._pauses: Counter[OsProcess | Lighthouse] = Counter()
+        """The number of active pauses per process."""
         self._quiet_at = 0.0
 
     def run(self) -> Result:
@@ -90,15 +89,16 @@ class Cluster:
             self._faults.remove(fault)
             self.clock.after(fault.delay_s, self._inject, fault, self._launches)
 
-    def kill_lighthouse(self) -> None:
-        self.line("the lighthouse exits")
-        self.invariants.lighthouse_exits()
-        self.lighthouse.kill()
+    def kill_lighthouse(self, lighthouse: Lighthouse) -> None:
+        if lighthouse is self.lighthouse:
+            self.line("the lighthouse exits")
+            self.invariants.lighthouse_exits()
+        lighthouse.kill()
 
     def _launch(self) -> None:
         self._launches += 1
-        for node_rank in range(self.plan.nodes):
-            self._start_later(self.random.choice([0.1, 0.1, 2.0]) * self.random.random(), node_rank)
+        for node in range(len(self._paths)):
+            self._start_later(self.random.choice([0.1, 0.1, 2.0]) * self.random.random(), node)
         self.reached(0)
         began_at = self.clock.now
         while (self._pending_starts or self._live_launchers()) and not self.findings.violations:
@@ -106,22 +106,25 @@ class Cluster:
                 self.invariants.launchers_hang(self._live_launchers())
             self.clock.run_until(self.clock.now + 0.5)
 
-    def _start_later(self, delay_s: float, node_rank: int, *, is_restart: bool = False) -> None:
+    def _start_later(self, delay_s: float, node: int, *, is_restart: bool = False) -> None:
         self._pending_starts += 1
-        self.clock.after(delay_s, self._start, node_rank, is_restart)
+        self.clock.after(delay_s, self._start, node, is_restart)
 
-    def _start(self, node_rank: int, is_restart: bool) -> None:
+    def _start(self, node: int, is_restart: bool) -> None:
         self._pending_starts -= 1
         if is_restart and self.plan.nodes == 1:  # running the only launcher again is a new launch
             self._launches += 1
             self.invariants.begin_launch(must_finish=False)
         elif is_restart and not any(not each.was_signaled for each in self._live_launchers()):
             return  # the scheduler does not replace a node of a job that has ended
-        if self._paths[node_rank].vanished:
-            self._paths[node_rank] = self._path()
+        if self._paths[node].vanished:
+            self._paths[node] = self._path()
         launch_id = f"launch{self._launches if self.plan.shares_launch_id else -self.world.numbers()}"
-        self.launchers.append(Launcher(self, node_rank, self._paths[node_rank], launch_id))
+        self.launchers.append(self._new_launcher(node, launch_id))
         self.line(f"{self.launchers[-1].name}: starts {launch_id}")
+
+    def _new_launcher(self, node: int, launch_id: str) -> Launcher:
+        return Launcher(self, node, self._paths[node], launch_id)
 
     def _path(self) -> Path:
         return Path(0.0005, 0.002, 0.0, self.network.random)
@@ -154,7 +157,11 @@ class Cluster:
             return
         self.line(f"FAULT {fault}")
         self._quiet_at = max(self._quiet_at, self.clock.now + (fault.length_s if fault.length_s < inf else 0))
-        random, kind = Random(fault.target), fault.kind
+        self._apply(fault, launchers, Random(fault.target))
+
+    def _apply(self, fault: Fault, launchers: Sequence[Launcher], random: Random) -> None:
+        kind = fault.kind
+        assert isinstance(kind, Kind)
         everything = self._processes(launchers)
         ranks = [each for each in everything if isinstance(each, Rank)]
         node, rank = random.choice(launchers), random.sample(ranks, min(1, len(ranks)))
@@ -185,7 +192,7 @@ class Cluster:
             for launcher in launchers:
                 self.invariants.terminated_by_fault(self._processes([launcher]))
                 launcher.receive_signal(signal.SIGTERM)
-        elif rank and not self._pauses[None]:
+        elif rank and not self._pauses[self.lighthouse]:
             self.invariants.drains(rank[0], whole_job=kind is Kind.STOP_JOB)
             self.lighthouse.drain(rank[0], StopScope.JOB if kind is Kind.STOP_JOB else StopScope.GROUP)
 
@@ -195,33 +202,39 @@ class Cluster:
             if isinstance(victim, Launcher):
                 self.invariants.terminated_by_fault(self._processes([victim]))
                 is_replaced = fault.length_s < inf and not self.invariants.has_delivered(victim)
-                victim.path.vanished = fault.kind is Kind.KILL_NODE
+                if fault.kind is Kind.KILL_NODE:
+                    self._power_off(victim)
                 victim.die(vanished=victim.path.vanished)
                 if is_replaced:
-                    self._start_later(fault.length_s, victim.node_rank, is_restart=True)
+                    self._start_later(fault.length_s, victim.node, is_restart=True)
             else:
                 self.invariants.terminated_by_fault(victim.workers if isinstance(victim, Agent) else [victim])
                 victim.die()
 
+    def _power_off(self, launcher: Launcher) -> None:
+        launcher.path.vanished = True
+
     def _restart_lighthouse(self, down_s: float) -> None:
-        if not self.lighthouse.is_up or self._pauses[None]:
+        if not self.lighthouse.is_up or self._pauses[self.lighthouse]:
             return
-        self.kill_lighthouse()
+        self.kill_lighthouse(self.lighthouse)
         if not self.plan.is_embedded:
             self.invariants.disconnects(self._live_launchers(), down_s, is_outage=True)
             self.clock.after(down_s, self.lighthouse.start)
         for launcher in self._live_launchers():
-            if launcher.hosts_lighthouse:
+            if launcher.lighthouse is self.lighthouse:
                 launcher.restart_lighthouse()
 
     def _pause(self, fault: Fault, victims: Sequence[Process], *, by_signal: bool) -> None:
         """Pause processes. SIGSTOP leaves their listeners running, but freezing a node does not."""
         is_node = fault.kind in (Kind.PAUSE_NODE, Kind.PAUSE_ALL_NODES, Kind.PAUSE_EVERYTHING)
         by_signal = by_signal and not is_node
-        has_host = any(isinstance(each, Launcher) and each.hosts_lighthouse for each in victims)
-        os_processes: list[OsProcess | None] = []
-        if fault.kind in (Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_EVERYTHING) or (is_node and has_host):
-            os_processes.append(None)
+        os_processes: list[OsProcess | Lighthouse] = [
+            each.lighthouse for each in victims if is_node and isinstance(each, Launcher) and each.lighthouse
+        ]
+        if fault.kind in (Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_EVERYTHING):
+            os_processes = list(dict.fromkeys([*os_processes, self.lighthouse]))
+        if self.lighthouse in os_processes:
             self.invariants.disconnects(self._live_launchers(), fault.length_s, is_outage=True)
         for victim in victims:
             os_processes.append(victim.os_process)
@@ -235,10 +248,10 @@ class Cluster:
         self.invariants.pauses(victims, fault.length_s)
         self._pauses.update(os_processes)
         for os_process in os_processes:
-            os_process.stop() if os_process else self.lighthouse.pause()
+            os_process.pause() if isinstance(os_process, Lighthouse) else os_process.stop()
         self.clock.after(fault.length_s, self._resume, victims, os_processes)
 
-    def _resume(self, victims: Sequence[Process], os_processes: list[OsProcess | None]) -> None:
+    def _resume(self, victims: Sequence[Process], os_processes: list[OsProcess | Lighthouse]) -> None:
         self.line("a pause ends")
         self._pauses.subtract(os_processes)
         for victim in victims:
@@ -246,11 +259,11 @@ class Cluster:
                 victim.is_stopped = False
         for os_process in self.random.sample(os_processes, len(os_processes)):
             if not self._pauses[os_process]:
-                os_process.resume() if os_process else self.lighthouse.resume(0.0)
+                os_process.resume(0.0) if isinstance(os_process, Lighthouse) else os_process.resume()
 
     def _disconnect(self, fault: Fault, node: Launcher) -> None:
         """Cut nodes off from the lighthouse. An embedded lighthouse stays reachable from its own node."""
-        is_outage = fault.kind is not Kind.PARTITION or node.hosts_lighthouse
+        is_outage = fault.kind is not Kind.PARTITION or node.lighthouse is not None
         node_ranks = range(self.plan.is_embedded, self.plan.nodes) if is_outage else [node.node_rank]
         paths = [self._paths[node_rank] for node_rank in node_ranks]
         self.line(f"  of nodes {list(node_ranks)}")
@@ -266,18 +279,3 @@ class Cluster:
     def _block(self, paths: list[Path], change: int) -> None:
         for path in paths:
             path.blocked = [count + change for count in path.blocked]
-
-
-def run(plan: JobPlan, trace: Callable[[str], None] | None = None) -> Result:
-    """Run a job without logging."""
-    level, collects = logging.root.manager.disable, gc.isenabled()
-    logging.disable(logging.CRITICAL)
-    gc.disable()
-    cluster = Cluster(plan, trace)
-    try:
-        with virtual_system(cluster.clock):
-            return cluster.run()
-    finally:
-        if collects:
-            gc.enable()
-        logging.disable(level)

@@ -201,17 +201,19 @@ class JobInvariants:
             self._unreported = f"the job went back from step {self._step} to step {rank.step - 1}"
             self._step, self._is_ending = rank.step, False
             self.line(self._unreported)
-            is_unknowable = self._is_step_forgotten and not any(each.is_alive for each in self._witnesses)
-            if self._warned or is_unknowable:
+            if self._warned or self._is_rollback_unknowable():
                 self._unreported = ""
                 self._warned.clear()
             self._witnesses.clear()
         if rank.step > self._step:
-            self._step, self._is_step_forgotten = rank.step, not self._cluster.lighthouse.is_up
+            self._step, self._is_step_forgotten = rank.step, not self._cluster.lighthouse.is_serving
             self._witnesses.clear()
         if rank.step == self._step:
             self._witnesses.add(rank.agent.launcher)
         self._cluster.reached(rank.step)
+
+    def _is_rollback_unknowable(self) -> bool:
+        return self._is_step_forgotten and not any(each.is_alive for each in self._witnesses)
 
     def launcher_logged(self, launcher: Launcher, text: str) -> None:
         self.line(f"{launcher.name}: {text}")
@@ -269,12 +271,12 @@ class JobInvariants:
         if launcher in self._informed or self._success_known_at < asked_at:
             return True
         has_witness = any(each.is_alive for each in self._informed)
-        return has_witness and self._cluster.lighthouse.is_up and self._lighthouse_knew_at < asked_at
+        return has_witness and self._cluster.lighthouse.is_serving and self._lighthouse_knew_at < asked_at
 
     def _others_depend_on(self, launcher: Launcher) -> bool:
         cluster = self._cluster
         others = [each for each in cluster.launchers if each.is_alive and each is not launcher]
-        return bool(others) and (cluster.lighthouse.is_up or not cluster.plan.is_embedded)
+        return bool(others) and (cluster.lighthouse.is_serving or not cluster.plan.is_embedded)
 
     def launchers_hang(self, launchers: Sequence[Launcher]) -> None:
         self._report("true-exit", f"{', '.join(each.name for each in launchers)} never exit")

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 from procguard.agent.embedded_lighthouse import RESTART_DELAY_S
 from procguard.agent.replicas import core, link
-from procguard.agent.replicas.layout import place_groups
+from procguard.agent.replicas.layout import GroupPlacement, place_groups
 from procguard.agent.replicas.reporter import Reporter
 from procguard.agent.replicas.supervisor import AGENT_EXIT_GRACE_S, LINGER_S
 from procguard.client.departure import read_departure
 from procguard.exit_codes import LOST_PEERS
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S, Agent
 from sim.jobs.system import File, Queue, Socket
-from sim.lighthouse import Disk
+from sim.lighthouse import Disk, Lighthouse
 from sim.network import Path
 from sim.tasks import OsProcess, Task
 
@@ -28,21 +28,21 @@ POLL_INTERVAL_S = 0.5
 class Launcher:
     """One launcher process, from its start to its exit."""
 
-    def __init__(self, cluster: Cluster, node_rank: int, path: Path, launch_id: str) -> None:
-        plan = cluster.plan
-        self.cluster, self.node_rank, self.path, self.launch_id = cluster, node_rank, path, launch_id
-        self.name = f"launcher{node_rank}#{cluster.world.numbers()}"
-        self.hosts_lighthouse = plan.is_embedded and node_rank == 0
+    def __init__(self, cluster: Cluster, node: int, path: Path, launch_id: str) -> None:
+        self.cluster, self.node, self.path, self.launch_id = cluster, node, path, launch_id
+        self.node_rank = node
+        self.name = f"launcher{node}#{cluster.world.numbers()}"
         self.os_process, self.inbox = OsProcess(cluster.clock), Queue()
-        self.started_at = cluster.clock.now
         self.was_signaled = False
         self.agents: dict[str, Agent] = {}
-        found = place_groups(plan.replicas, plan.nodes, node_rank, (), plan.workers)
-        self._placements = {str(placement.replica): placement for placement in found}
+        self.lighthouse: Lighthouse | None = None
+        """The lighthouse that is a child of this process."""
+        self._placements: dict[str, GroupPlacement] = {}
         self._directory: dict[str, bytes] = {}
-        if self.hosts_lighthouse:
-            cluster.lighthouse.start(Disk.NONE)
-        self._socket = Socket(cluster.network, path)
+        self._socket: Socket | None = None
+        if cluster.plan.is_embedded and node == 0 and cluster.plan.start is None:
+            self.lighthouse = cluster.lighthouse
+            self.lighthouse.start(Disk.NONE)
         self._task = Task(self.os_process, self._run, cluster.invariants.bug)
 
     @property
@@ -56,29 +56,45 @@ class Launcher:
         self.was_signaled = True
         self.inbox.put(number)
 
+    def await_lighthouse(self, worker: Task) -> None:
+        """Block a worker until it may use this node's lighthouse address."""
+
     def restart_lighthouse(self) -> None:
-        self.cluster.clock.after(RESTART_DELAY_S, self.os_process.do, self.cluster.lighthouse.start)
+        def restart() -> None:
+            if self.lighthouse is not None:
+                self.lighthouse.start()
+
+        self.cluster.clock.after(RESTART_DELAY_S, self.os_process.do, restart)
 
     def die(self, *, vanished: bool = False) -> None:
         """Exit, and kill the launcher's agents and its embedded lighthouse."""
         if not self.is_alive:
             return
         self.os_process.die()
-        self._socket.close()
+        if self._socket is not None:
+            self._socket.close()
         for agent in self.agents.values():
             agent.die(vanished=vanished)
-        if self.hosts_lighthouse:
-            self.cluster.kill_lighthouse()
+        if self.lighthouse is not None:
+            self.cluster.kill_lighthouse(self.lighthouse)
 
     def _run(self) -> None:
         code = self._supervise()
-        if self.hosts_lighthouse and self.cluster.plan.nodes > 1:
+        assert code is not None
+        if self.lighthouse is not None and self.cluster.plan.nodes > 1:
             self._task.sleep(LINGER_S)
         self.cluster.invariants.launcher_exits(self, code)
         self.cluster.clock.after(0.0, self.die)
 
-    def _supervise(self) -> int:
+    def _keeps_rank(self, supervision: core.Supervision) -> bool:
+        return True
+
+    def _supervise(self) -> int | None:
+        """Return the exit code, or None if another node has taken this node's rank."""
         plan, clock = self.cluster.plan, self.cluster.clock
+        found = place_groups(plan.replicas, plan.nodes, self.node_rank, (), plan.workers)
+        self._placements, began_at = {str(placement.replica): placement for placement in found}, clock.now
+        socket = self._socket = Socket(self.cluster.network, self.path)
         settings = core.Settings(
             "train",
             self.launch_id,
@@ -87,17 +103,17 @@ class Launcher:
             plan.nodes,
             self.node_rank,
             has_per_node_launch_id=plan.nodes > 1 and not plan.shares_launch_id,
-            hosts_lighthouse=self.hosts_lighthouse,
+            hosts_lighthouse=self.lighthouse is not None,
             stop_timeout_s=SHUTDOWN_TIMEOUT_S + AGENT_EXIT_GRACE_S,
             quorum_timeout_s=plan.quorum_timeout_s,
         )
-        supervision, reporter = core.Supervision(settings, clock.now), Reporter(self._socket)
-        while True:
+        supervision, reporter = core.Supervision(settings, clock.now), Reporter(socket)
+        while self._keeps_rank(supervision):
             for name in self._placements:
                 supervision.observe(name, self._status(name))
-            received = self._socket.received
+            received = socket.received
             reporter.exchange(supervision)
-            if self._socket.received > received and supervision._status is not None:
+            if socket.received > received and supervision._status is not None:
                 self.cluster.invariants.launcher_answered(self, supervision._status.epoch)
             for effect in supervision.step(clock.now):
                 if isinstance(effect, core.Exit):
@@ -106,9 +122,10 @@ class Launcher:
             self._directory.pop(link.FINISHED_MARKER, None)
             if supervision.forbids_restarts:
                 self._directory[link.FINISHED_MARKER] = b""
-            if not supervision.has_started and clock.now - self.started_at > plan.quorum_timeout_s:
+            if not supervision.has_started and clock.now - began_at > plan.quorum_timeout_s:
                 return LOST_PEERS
             self._take(supervision, self.inbox.get(POLL_INTERVAL_S))
+        return None
 
     def _link(self, name: str) -> link.SupervisorLink:
         return link.SupervisorLink(cast("Any", self.file(f"{name}.json")))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from math import inf
 from random import Random
@@ -44,6 +44,39 @@ WEIGHTS = dict.fromkeys(Kind, 2) | {Kind.KILL_RANK: 7, Kind.KILL_LIGHTHOUSE: 4, 
 WEIGHTS |= {Kind.STOP_JOB: 1, Kind.SIGNAL: 1, Kind.KILL_LAUNCHER: 1, Kind.KILL_NODE: 1}
 
 
+class Start(Enum):
+    """How the nodes of a job find their lighthouse, if it can move."""
+
+    HOME = "--master-addr and --checkpoint-dir"
+    SCRIPT = "--master-addr, and checkpoint_dir in the script"
+    DIRECTORY = "only --checkpoint-dir"
+
+
+class HostKind(Enum):
+    """Faults for jobs whose lighthouse can move. The *holder* is the node that hosts it at the time."""
+
+    LOSE = "power off the holder"
+    REPLACE = "power off and replace the holder"
+    RESTART = "kill and restart the holder's launcher"
+    FREEZE = "freeze the holder"
+    FREEZE_LAUNCHER = "freeze the holder's launcher"
+    CUT = "cut the holder off from the other nodes"
+    CUT_WITH_STORAGE = "cut the holder off from the other nodes and from storage"
+    CUT_ONE_WAY = "drop the packets either to or from the holder"
+    SLOW_STORAGE = "slow down storage"
+    HUNG_STORAGE = "hang storage"
+    BROKEN_STORAGE = "make storage return errors"
+
+
+STORAGE_KINDS = (HostKind.SLOW_STORAGE, HostKind.HUNG_STORAGE, HostKind.BROKEN_STORAGE)
+HOSTED_SHARE = 0.6
+"""The share of multi-node jobs whose lighthouse can move."""
+HOSTED_LAYOUTS = {(2, 2): 6, (3, 3): 4, (1, 2): 1, (2, 4): 1}
+HOST_WEIGHTS = dict.fromkeys(HostKind, 2) | {HostKind.LOSE: 5, HostKind.CUT_WITH_STORAGE: 4}
+HOST_LENGTHS_S = {(0.2, 8.0): 25, (8.0, 14.0): 35, (14.0, 28.0): 35, (28.0, 75.0): 5}
+"""Many faults end at about the time of a takeover."""
+
+
 class Fault(NamedTuple):
     """A fault that begins ``delay_s`` after the first commit of ``step``, or after the launch if that is 0.
 
@@ -52,7 +85,7 @@ class Fault(NamedTuple):
         target: the seed for choosing the affected processes.
     """
 
-    kind: Kind
+    kind: Kind | HostKind
     step: int
     delay_s: float = 0.0
     length_s: float = 0.0
@@ -95,6 +128,8 @@ class JobPlan:
         is_embedded: the launcher of node 0 runs the lighthouse.
         shares_launch_id: the scheduler gives all nodes of a launch one ID.
         launches_again: the job is started a second time after its end, with an empty checkpoint directory.
+        start: None if the lighthouse cannot move.
+        spares: the number of extra nodes.
     """
 
     seed: int
@@ -114,6 +149,8 @@ class JobPlan:
     progress_timeout_s: float = 0.0
     check_state_every: int = 0
     evaluate_every: int = 0
+    start: Start | None = None
+    spares: int = 0
 
     @property
     def ranks(self) -> int:
@@ -128,13 +165,17 @@ class JobPlan:
 
 def plan_of(seed: int) -> JobPlan:
     """Return the job of a seed."""
+    plan, random = fixed_plan_of(seed), Random(f"hosting {seed}")
+    return _with_hosting(plan, random) if plan.nodes > 1 and random.random() < HOSTED_SHARE else plan
+
+
+def fixed_plan_of(seed: int) -> JobPlan:
+    """Return a job whose lighthouse cannot move."""
     random = Random(f"job {seed}")
     ((replicas, nodes),) = random.choices(list(LAYOUTS), list(LAYOUTS.values()))
     script = _script(random)
     faults = [_fault(random, script.stops_early_at or script.steps) for _ in range(random.randint(1, 4))]
-    # An outage that exceeds the quorum timeout may end the job, and consecutive faults act as one.
-    scale = min(1.0, 0.8 * QUORUM_TIMEOUT_S / sum(each.length_s for each in faults))
-    faults = [each._replace(length_s=scale * each.length_s) for each in faults]
+    faults = _shortened(faults, 0.8 * QUORUM_TIMEOUT_S)
     if faults[0].kind in (Kind.KILL_LAUNCHER, Kind.KILL_NODE) and random.random() < 0.3:
         faults[0] = faults[0]._replace(length_s=inf)
     return JobPlan(
@@ -150,6 +191,43 @@ def plan_of(seed: int) -> JobPlan:
         settings=JobPlan.settings._replace(standing_lease_s=random.choice([0.0, 5.0, 5.0, 45.0])),
         step_s=random.choice([0.3, 0.6, 1.0]),
     )
+
+
+def _with_hosting(plan: JobPlan, random: Random) -> JobPlan:
+    ((replicas, nodes),) = random.choices(list(HOSTED_LAYOUTS), list(HOSTED_LAYOUTS.values()))
+    start = random.choice([*Start, Start.DIRECTORY])
+    spares = random.choice([0, 1, 1, 2]) if start is Start.DIRECTORY else 0
+    script = plan.script._replace(steps=plan.script.steps + random.choice([0, 0, 12]))
+    last_step, losses_left = script.stops_early_at or script.steps, spares + replicas - 1
+    faults: list[Fault] = []
+    for kind in random.choices(list(HOST_WEIGHTS), list(HOST_WEIGHTS.values()), k=random.randint(1, 3)):
+        (lengths_s,) = random.choices(list(HOST_LENGTHS_S), list(HOST_LENGTHS_S.values()))
+        step, delay_s = random.randint(0, last_step), random.random()
+        if faults and random.random() < 0.4:  # during the previous fault, or the takeover that it causes
+            step, delay_s = faults[-1].step, faults[-1].delay_s + random.uniform(0.0, 16.0)
+        losses_left -= kind is HostKind.LOSE
+        survivable = HostKind.REPLACE if kind is HostKind.LOSE and losses_left < 0 else kind
+        faults.append(Fault(survivable, step, delay_s, random.uniform(*lengths_s), random.getrandbits(32)))
+    if random.random() < 0.35:
+        faults += [_fault(random, last_step) for _ in range(random.randint(1, 2))]
+    return replace(
+        plan,
+        replicas=replicas,
+        nodes=nodes,
+        workers=plan.workers if nodes == replicas == 2 else 1,
+        is_embedded=True,
+        shares_launch_id=plan.shares_launch_id or start is Start.DIRECTORY,
+        script=script,
+        faults=tuple(_shortened(faults, 0.65 * QUORUM_TIMEOUT_S)),  # takeovers prolong an outage
+        start=start,
+        spares=spares,
+    )
+
+
+def _shortened(faults: list[Fault], total_s: float) -> list[Fault]:
+    """An outage that exceeds the quorum timeout may end the job, and consecutive faults act as one."""
+    scale = min(1.0, total_s / sum(each.length_s for each in faults))
+    return [each._replace(length_s=scale * each.length_s) for each in faults]
 
 
 def _script(random: Random) -> Script:

@@ -70,6 +70,7 @@ class Rank(TrainerProcess):
     def _train(self) -> None:
         script, invariants = self._script, self.cluster.invariants
         self.task.sleep(script.start_s * self.random.uniform(0.2, 1.0))
+        self.agent.launcher.await_lighthouse(self.task)
         self.departure = DepartureFile(cast("Any", self.agent.departure_file), self._provenance)
         self.hello = self.client._requests.hello = self.hello._replace(provenance=self.departure.provenance)
         replica = self._create_replica()

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+from procguard.admin import query
 from procguard.agent import round_calls, standalone
 from procguard.agent.replicas import reporter
 from procguard.client import departure
@@ -122,12 +123,13 @@ class Socket(MemberEnd):
         return frames
 
     def wait(self, timeout_s: float, fds: object = ()) -> list[int]:
+        self.follow()
         if not self.request_socket.incoming:
             self._changed.wait(timeout_s)
         return []
 
 
-class _JobThread:
+class JobThread:
     def __init__(self, name: str) -> None:
         self._jobs = Queue()
         self.call = self._jobs.put
@@ -163,6 +165,7 @@ class _Conversation(SessionThread):
     def _turn(self) -> None:
         if self._is_closed:
             return
+        self._socket.follow()
         for effect in self._handle_frames(self._socket.receive(RECEIVE_MAX), self._os_process.clock.now):
             if isinstance(effect, ToLighthouse):
                 self._socket.send(codec.encode(effect.message))
@@ -197,8 +200,9 @@ def virtual_system(clock: VirtualClock) -> Iterator[None]:
         (lighthouse_rendezvous, "SessionThread", _Conversation),
         (lighthouse_rendezvous, "ReservedPort", held_port),
         (standalone, "ReservedPort", held_port),
-        (round_calls, "JobThread", _JobThread),
+        (round_calls, "JobThread", JobThread),
         (reporter, "time", time),
+        (query, "time", time),
         (departure, "atexit", SimpleNamespace(register=lambda *call: None)),
         (lighthouse_client, "_probe", lambda host, port: "simulated"),
     ]

@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from sim.__main__ import main
-from sim.jobs.cluster import run
-from sim.jobs.plan import Fault, JobPlan, Kind, Script, plan_of
+from sim.jobs.plan import Fault, JobPlan, Kind, Script, fixed_plan_of, plan_of
+from sim.jobs.run import run_job as run
 
 
 def trace_of(plan):
@@ -22,7 +22,7 @@ def trace_of(plan):
 
 @pytest.mark.parametrize("seed", [*range(1, 9), 1450, 1840, 1984])
 def test_randomly_generated_job_commits_steps_and_violates_no_invariant(seed):
-    result = run(plan_of(seed))
+    result = run(fixed_plan_of(seed))
     assert result.violations == [] and result.commits
 
 

@@ -1,0 +1,145 @@
+"""A launcher that may host the lighthouse or wait as a spare. The loop is a copy of ``run_replicas``."""
+
+from __future__ import annotations
+
+import signal
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+from procguard.agent.hosting.core import Settings
+from procguard.agent.replicas.core import Supervision
+from procguard.agent.replicas.seat import presence_after, spare_exit_code
+from procguard.agent.replicas.supervisor import AGENT_EXIT_GRACE_S, LINGER_S, Supervisor
+from procguard.errors import ProcGuardError, SignalException
+from procguard.exit_codes import SIGNAL_BASE, code_for
+from procguard.wire.roster_messages import Presence
+from sim.clock import Alarm
+from sim.jobs.agent import SHUTDOWN_TIMEOUT_S
+from sim.jobs.hosted.hosting import HostingLoop
+from sim.jobs.hosted.site import address_of
+from sim.jobs.launcher import POLL_INTERVAL_S, Launcher
+from sim.jobs.plan import Start
+from sim.jobs.system import Queue
+from sim.network import Path
+from sim.tasks import Task
+
+if TYPE_CHECKING:
+    from sim.jobs.hosted.cluster import HostedCluster
+
+DIRECTORY = "/shared"
+LIGHTHOUSE_START_S = (0.2, 0.5, 3.0)
+
+
+class HostedLauncher(Launcher):
+    """One launcher process, from its start to its exit.
+
+    Attributes:
+        is_seated: whether it is running the replica groups of ``node_rank``.
+    """
+
+    cluster: HostedCluster
+
+    def __init__(self, cluster: HostedCluster, node: int, path: Path, launch_id: str) -> None:
+        super().__init__(cluster, node, path, launch_id)
+        self.site, self.host = cluster.site, cluster.site.boot(node)
+        self.hosting: HostingLoop | None = None
+        self.is_seated = False
+        plan = cluster.plan
+        home = None if plan.start is Start.DIRECTORY else address_of(0)
+        launch = launch_id if home and plan.shares_launch_id else "launch"
+        self.settings = Settings(
+            self.name, self.host.address.host, launch, "command", "", "train", plan.nodes,
+            node if home else None, home, is_home=home == self.host.address, timeout_s=plan.quorum_timeout_s,
+        )  # fmt: skip
+        self._starting: Alarm | None = None
+        self._supervisor: Any = None
+
+    def await_lighthouse(self, worker: Task) -> None:
+        assert self.hosting is not None
+        self.hosting.reported_directory = DIRECTORY
+        while not self.hosting.is_ready:
+            worker.sleep(POLL_INTERVAL_S)
+
+    def start_lighthouse(self, after_epoch: int) -> None:
+        self.stop_lighthouse()
+
+        def start() -> None:
+            if self._starting is alarm:
+                self.cluster.start_lighthouse(self, after_epoch)
+                self._task.wake()
+
+        clock, random = self.cluster.clock, self.cluster.random
+        delay_s = random.choice(LIGHTHOUSE_START_S) * random.uniform(0.5, 1.0)
+        alarm = self._starting = clock.after(delay_s, self.os_process.do, start)
+
+    def stop_lighthouse(self) -> None:
+        if self.lighthouse is not None:
+            self.cluster.kill_lighthouse(self.lighthouse)
+        self.lighthouse = self._starting = None
+
+    def die(self, *, vanished: bool = False) -> None:
+        super().die(vanished=vanished)
+        if self.hosting is not None:
+            self.hosting.hang_up()
+
+    def _run(self) -> None:
+        if self.settings.is_home:
+            self.start_lighthouse(0)
+            self._task.wait_until(lambda: self.lighthouse is not None)
+        directory = "" if self.cluster.plan.start is Start.SCRIPT else DIRECTORY
+        hosting = self.hosting = HostingLoop(self, self.settings, directory)
+        try:
+            code = self._run_when_seated(hosting)
+            presence, linger_s = presence_after(code), LINGER_S
+        except ProcGuardError as error:
+            self.cluster.line(f"{self.name}: {type(error).__name__}: {error}")
+            code = SIGNAL_BASE + error.sigval if isinstance(error, SignalException) else code_for(error)
+            presence, linger_s = Presence.LEAVING, 0.0
+        self.is_seated = False
+        self.cluster.invariants.launcher_exits(self, code)
+        hosting.close(presence, linger_s)
+        self.cluster.clock.after(0.0, self.die)
+
+    def _run_when_seated(self, hosting: HostingLoop) -> int:
+        while True:
+            if (rank := self._wait_for_seat(hosting)) is None:
+                return spare_exit_code(hosting.state.outcome)
+            self.node_rank, self.is_seated = rank, True
+            self.launch_id = self.launch_id if self.settings.home else hosting.state.job
+            self._supervisor = SimpleNamespace(
+                _node_rank=rank, _is_rank_fixed=self.settings.rank is not None, _inherited=None
+            )
+            self.cluster.line(f"{self.name}: is node {rank}")
+            if (code := self._supervise()) is not None:
+                return code
+            self.is_seated = False
+            self._stop_replaced_groups()
+            if self.was_signaled:
+                return SIGNAL_BASE + signal.SIGTERM
+
+    def _wait_for_seat(self, hosting: HostingLoop) -> int | None:
+        state = hosting.state
+        while state.rank is None:
+            hosting.check()
+            if state.has_joined and state.has_job_exited(self.host.clock.now):
+                break
+            if isinstance(number := self.inbox.get(POLL_INTERVAL_S), int):
+                raise SignalException("received a stop signal", number)
+        return state.rank
+
+    def _keeps_rank(self, supervision: Supervision) -> bool:
+        self._supervisor._core = supervision
+        return Supervisor._follow(self._supervisor, cast("Any", self.hosting))
+
+    def _stop_replaced_groups(self) -> None:
+        clock, agents = self.cluster.clock, self.agents.values()
+        deadline = clock.now + SHUTDOWN_TIMEOUT_S + AGENT_EXIT_GRACE_S
+        for agent in agents:
+            agent.receive_signal(signal.SIGHUP)
+        while any(agent.is_alive for agent in agents):
+            for agent in agents if clock.now >= deadline else ():
+                clock.after(0.0, agent.die)
+            self.inbox.get(POLL_INTERVAL_S)
+        assert self._socket is not None
+        self._socket.close()
+        self.agents, self.inbox, self._directory = {}, Queue(), {}
