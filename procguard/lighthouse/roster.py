@@ -44,6 +44,8 @@ class _Launcher:
     can_succeed: bool = False
     rank: int | None = None
     grant: Incarnation | None = None
+    was_spare: bool = False
+    """Whether this lighthouse has chosen the launcher's seat."""
     barred: set[int] = field(default_factory=set)
     """The seats on which the script failed while this launcher was a spare."""
 
@@ -151,19 +153,23 @@ class Roster:
         launcher.can_succeed = request.can_succeed
         problem = ""
         if launcher.rank is None and request.rank is not None:
-            problem = self._claim(launcher, request.rank, request.grant, now)
+            problem = self._claim(launcher, request.rank, request.grant, request.job_id, now)
         elif launcher.rank is None and request.seats and not self._outcome(request.job_id, now):
             self._seat_spare(launcher, request, now)
         problem = problem if request.is_rank_fixed else ""
         return answer._replace(rank=launcher.rank, grant=launcher.grant, problem=problem)
 
-    def _claim(self, launcher: _Launcher, rank: int, grant: Incarnation | None, now: float) -> str:
+    def _claim(
+        self, launcher: _Launcher, rank: int, grant: Incarnation | None, job_id: str, now: float
+    ) -> str:
         other, owner = self._seats.get(rank), self._launchers.get(self._owner)
 
         def priority(each: _Launcher, its_grant: Incarnation | None) -> tuple[bool, Incarnation]:
             return owner is not None and each.command == owner.command, its_grant or Incarnation(0, 0)
 
-        if other is not None:
+        if other is not None and other.was_spare and grant and not self._has_trained(job_id, other):
+            grant = None  # a returning node may have the only state, so it gets a newer grant than the spare
+        elif other is not None:
             is_replaced = grant is None and now - other.heard_at >= SILENT_S and now >= self._claims_until
             if not is_replaced and priority(launcher, grant) <= priority(other, other.grant):
                 return clipped(f"node rank {rank} is already used by {other.host}")
@@ -180,7 +186,7 @@ class Roster:
             )
             if is_free and rank not in launcher.barred:
                 if not self._awaits_last_copy(request.job_id):
-                    self._seat(launcher, rank, None)
+                    self._seat(launcher, rank, None, was_spare=True)
                 return
 
     def _is_training(self, job_id: str, rank: int) -> bool:
@@ -191,6 +197,12 @@ class Roster:
         return any(
             name in launch.members and launch.members[name].live for name in launch.nodes[rank].running
         )
+
+    def _has_trained(self, job_id: str, launcher: _Launcher) -> bool:
+        """Return whether a worker on the launcher's host was in the last quorum."""
+        launch = self._launches.latest.get(job_id)
+        slots = [slot for each in launch.holders.values() for slot in each.slots.values()] if launch else []
+        return any(slot.process.host == launcher.host for slot in slots)
 
     def _awaits_last_copy(self, job_id: str) -> bool:
         """Return whether a rendezvous waits for a silent node, because its replica has the only state.
@@ -206,12 +218,14 @@ class Roster:
             if each and each.job_id == job_id and (member := launch.members.get(each.group))
         )
 
-    def _seat(self, launcher: _Launcher, rank: int, grant: Incarnation | None) -> None:
+    def _seat(
+        self, launcher: _Launcher, rank: int, grant: Incarnation | None, *, was_spare: bool = False
+    ) -> None:
         if (other := self._seats.get(rank)) is not None:
             other.rank = other.grant = None
         self._grants += 1
         launcher.rank, launcher.grant = rank, grant or Incarnation(self._ids.epoch, self._grants)
-        self._seats[rank], self._counted_at = launcher, -inf
+        self._seats[rank], self._counted_at, launcher.was_spare = launcher, -inf, was_spare
 
     def _remove(self, request: RosterRequest) -> None:
         launcher, self._counted_at = self._launchers.pop(request.token, None), -inf

@@ -81,6 +81,14 @@ def test_a_successor_gives_a_seat_to_the_later_of_two_grants(order):
     assert ranks == {"b": None, "c": 1}
 
 
+def test_a_returning_launcher_gets_its_seat_back_from_a_spare_that_has_not_trained():
+    lighthouse, now = Lighthouse(), LAUNCHER_SILENCE_S
+    grant = lighthouse.ask("b").grant
+    spare = lighthouse.ask("c", now, seats=1)
+    assert spare.rank == lighthouse.ask("b", now, rank=0, grant=grant).rank == 0
+    assert lighthouse.ask("c", now, rank=0, grant=spare.grant).rank is None
+
+
 def test_a_successor_lets_launchers_claim_their_seats_before_it_seats_a_spare():
     lighthouse = Lighthouse(restarted=True)
     lighthouse.renew(1, 0.0)
