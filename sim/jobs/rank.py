@@ -72,7 +72,9 @@ class Rank(TrainerProcess):
         self.task.sleep(script.start_s * self.random.uniform(0.2, 1.0))
         self.agent.launcher.await_lighthouse(self.task)
         self.departure = DepartureFile(cast("Any", self.agent.departure_file), self._provenance)
-        self.hello = self.client._requests.hello = self.hello._replace(provenance=self.departure.provenance)
+        process = self.hello.process._replace(host=f"node{self.agent.launcher.node}")
+        self.hello = self.hello._replace(provenance=self.departure.provenance, process=process)
+        self.client._requests.hello = self.hello
         replica = self._create_replica()
         self._handles_signals = bool(script.stop_scope)
         if script.save_every and (saved := self.cluster.checkpoint) is not None:

@@ -14,11 +14,15 @@ and two launchers that a lighthouse has answered for some seconds do not run the
 ``storage-alone``: while only storage has faults, no lighthouse retires or moves, and no worker restarts.
 
 ``takeover``: after any ``HostKind`` faults, the job finishes, and every launcher that was part of it exits
-with 0, including the spares. This requires a launcher that has seen the lease and outlives the holder. A
-replica that spans nodes and has completed training cannot succeed if it loses a node and there is no spare.
+with 0, including the spares. The exceptions are:
+
+- No launcher that has seen the lease outlives the holder.
+- A replica that spans nodes has completed training, and loses a node before it exits.
+- A replica has succeeded, but the launcher cannot know (see ``true-exit``), not even from the lease.
 
 If only launchers that are cut off know that a successor repeats steps, ``last-copy`` requires the report once
-one of them has reached that successor.
+one of them has reached that successor. A replica no longer counts as a copy once a spare has taken its place
+in a quorum.
 """
 
 from __future__ import annotations
@@ -27,14 +31,17 @@ from collections.abc import Sequence
 from math import inf
 from typing import TYPE_CHECKING, cast
 
+import msgspec
+
 from procguard.agent.hosting.core import RENEW_S, RENEWALS_MISSED_MAX
 from procguard.exit_codes import DONE
 from procguard.lighthouse.events import BatchEnded, Effect, Event, MessageReceived, SendMessage, TurnEnded
+from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation, Quorum, QuorumFormed
 from procguard.wire.roster_messages import RosterAnswer, RosterRequest
 from sim.jobs.hosted.launcher import HostedLauncher
 from sim.jobs.invariants import JobInvariants
-from sim.jobs.plan import STORAGE_KINDS, Fault, HostKind
+from sim.jobs.plan import STORAGE_KINDS, Fault, HostKind, Start
 from sim.jobs.rank import Rank
 
 if TYPE_CHECKING:
@@ -43,6 +50,7 @@ if TYPE_CHECKING:
     from sim.jobs.launcher import Launcher
     from sim.lighthouse import Lighthouse, WatchedCore
 
+KILLS = (HostKind.REPLACE, HostKind.RESTART)
 SEAT_S = 3.0
 """The time in which a launcher that gets answers gives up a node rank that it has lost."""
 
@@ -76,8 +84,9 @@ class HostedInvariants(JobInvariants):
         self._has_only_storage_faults &= fault.kind in STORAGE_KINDS
         self._is_survivable &= isinstance(fault.kind, HostKind)
         plan = self._cluster.plan
-        if fault.kind is HostKind.LOSE and self._is_ending and plan.nodes > plan.replicas and not plan.spares:
-            self._is_survivable = False
+        # Without a home address, a new node does not join a job that has completed training.
+        is_lost = fault.kind is HostKind.LOSE or (fault.kind in KILLS and plan.start is Start.DIRECTORY)
+        self._is_survivable &= not (is_lost and self._is_ending and plan.nodes > plan.replicas)
 
     def terminated_by_fault(self, processes: Sequence[Process]) -> None:
         super().terminated_by_fault(processes)
@@ -133,6 +142,15 @@ class HostedInvariants(JobInvariants):
             )
         self._newest_id, self._newest_epoch = quorum_id.packed, quorum_id.epoch
         self._cluster.switch_to(lighthouse)
+
+    def configures(self, rank: Rank, quorum_id: int) -> None:
+        super().configures(rank, quorum_id)
+        launcher = rank.agent.launcher
+        for attempt in self._attempts.values():
+            for each in attempt.ranks:
+                other = each.agent.launcher
+                is_rival = other is not launcher and other.node_rank == launcher.node_rank
+                attempt.is_terminating |= is_rival and each.started_at < rank.started_at
 
     def commits(self, rank: Rank, quorum_id: int) -> None:
         if (former := self._formers.get(quorum_id)) is not None:
@@ -205,5 +223,14 @@ class HostedInvariants(JobInvariants):
     def launcher_exits(self, launcher: Launcher, code: int) -> None:
         super().launcher_exits(launcher, code)
         hosting = cast("HostedLauncher", launcher).hosting
-        if self._is_survivable and code != DONE and hosting is not None and hosting.state.has_joined:
+        if not self._is_survivable or code == DONE or hosting is None or not hosting.state.has_joined:
+            return
+        if self._succeeded_at == inf or self._is_success_in_lease():
             self._report("takeover", f"{launcher.name} exits with {code}, at step {self._step}")
+
+    def _is_success_in_lease(self) -> bool:
+        records = [
+            msgspec.json.decode(each, type=LeaseRecord) for each in self._cluster.site.files.values() if each
+        ]
+        departures = [each for record in records if record.outcome for each in record.outcome.departures]
+        return any(each.exit_code == DONE for each in departures)
