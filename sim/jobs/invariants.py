@@ -172,7 +172,7 @@ class JobInvariants:
         attempt.is_terminating = True
         if not any(each.commits for each in attempt.ranks) or self._is_ending or self._has_job_stopped:
             return
-        if any(each.has_stopped for each in attempt.ranks):
+        if self._has_forked or any(each.has_stopped for each in attempt.ranks):
             return
         others = [each.step for each in self._attempts.values() if each.is_intact and not each.is_terminating]
         text = f"replica {rank.name} is ended at step {attempt.step} ({why})"

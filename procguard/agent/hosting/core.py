@@ -246,7 +246,8 @@ class Hosting:
                 where = f"--checkpoint-dir {self._directory!r} is in use by another job, on {record.host}"
                 self._note_conflict(self._describe(where, record.launch), record.outcome, now)
         elif record.is_released:
-            if self._has_seen_holder and self.has_joined:
+            is_followed = has_advanced and not self.is_serving and record.address == str(self.address)
+            if self.has_joined and (self._has_seen_holder or is_followed):
                 self.outcome, self.inherited_outcome = record.outcome or self.outcome, record.outcome
         elif has_advanced or not self.job:
             self._follow(record, now)

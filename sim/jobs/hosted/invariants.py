@@ -6,7 +6,8 @@
 second result. A step that had already begun is exempt, and so is one standing lease after a frozen holder
 wakes. A successor may repeat steps that it cannot reach, which is a rollback (see ``last-copy``).
 
-``increasing-ids``: a successor's epoch and quorum IDs exceed those of all earlier quorums.
+``increasing-ids``: a successor's epoch and quorum IDs exceed those of all earlier quorums. A node that arrives
+after the job has exited begins a new one.
 
 ``one-seat``: a lighthouse never confirms a node rank to a launcher after it has given that rank to another,
 and two launchers that a lighthouse has answered for some seconds do not run the same node rank.
@@ -61,6 +62,7 @@ class HostedInvariants(JobInvariants):
     def begin_launch(self, *, must_finish: bool) -> None:
         super().begin_launch(must_finish=must_finish)
         self._has_only_storage_faults = self._is_survivable = True
+        self._has_exited = False
         self._began_at: dict[Lighthouse, float] = {}
         """When each lighthouse formed its first quorum, in that order."""
         self._formers: dict[int, Lighthouse] = {}
@@ -104,6 +106,9 @@ class HostedInvariants(JobInvariants):
 
     def lighthouse_starts(self, owner: HostedLauncher, after_epoch: int) -> None:
         assert owner.lighthouse is not None and owner.lighthouse.core is not None
+        is_alone = all(each is owner or not each.lighthouse for each in self._launchers())
+        if self._has_exited and is_alone and not after_epoch:
+            self._newest_id = self._newest_epoch = 0
         if after_epoch and (epoch := owner.lighthouse.core.epoch) <= self._newest_epoch:
             self._report("increasing-ids", f"{owner.name} starts epoch {epoch} after {self._newest_epoch}")
         if self._has_only_storage_faults and self._began_at:
@@ -223,6 +228,7 @@ class HostedInvariants(JobInvariants):
     def launcher_exits(self, launcher: Launcher, code: int) -> None:
         super().launcher_exits(launcher, code)
         hosting = cast("HostedLauncher", launcher).hosting
+        self._has_exited |= launcher.lighthouse is self._cluster.lighthouse
         if not self._is_survivable or code == DONE or hosting is None or not hosting.state.has_joined:
             return
         if self._succeeded_at == inf or self._is_success_in_lease():

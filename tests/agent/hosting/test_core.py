@@ -225,6 +225,12 @@ def test_a_replaced_node_0_follows_the_lease_before_training():
     assert launcher.update.is_lost and not launcher.has_contended
 
 
+def test_a_replaced_node_0_that_never_reaches_the_holder_reads_the_outcome_from_the_lease():
+    launcher = node_0(MOVED).run(3.0, is_renewed=True)
+    launcher.record = replace(MOVED, number=20, is_released=True, outcome=FINISHED)
+    assert launcher.run(1.0).state.inherited_outcome == FINISHED
+
+
 def test_a_replaced_node_0_does_not_train_on_its_own_lighthouse_because_its_disk_hangs():
     launcher = node_0(MOVED).run(0.5)
     launcher.storage = "hangs"
