@@ -27,7 +27,8 @@ def test_random_job_with_a_movable_lighthouse_violates_no_invariant(seed):
 
 @pytest.mark.parametrize("start", list(Start))
 def test_the_last_node_finishes_after_the_holder_and_its_successor_are_lost(start):
-    trace = trace_of(start, Fault(HostKind.LOSE, step=6), Fault(HostKind.LOSE, step=11), replicas=3, nodes=3)
+    losses = [Fault(HostKind.LOSE, step) for step in (12, 15)]
+    trace = trace_of(start, *losses, replicas=3, nodes=3, script=Script(steps=18))
     assert (trace.count("Took over"), trace.count("EXITS with 0")) == (2, 1)
     assert "went back" not in trace
 

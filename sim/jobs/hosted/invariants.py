@@ -6,8 +6,8 @@
 second result. A step that had already begun is exempt, and so is one standing lease after a frozen holder
 wakes. A successor may repeat steps that it cannot reach, which is a rollback (see ``last-copy``).
 
-``increasing-ids``: a successor's epoch and quorum IDs exceed those of all earlier quorums. A node that arrives
-after the job has exited begins a new one.
+``increasing-ids``: a successor's epoch and quorum IDs exceed those of all earlier quorums. A node that
+arrives after the job has exited begins a new one.
 
 ``one-seat``: a lighthouse never confirms a node rank to a launcher after it has given that rank to another,
 and two launchers that a lighthouse has answered for some seconds do not run the same node rank.
