@@ -18,6 +18,7 @@ def trace_of(start, *faults, **options):
     return "\n".join(lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 57, 77, 135, 452, 481])
 def test_random_job_with_a_movable_lighthouse_violates_no_invariant(seed):
     plan = plan_of(seed)
@@ -25,6 +26,7 @@ def test_random_job_with_a_movable_lighthouse_violates_no_invariant(seed):
     assert plan.start and result.violations == [] and result.commits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", list(Start))
 def test_the_last_node_finishes_after_the_holder_and_its_successor_are_lost(start):
     losses = [Fault(HostKind.LOSE, step) for step in (12, 15)]
@@ -38,6 +40,7 @@ def test_a_spare_takes_the_rank_of_a_lost_holder():
     assert (trace.count(": is node "), trace.count("EXITS with 0")) == (3, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "takeovers"),
     [(HostKind.FREEZE, 1), (HostKind.FREEZE_LAUNCHER, 0), (HostKind.CUT, 0), (HostKind.HUNG_STORAGE, 0)],
