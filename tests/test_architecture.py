@@ -139,6 +139,9 @@ PURE = {
 }
 """Modules that receive time, randomness and I/O as arguments, and import only each other."""
 
+PURE_NAMES = ("env.Address", "env.parse_address")
+"""A value type and its parser, from a module that also reads the environment."""
+
 IMPURE_MODULES = {
     *("asyncio", "ctypes", "fcntl", "mmap", "multiprocessing", "os", "pathlib", "queue", "random", "sched"),
     *("secrets", "select", "selectors", "shutil", "socket", "ssl", "subprocess", "tempfile", "threading"),
@@ -175,7 +178,7 @@ def violations(source, module):
         f"imports {name}, which is not pure"
         for name in sorted(set(imports(tree, module)))
         if name.startswith("procguard.")
-        and not is_within(name.removeprefix("procguard."), ["errors", "wire", *PURE])
+        and not is_within(name.removeprefix("procguard."), ["errors", "wire", *PURE_NAMES, *PURE])
     ]
     return impure_imports + impurities(tree, module)
 
@@ -309,10 +312,10 @@ def test_the_monitor_process_imports_only_zmq_msgspec_and_a_few_procguard_packag
 
 
 OWN_VARIABLE = re.compile(r"(PROCGUARD|TORCHFT)_\w+")
-WITHOUT_ENV_MODULE = ("agent.hook", "transport.progress_channel")
+WITHOUT_ENV_MODULE = ("agent.hook", "transport.address_file", "transport.progress_channel")
 """Modules that cannot import ``procguard.env``.
 
-The hook runs without ProcGuard. Listeners import the progress channel and must start quickly.
+The hook runs without ProcGuard. Listeners import the other two and must start quickly.
 """
 
 

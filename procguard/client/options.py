@@ -180,7 +180,7 @@ def _resolve_lighthouse(
             raise UsageError(f"lighthouse_addr: {error}") from None
         return address, f"{address} (given as lighthouse_addr)"
     if settings.lighthouse is not None:
-        address = current_address(settings.lighthouse, environ)
+        address = Address(*current_address(settings.lighthouse.host, settings.lighthouse.port, environ))
         return address, f"{address} (from {found_in('PROCGUARD_LIGHTHOUSE', environ)})"
     raise UsageError(
         "no lighthouse address: start one with `procguard-lighthouse --port 29510` and set "

@@ -211,7 +211,10 @@ class HostingThread:
         self._files.mkdir(0o700, exist_ok=True)
         if address is not None and (self._addresses[-1:] != [address] or not self._address_file.exists()):
             addresses = [*(each for each in self._addresses if each != address), address]
-            replace_file(self._address_file, "\n".join(map(str, addresses)).encode())
+            replace_file(
+                self._address_file,
+                address_file.encode_addresses((each.host, each.port) for each in addresses),
+            )
             self._addresses = addresses
         if not ready.exists() and (self.state.may_train(now) or self._probes_answered >= LEGACY_PROBES):
             ready.touch()

@@ -62,7 +62,8 @@ def connect(
     if is_shared and run_id in ("", NO_RUN_ID):
         raise UsageError(f"jobs that share a lighthouse need unique IDs, got {run_id!r}. Set --rdzv-id.")
     try:
-        at = current_address(parse_address(lighthouse))
+        at = parse_address(lighthouse)
+        at = Address(*current_address(at.host, at.port))
         job_id = parse_name(f"{JOB_PREFIX}{run_id}")
     except UsageError as error:
         raise UsageError(f"{lighthouse_source}: {error}") from None

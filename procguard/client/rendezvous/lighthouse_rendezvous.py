@@ -143,7 +143,7 @@ class LighthouseRendezvous:
                     if home is not None and not joined.nodes[0].node_rank:
                         joined = joined._replace(master_addr=home.host)
                         break
-                    if home is None or current_address(home) != home:
+                    if home is None or Address(*current_address(home.host, home.port)) != home:
                         break
                 while not self._session.cancel_reason:
                     self._raise_if_join_failed(began_at)

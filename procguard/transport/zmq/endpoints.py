@@ -33,7 +33,6 @@ from contextlib import suppress
 
 import zmq
 
-from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.system.open_files import count_open, raise_limit
 from procguard.system.wakeup import Wakeup
@@ -360,7 +359,7 @@ class ZmqMemberTransport:
     ) -> None:
         self._follower = AddressFollower.of(host, port) if is_lighthouse and follows_moves else None
         if self._follower:
-            host, port = self._follower.address.host, self._follower.address.port
+            host, port = self._follower.address
         self._is_lighthouse = is_lighthouse
         self._owner_pid = os.getpid()
         self._closed = False
@@ -388,7 +387,7 @@ class ZmqMemberTransport:
         if len(frame) > FRAME_BYTES_MAX:
             return False  # the lighthouse would disconnect on receiving an oversized frame
         if self._follower and self._follower.has_moved():
-            self._move(self._follower.address)
+            self._move(*self._follower.address)
         try:
             self._dealer.send(frame, _NOBLOCK)
         except zmq.Again:
@@ -422,10 +421,9 @@ class ZmqMemberTransport:
         is_known = ":" in self._host or (self._host, self._port) in answered_over_ipv6
         self._replace_sockets(ipv6=self._ipv6 if is_known else not self._ipv6)
 
-    def _move(self, address: Address) -> None:
-        self._host, self._port = address.host, address.port
-        self._notice_port = self._notice_port and address.port + 1
-        self._replace_sockets(ipv6=":" in address.host)
+    def _move(self, host: str, port: int) -> None:
+        self._host, self._port, self._notice_port = host, port, self._notice_port and port + 1
+        self._replace_sockets(ipv6=":" in host)
 
     def _replace_sockets(self, *, ipv6: bool) -> None:
         before, self._ipv6 = self._ipv6, ipv6
@@ -442,7 +440,7 @@ class ZmqMemberTransport:
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
         if self._follower and self._follower.has_moved():
-            self._move(self._follower.address)
+            self._move(*self._follower.address)
         fds = tuple(fds)
         if fds != self._fds:
             self._fds = fds
