@@ -20,6 +20,7 @@ class Feature(Enum):
     CHECKPOINTS = "checkpoints"
     DEBIAN_NAMES = "debian names"
     """Each node's own name resolves to loopback."""
+    ONE_REPLICA = "--replicas 1"
     ELASTIC = "elastic"
     """A single world may continue on fewer nodes."""
     MASTER_ADDR = "master address"

@@ -59,7 +59,8 @@ class NodeJob(ObservedJob):
         layout, settings, features = self.layout, self.plan.settings, self.plan.features
         words = [f"--nnodes={'1:' * (Feature.ELASTIC in features)}{layout.nodes}"]
         words += [f"--nproc-per-node={layout.ranks // layout.span}"]
-        words += [f"--replicas={layout.replicas}" if layout.replicas > 1 else "--max-restarts=3"]
+        has_replicas = layout.replicas > 1 or Feature.ONE_REPLICA in features
+        words += [f"--replicas={layout.replicas}" if has_replicas else "--max-restarts=3"]
         if Feature.MASTER_ADDR in features:
             words += [f"--master-addr={host_name(0)}", f"--node-rank={node}"]
         else:

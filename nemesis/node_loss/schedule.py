@@ -49,6 +49,8 @@ SCENARIOS: tuple[tuple[Layout, str, set[Feature]], ...] = (
     (_world(3), "other2:later", {NO_NAMES}),
     (_replicas(2, 2, 4), "host:later", {MASTER, DEBIAN}),
     (_replicas(4, 1, 4), "host:none host:spare", {NO_NAMES}),
+    (_replicas(1, 2, 2), "other1:spare", {Feature.ONE_REPLICA}),
+    (_replicas(1, 2, 2, fsdp=True), "host:spare", {Feature.ONE_REPLICA, NO_NAMES}),
 )
 """Consecutive seeds cycle through these, each with its own timing."""
 

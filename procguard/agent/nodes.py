@@ -157,12 +157,13 @@ def _find_or_host(
         uuid4().hex,
         socket.gethostname(),
         describe_launch("no --replicas", _given_run_id(job), launch_id, master, job.command),
-        digest([os.getcwd(), *job.command]),
+        digest([os.getcwd(), job.checkpoint_dir, *job.command]),
         JOB_PREFIX,
         job.run_id or (DEFAULT_RUN_ID if master else ""),
         seats=0,
         rank=rank,
         timeout_s=timeout_s,
+        unnamed_nodes=job.nodes[1] if master and not (_given_run_id(job) or launch_id) else 0,
     )
     lighthouse, first_port = None, LIGHTHOUSE_PORT
     if master is not None:
@@ -194,10 +195,19 @@ def _find_home(
     attempts, waited_s = _attempts(target, settings.timeout_s), 0.0
     job_id = JOB_PREFIX + settings.job_id
     while True:
+        is_taken = False
         for port in [port for port in ports if _is_lighthouse(plan.host, port)]:
             address = Address(plan.host, port)
             if settings.rank == 0:
-                visit(address, VISIT_TIMEOUT_S, launch=settings.launch, command=settings.command, rank=0)
+                answer = visit(
+                    address,
+                    VISIT_TIMEOUT_S,
+                    launch=settings.launch,
+                    command=settings.command,
+                    rank=0,
+                    job_id=job_id,
+                )
+                is_taken |= answer is not None and answer.present > 0 and answer.outcome is None
             elif (answer := visit(address, VISIT_TIMEOUT_S, job_id=job_id)) is None:
                 if accepts_nodes(plan.host, port, job_id):  # an earlier release, or merely slow
                     return port, None, False
@@ -213,7 +223,7 @@ def _find_home(
                 if not job.checkpoint_dir:
                     _log.warning("%s", DEPENDS_ON_NODE_0)
                 return lighthouse.ports.port, lighthouse, False
-            if settings.rank == 0 and waited_s > CONFLICT_S:
+            if is_taken or (settings.rank == 0 and waited_s > CONFLICT_S):
                 raise UsageError(
                     f"port {plan.port} of {plan.host} is in use by another job, or by another node with rank "
                     "0. Use a unique --master-port for each job, and a unique --node-rank on each node."

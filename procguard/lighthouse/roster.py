@@ -15,6 +15,7 @@ from math import inf
 
 from procguard.lighthouse.events import LighthouseOptions, Outbox
 from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.member_list import drop_oldest
 from procguard.lighthouse.outcome.launch import LAUNCHER_SILENCE_S
 from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.outcome.record import GROUPS_KEPT_MAX
@@ -30,6 +31,9 @@ RENEWALS_REMEMBERED = 60
 """A silent launcher is forgotten after this many lease renewals. By then, it is not allowed to take over."""
 CLAIMS_S = 5.0
 """After a restart or a stall, the time that launchers get to claim their seats before spares take them."""
+DOUBT_S = 5.0
+"""How long a launcher with another command than the owner's waits for signs that it is of another job."""
+OTHER_JOB = "another job, with another command, uses this address and port"
 _PREDECESSOR = ""
 """The token that stands for all launchers that only an earlier lighthouse has known."""
 
@@ -76,6 +80,7 @@ class Roster:
         self._seats: dict[int, _Launcher] = {}
         self._other_commands: set[str] = set()
         """The commands of other jobs that have tried to use the owner's port."""
+        self._doubted_since: dict[str, float] = {}
         self._directory = ""
         self._number = self._grants = 0
         self._is_lease_lost = self._has_failure = False
@@ -123,11 +128,13 @@ class Roster:
         if self._owner and request.launch == self._launch:
             if request.presence is Presence.VISITING and request.rank == 0 and owner:
                 self._other_commands |= {request.command} - {owner.command}
-            elif request.command not in self._other_commands:
+            if request.presence is Presence.PRESENT and not self.is_retired and self._doubts(request, now):
+                answer = answer._replace(problem=OTHER_JOB)
+            else:
                 self._directory = self._directory or request.directory
-            if not self.is_retired and request.presence is not Presence.VISITING:
-                answer = self._admit(answer, request, now)
-            answer = answer._replace(directory=self._directory, lease_number=self._number)
+                if not self.is_retired and request.presence is not Presence.VISITING:
+                    answer = self._admit(answer, request, now)
+                answer = answer._replace(directory=self._directory, lease_number=self._number)
         present, seated, has_successor = self._count(now)
         outcome = self._outcome(request.job_id, now)
         self._outbox.send(
@@ -135,11 +142,30 @@ class Roster:
             answer._replace(present=present, seated=seated, has_successor=has_successor, outcome=outcome),
         )
 
+    def _doubts(self, request: RosterRequest, now: float) -> bool:
+        """Return whether the launcher may be of another job with the same address and settings.
+
+        A job may run different commands on its nodes. But it has one node 0, and needs no other command if
+        the owner's already fills it.
+        """
+        owner = self._launchers.get(self._owner)
+        if not request.unnamed_nodes or request.token == self._owner or request.token in self._launchers:
+            return False
+        if owner is None or request.command == owner.command:
+            return owner is None
+        alike = sum(
+            each.command == owner.command and now - each.heard_at < SILENT_S
+            for each in self._launchers.values()
+        )
+        if request.command in self._other_commands or alike >= request.unnamed_nodes:
+            return True
+        drop_oldest(self._doubted_since, GROUPS_KEPT_MAX)
+        return now - self._doubted_since.setdefault(request.token, now) < DOUBT_S
+
     def _admit(self, answer: RosterAnswer, request: RosterRequest, now: float) -> RosterAnswer:
-        if request.presence is not Presence.PRESENT or request.command in self._other_commands:
+        if request.presence is not Presence.PRESENT:
             self._remove(request)
-            problem = "another job uses this address and port"
-            return answer._replace(problem=problem) if request.presence is Presence.PRESENT else answer
+            return answer
         launcher = self._launchers.get(request.token)
         if launcher is None:
             if len(self._launchers) >= GROUPS_KEPT_MAX:
@@ -162,16 +188,12 @@ class Roster:
     def _claim(
         self, launcher: _Launcher, rank: int, grant: Incarnation | None, job_id: str, now: float
     ) -> str:
-        other, owner = self._seats.get(rank), self._launchers.get(self._owner)
-
-        def priority(each: _Launcher, its_grant: Incarnation | None) -> tuple[bool, Incarnation]:
-            return owner is not None and each.command == owner.command, its_grant or Incarnation(0, 0)
-
+        other, unset = self._seats.get(rank), Incarnation(0, 0)
         if other is not None and other.was_spare and grant and not self._has_trained(job_id, other):
             grant = None  # a returning node may have the only state, so it gets a newer grant than the spare
         elif other is not None:
             is_replaced = grant is None and now - other.heard_at >= SILENT_S and now >= self._claims_until
-            if not is_replaced and priority(launcher, grant) <= priority(other, other.grant):
+            if not is_replaced and (grant or unset) <= (other.grant or unset):
                 return clipped(f"node rank {rank} is already used by {other.host}")
         self._seat(launcher, rank, grant)
         return ""

@@ -33,7 +33,7 @@ class RosterRequest(NamedTuple):
     launch: Text
     """The settings that all launchers of the job have in common."""
     command: Text
-    """A digest of the script, its arguments and the working directory, which may differ between nodes."""
+    """A digest of the script, its arguments and its directories, which may differ between nodes."""
     job_id: Text
     presence: Presence
     seats: UInt63
@@ -51,6 +51,8 @@ class RosterRequest(NamedTuple):
     """The time since the launcher last received an answer."""
     epoch: UInt63 = 0
     """The highest epoch that the launcher has seen."""
+    unnamed_nodes: UInt63 = 0
+    """The job's maximum size, if only ``command`` can show that the launcher belongs to it. Otherwise 0."""
 
 
 @optional_fields()

@@ -7,7 +7,7 @@ import pytest
 from procguard.lighthouse.core import Core
 from procguard.lighthouse.events import LighthouseOptions, MessageReceived, SendMessage
 from procguard.lighthouse.outcome.launch import LAUNCHER_SILENCE_S
-from procguard.lighthouse.roster import CLAIMS_S, RENEWALS_REMEMBERED, SILENT_S
+from procguard.lighthouse.roster import CLAIMS_S, DOUBT_S, OTHER_JOB, RENEWALS_REMEMBERED, SILENT_S
 from procguard.wire.messages import Incarnation, Settings
 from procguard.wire.roster_messages import LeaseUpdate, Presence, RosterRequest
 from procguard.wire.snapshot_messages import SnapshotRequest
@@ -162,3 +162,30 @@ def test_a_lost_launcher_stops_counting_after_many_renewals(restarted, renewals,
 @pytest.mark.parametrize(("restarted", "is_serving"), [(False, True), (True, False)])
 def test_a_successor_retires_if_its_owner_never_reports_the_lease(restarted, is_serving):
     assert Lighthouse(restarted=restarted).is_serving(CLAIMS_S) is is_serving
+
+
+@pytest.mark.parametrize(
+    ("sign", "is_admitted"),
+    [
+        ({"token": "x", "presence": Presence.VISITING}, True),
+        ({"token": "x", "presence": Presence.VISITING, "rank": 0, "command": "other"}, False),
+        ({"token": "x"}, False),
+    ],
+    ids=["no sign", "a second node 0 with that command", "the owner's command fills the job"],
+)
+def test_a_launcher_with_another_command_joins_an_unnamed_job_only_if_no_second_job_appears(
+    sign, is_admitted
+):
+    lighthouse, other = Lighthouse(), {"command": "other", "unnamed_nodes": 2}
+    lighthouse.ask("a")
+    assert lighthouse.ask("b", **other).problem == OTHER_JOB
+    lighthouse.ask("a", DOUBT_S)
+    lighthouse.ask(now=DOUBT_S, **sign)
+    answer = lighthouse.ask("b", DOUBT_S, **other)
+    assert (answer.rank, answer.problem) == ((1, "") if is_admitted else (None, OTHER_JOB))
+
+
+def test_a_launcher_with_another_command_joins_a_named_job_immediately():
+    lighthouse = Lighthouse()
+    lighthouse.ask("a")
+    assert lighthouse.ask("b", command="other").rank == 1

@@ -71,6 +71,8 @@ class Settings(NamedTuple):
     is_alone: bool = False
     """Whether the job has one node. The lease then only publishes the address, and is not renewed."""
     timeout_s: float = 600.0
+    unnamed_nodes: int = 0
+    """See ``RosterRequest``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,7 +311,7 @@ class Hosting:
             self.outcome = answer.outcome or (self.outcome if settings.job_prefix else None)
             return
         if answer.problem:
-            fix = "Use a unique --node-rank on each node, and a unique --master-port for each job"
+            fix = "Use a unique --node-rank on each node, and a unique port or --rdzv-id for each job"
             self._note_conflict(f"{answer.problem}. {fix}.", None, now, is_urgent=self.rank is not None)
             self.rank = self._grant = None
             return
@@ -387,6 +389,7 @@ class Hosting:
             self._has_seen_holder,
             max(0.0, now - self._contact_at) if self.answer else 0.0,
             self._epoch,
+            0 if self.has_joined else settings.unnamed_nodes,
         )
         if self.address is not None:
             yield Send(self.address, request)

@@ -33,24 +33,23 @@ _log = logging.getLogger(__name__)
 def _settings(job: Job, line: CommandLine, environment: Mapping[str, str]) -> Settings:
     token, command = uuid4().hex, (line.script, *line.arguments)
     home = Address(job.host, job.port or LIGHTHOUSE_PORT) if job.host else None
+    job_id = "" if job.job_id == DEFAULT_JOB else job.job_id
+    launch_id = job.launch_id if job.nodes == 1 else TrainerSettings.read(environment).launch_id or ""
     launch = describe_launch(
-        f"--replicas {job.replicas} --nnodes {job.nodes}",
-        "" if job.job_id == DEFAULT_JOB else job.job_id,
-        job.launch_id if job.nodes == 1 else TrainerSettings.read(environment).launch_id or "",
-        home,
-        command,
+        f"--replicas {job.replicas} --nnodes {job.nodes}", job_id, launch_id, home, command
     )
     return Settings(
         token,
         socket.gethostname(),
         launch,
-        digest([os.getcwd(), *command]),
+        digest([os.getcwd(), line.options["checkpoint_dir"] or "", *command]),
         "",
         job.job_id,
         job.nodes,
         job.node_rank if job.is_rank_fixed else None,
         home,
         is_alone=job.nodes == 1,
+        unnamed_nodes=job.nodes if home and not (job_id or launch_id) else 0,
     )
 
 

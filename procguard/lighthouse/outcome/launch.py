@@ -111,6 +111,9 @@ class Launch:
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
+        reports = [slot.saved[0] for slot in member.slots.values() if slot.saved]
+        if reports and all(each.mirror_age_s is not None for each in reports):
+            return False  # its launchers keep a snapshot that outlives any one node
         # Consider the step of every rank, because rank 0 may be missing.
         step = max([member.step, *[slot.step for slot in member.slots.values()]])
         return self.peer_step(member) < max(step - 1, min(step, 1))

@@ -223,10 +223,9 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
 
     first = [node("first", 0)]
     await_log(first[0], "lighthouse")
-    second = node("second", 0)
-    assert (second.wait(60), "in use" in second.stderr.read()) == (2, True)
-    second = node("second", 1)
-    assert (second.wait(60), "another job" in second.stderr.read()) == (2, True)
+    second = [node("second", rank) for rank in range(2)]
+    assert (second[0].wait(60), "in use" in second[0].stderr.read()) == (2, True)
+    assert (second[1].wait(60), "another job" in second[1].stderr.read()) == (2, True)
     first.append(node("first", 1))
     until(lambda: len(lines(tmp_path / "rounds")) == 2, "the first job's workers")
     finish(tmp_path, first)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import pytest
 
+from procguard.wire.diagnosis_messages import SavedState, Vitals
 from procguard.wire.rendezvous_messages import HostedReplica
 from tests.lighthouse.rendezvous.nodes import RUN, Nodes
 from tests.lighthouse.trainer import JOB
@@ -130,3 +131,12 @@ def test_a_node_with_the_only_copy_of_the_state_may_reconnect_late_after_a_light
     nodes.send(nodes.trainer("x").trainer_peer, nodes.reported(nodes.trainer("x"), claim=formed))
     nodes.advance(100.0)
     assert is_canceled(nodes) is is_evicted
+
+
+@pytest.mark.parametrize("mirror_age_s", [None, 0.5])
+def test_a_silent_node_of_the_only_replica_is_evicted_if_its_snapshots_are_mirrored(mirror_age_s):
+    nodes = running_nodes("a")
+    nodes.send(b"a", Vitals(nodes.trainer("a").token, 0, 0, SavedState(0.5, None, None, False, mirror_age_s)))
+    nodes.silence("y")
+    nodes.advance(KEEP_ALIVE_S + 2)
+    assert is_canceled(nodes) is (mirror_age_s is not None)

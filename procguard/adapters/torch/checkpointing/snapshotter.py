@@ -588,6 +588,8 @@ class Snapshotter:
         )
         if mirrored := self._mirroring and self._mirroring.newest:
             status.mirror_step, status.mirror_age_s = mirrored.step, max(0.0, now - mirrored.at)
+        elif len(set(self._nodes)) > 1 and not self._needs_mirror:  # each node has the whole state
+            status.mirror_step, status.mirror_age_s = status.snapshot_step, status.snapshot_age_s
         return status
 
     # --- shutdown -----------------------------------------------------------------------------------
