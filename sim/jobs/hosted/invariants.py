@@ -234,6 +234,11 @@ class HostedInvariants(JobInvariants):
         if self._succeeded_at == inf or self._is_success_in_lease():
             self._report("takeover", f"{launcher.name} exits with {code}, at step {self._step}")
 
+    def _can_know(self, launcher: Launcher) -> bool:
+        """A new launcher has no lighthouse to ask if it cannot read the lease."""
+        hosting = cast("HostedLauncher", launcher).hosting
+        return hosting is not None and hosting.state.address is not None and super()._can_know(launcher)
+
     def _is_success_in_lease(self) -> bool:
         records = [
             msgspec.json.decode(each, type=LeaseRecord) for each in self._cluster.site.files.values() if each
