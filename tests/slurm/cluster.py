@@ -161,12 +161,13 @@ class Cluster:
         for process in self._processes():
             with suppress(psutil.Error):
                 if process.environ().get("SLURMD_NODENAME") == node or node in process.cmdline():
-                    doomed.append(process)
+                    doomed.append((len(process.parents()), process))
                     if (parent := process.parent()) and "slurmstepd" in " ".join(parent.cmdline()):
-                        doomed.append(parent)
+                        doomed.append((len(parent.parents()), parent))
         # Stop all first. Otherwise srun's helper process sees srun die, and cancels the step on all nodes.
+        # Kill children first, because the kernel wakes a stopped process group that loses its parent.
         for number in (signal.SIGSTOP, signal.SIGKILL):
-            for process in doomed:
+            for _, process in sorted(doomed, key=lambda each: -each[0]):
                 with suppress(psutil.Error):
                     process.send_signal(number)
 
