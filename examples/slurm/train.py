@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import os
 from pathlib import Path
 
 import torch
@@ -20,7 +21,7 @@ from procguard.adapters.torch import prepare
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=2000)
-    parser.add_argument("--folder", type=Path, default=Path(), help="shared directory for marker files")
+    parser.add_argument("--folder", type=Path, default=Path(), help="directory shared by all nodes")
     parser.add_argument(
         "--stop-scope",
         choices=["job", "group"],
@@ -31,11 +32,12 @@ def main() -> None:
     pixels, digits = load_digits(return_X_y=True)
     data = TensorDataset(torch.tensor(pixels / 16, dtype=torch.float32), torch.tensor(digits))
     linear = nn.Linear(64, 10)
-    # With procguard-run --checkpoint-dir, this resumes, and saves on Slurm's SIGUSR1 or SIGTERM.
+    checkpoints = os.environ.get("PROCGUARD_CHECKPOINT_DIR") or options.folder / "checkpoints"
     manager, model, optimizer, loader = prepare(
         linear,
         torch.optim.SGD(linear.parameters(), lr=0.5),
         DataLoader(data, batch_size=64, shuffle=True),
+        checkpoint_dir=checkpoints,  # resumes, and saves on Slurm's SIGUSR1 or SIGTERM
         stop_scope=options.stop_scope,  # with "job", all replicas stop after the same step
     )
     if manager.current_step() < options.steps:
