@@ -187,6 +187,10 @@ class HeartbeatSender:
                 self._vitals, self._vitals_due_at = vitals, now + VITALS_INTERVAL_S
                 yield ToLighthouse(vitals)
 
+    def repeat_vitals(self) -> None:
+        """Send the vitals with the next heartbeat. A new lighthouse needs them to decide on an eviction."""
+        self._vitals_due_at = 0.0
+
     def align_with_beacon(self, now: float) -> None:
         """Make the next heartbeat due immediately. Called when a beacon arrives.
 
@@ -356,6 +360,7 @@ class Session:
             case Welcome() if message.incarnation == self._claim.incarnation:
                 if self.state is SessionState.REGISTERING and message.epoch >= notices.epoch:
                     self.state, self._retry.due_at = SessionState.ACTIVE, inf
+                    self._heartbeats.repeat_vitals()
                     yield ToTrainer(Ready())
                     yield from notices.check_for_gap(self._hello, message.epoch, message.seq)
             case HelloWanted() if self.state is SessionState.ACTIVE:
