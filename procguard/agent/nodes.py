@@ -156,7 +156,9 @@ def _find_or_host(
     settings = Settings(
         uuid4().hex,
         socket.gethostname(),
-        describe_launch("no --replicas", _given_run_id(job), launch_id, master, job.command),
+        describe_launch(
+            "no --replicas", _given_run_id(job), launch_id, master, job.command, job.checkpoint_dir
+        ),
         digest([os.getcwd(), job.checkpoint_dir, *job.command]),
         JOB_PREFIX,
         job.run_id or (DEFAULT_RUN_ID if master else ""),

@@ -129,7 +129,8 @@ class Roster:
             if request.presence is Presence.VISITING and request.rank == 0 and owner:
                 self._other_commands |= {request.command} - {owner.command}
             if request.presence is Presence.PRESENT and not self.is_retired and self._doubts(request, now):
-                answer = answer._replace(problem=OTHER_JOB)
+                self._remove(request)
+                answer = answer._replace(problem=OTHER_JOB if owner else "the lighthouse is starting")
             else:
                 self._directory = self._directory or request.directory
                 if not self.is_retired and request.presence is not Presence.VISITING:
@@ -149,6 +150,8 @@ class Roster:
         the owner's already fills it.
         """
         owner = self._launchers.get(self._owner)
+        if request.command in self._other_commands and request.token in self._doubted_since:
+            return True
         if not request.unnamed_nodes or request.token == self._owner or request.token in self._launchers:
             return False
         if owner is None or request.command == owner.command:

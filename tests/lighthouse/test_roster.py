@@ -189,3 +189,13 @@ def test_a_launcher_with_another_command_joins_a_named_job_immediately():
     lighthouse = Lighthouse()
     lighthouse.ask("a")
     assert lighthouse.ask("b", command="other").rank == 1
+
+
+def test_a_launcher_with_another_command_is_removed_once_its_own_node_0_appears():
+    lighthouse, other = Lighthouse(), {"command": "other", "unnamed_nodes": 2}
+    for token, now in (("a", 0.0), ("b", 0.0), ("b", DOUBT_S)):
+        answer = lighthouse.ask(token, now, **(other if token == "b" else {}))
+    assert answer.rank == 1
+    lighthouse.ask("x", DOUBT_S, presence=Presence.VISITING, rank=0, command="other")
+    assert lighthouse.ask("b", DOUBT_S, command="other").problem == OTHER_JOB
+    assert lighthouse.ask("c", DOUBT_S).rank == 1

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from procguard.env import Address, parse_address
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
-from procguard.lighthouse.roster import RENEWALS_REMEMBERED
+from procguard.lighthouse.roster import OTHER_JOB, RENEWALS_REMEMBERED
 from procguard.system.deadlines import SuspensionDetector
 from procguard.wire.lease_record import LeaseRecord
 from procguard.wire.messages import Incarnation
@@ -315,6 +315,11 @@ class Hosting:
             self._note_conflict(f"{answer.problem}. {fix}.", None, now, is_urgent=self.rank is not None)
             self.rank = self._grant = None
             return
+        if self._conflict.startswith(OTHER_JOB):
+            self._log_once(
+                "Joining a job whose node 0 has another command or working directory. If that is intended, "
+                "set the same --rdzv-id on all nodes. Otherwise, stop both jobs and give each its own"
+            )
         self._conflict_since = inf
         if not self.has_joined:
             # Node-local directories would give each node its own lighthouse.

@@ -12,7 +12,7 @@ COMMAND_SHOWN_MAX = 200
 
 
 def describe_launch(
-    options: str, job_id: str, launch_id: str, home: Address | None, command: Sequence[str]
+    options: str, job_id: str, launch_id: str, home: Address | None, command: Sequence[str], directory: str
 ) -> str:
     """Return the text that must be equal on all nodes of a job. Error messages show it.
 
@@ -24,6 +24,8 @@ def describe_launch(
     parts += [f"port {home.port}"] if home else []
     parts += [f"job ID {job_id!r}"] if job_id else []
     parts += [f"launch ID {launch_id!r}"] if launch_id else []
+    if home and directory and not job_id:
+        parts.append(f"--checkpoint-dir {directory!r}")
     if not (home or job_id):
         parts.append(f"command {' '.join(command)[:COMMAND_SHOWN_MAX]!r} #{digest(command)[:8]}")
     return clipped(", ".join(parts))

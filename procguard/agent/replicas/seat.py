@@ -33,16 +33,17 @@ _log = logging.getLogger(__name__)
 def _settings(job: Job, line: CommandLine, environment: Mapping[str, str]) -> Settings:
     token, command = uuid4().hex, (line.script, *line.arguments)
     home = Address(job.host, job.port or LIGHTHOUSE_PORT) if job.host else None
+    directory = line.options["checkpoint_dir"] or ""
     job_id = "" if job.job_id == DEFAULT_JOB else job.job_id
     launch_id = job.launch_id if job.nodes == 1 else TrainerSettings.read(environment).launch_id or ""
     launch = describe_launch(
-        f"--replicas {job.replicas} --nnodes {job.nodes}", job_id, launch_id, home, command
+        f"--replicas {job.replicas} --nnodes {job.nodes}", job_id, launch_id, home, command, directory
     )
     return Settings(
         token,
         socket.gethostname(),
         launch,
-        digest([os.getcwd(), line.options["checkpoint_dir"] or "", *command]),
+        digest([os.getcwd(), directory, *command]),
         "",
         job.job_id,
         job.nodes,
