@@ -19,7 +19,7 @@ def trace_of(start, *faults, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 57, 77, 135, 452, 481])
+@pytest.mark.parametrize("seed", [2, 10, 57, 77, 135, 452, 481])
 def test_random_job_with_a_movable_lighthouse_violates_no_invariant(seed):
     plan = plan_of(seed)
     result = run_job(plan)

@@ -42,6 +42,7 @@ class Launch:
         notified_groups: (node rank, group name) pairs. A pair is added when the group's launcher reports that
             it is exiting because the job has ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
+        inherited_step: the newest step that this lighthouse knows an earlier one to have reached.
         previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
             quorum.
         previous_phase: the record of the previous training phase. A script may train in several phases, such
@@ -59,7 +60,7 @@ class Launch:
         self.notified_groups: set[tuple[int, str]] = set()
         self.has_trained = False
         self.previous_phase: JobRecord | None = None
-        self.previous_step = 0
+        self.inherited_step = self.previous_step = 0
         self.waiting_since = self.ended_at = inf
         if previous is not None:
             last = previous.current_record()

@@ -38,6 +38,14 @@ class Launchers:
         record.replicas = report.replicas
         if report.last_outcome_view is not None and report.epoch < self._ids.epoch:
             record.restore(report.last_outcome_view, has_trained=launch.has_trained)
+            step = 0 if report.last_outcome_view.is_final else report.last_outcome_view.step
+            if launch.has_trained and report.node_rank not in launch.nodes and step > launch.inherited_step:
+                record.lost_steps += step - launch.inherited_step
+                record.last_rollback = (
+                    f"went back from step {step} to step {launch.inherited_step}: node {report.node_rank} "
+                    "was cut off when the lighthouse moved or restarted"
+                )
+                launch.inherited_step = step
         for group in report.groups:
             # A script with several training phases leaves the job after each phase, so a reported departure
             # may date from an earlier phase. Ignore the departure until the group's process has exited.

@@ -104,7 +104,7 @@ class Launches:
 
     def joined(self, job: Job, member: Member, hello: Hello, earlier: Member | None) -> None:
         """Assign a member to a launch. If its process is rejoining, ``earlier`` is its old ``Member``."""
-        is_new = earlier is None and hello.claim is None and not hello.rounds
+        is_new = earlier is None and hello.claim is None and not (hello.rounds or hello.epoch)
         launch = (earlier and earlier.launch) or self._launch_of(job.job_id, member, is_new=is_new)
         last = launch.members.get(member.group)
         if last is not None and not last.live and not last.has_exited:
@@ -261,6 +261,8 @@ class Launches:
             text = f"finished at step {launch.previous_step} before, and now starts a new run from step 0"
             start = QuorumStart(launch.previous_step, description=text)
             self._outbox.log(f"Job {job.job_id} {text}", job.job_id, level=logging.WARNING)
+        if not launch.has_trained:
+            launch.inherited_step = step + lost
         launch.holders = {member.replica_id: member for member in members}
         launch.synced = {each for each in members if 0 < step <= each.step or each in launch.synced}
         if not record.is_final:
