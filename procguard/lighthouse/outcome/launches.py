@@ -264,7 +264,9 @@ class Launches:
         if not launch.has_trained:
             launch.inherited_step = step + lost
         launch.holders = {member.replica_id: member for member in members}
-        launch.synced = {each for each in members if 0 < step <= each.step or each in launch.synced}
+        # A replica that returns from a partition can be far ahead of those that have missed no quorum.
+        stayed = launch.synced if any(each.step >= step - 1 for each in launch.synced) else set()
+        launch.synced = {each for each in members if 0 < step <= each.step or each in stayed}
         if not record.is_final:
             launch.synced_at_finish = set()
         launch.has_trained, launch.previous_step, launch.waiting_since = True, 0, inf
