@@ -297,6 +297,6 @@ class MemberList:
             del self.by_topic[slot.topic]
 
 
-def drop_oldest(table: dict[bytes, Any], count_max: int) -> None:
+def drop_oldest(table: dict[Any, Any], count_max: int) -> None:
     if len(table) > count_max:
         del table[next(iter(table))]
