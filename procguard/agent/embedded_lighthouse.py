@@ -19,9 +19,9 @@ from procguard.admin.query import Observer, read_snapshot
 from procguard.env import PORT_MAX, Address
 from procguard.errors import SignalException, UsageError
 from procguard.lighthouse.epoch_file import EpochFile
-from procguard.system.addresses import LOOPBACK, resolve
+from procguard.system.addresses import LOOPBACK, is_loopback, reachable_address, resolve
 from procguard.system.helper_process import HelperProcess
-from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.wire.codec import try_decode
 from procguard.wire.protocol import Message
 from procguard.wire.rendezvous_messages import RunEnd
@@ -176,7 +176,13 @@ def bind_address(host: str) -> str:
     """Return the address to listen on, for a lighthouse that its clients reach as ``host``."""
     if host == LOOPBACK:
         return LOOPBACK
-    return "::" if all(":" in each for each in resolve(host) or [host]) else "0.0.0.0"
+    # This host's own name may resolve to IPv4's loopback here, and to an IPv6 address elsewhere.
+    needs_ipv6 = _is_ipv6_only(host) or (not is_loopback(host) and ":" in reachable_address(host))
+    return "::" if needs_ipv6 else "0.0.0.0"
+
+
+def _is_ipv6_only(host: str) -> bool:
+    return all(":" in each for each in resolve(host) or [host])
 
 
 def can_bind(host: str, port: int = 0) -> bool:
@@ -211,5 +217,7 @@ def _snapshot(address: Address, job_id: str, timeout_s: float) -> Snapshot | Non
 def _request(
     address: Address, message: Message, read: Callable[[bytes], T | None], timeout_s: float
 ) -> T | None:
+    if _is_ipv6_only(address.host):  # the transport would try IPv4 for longer than the timeout
+        answered_over_ipv6[address.host, address.port] = True
     with closing(Observer(ZmqMemberTransport(address.host, address.port, follows_moves=False))) as observer:
         return observer.request(message, read, timeout_s)

@@ -101,7 +101,7 @@ def join_job(
     is_shared = plan.mode is Mode.EXTERNAL
     found = _parameters(job, job.endpoint or plan.host or job.checkpoint_dir, plan, environment)
     with ExitStack() as stack:
-        address, run_id, home = job.local_addr, job.run_id or DEFAULT_RUN_ID, None
+        address, run_id, home, hosting = job.local_addr, job.run_id or DEFAULT_RUN_ID, None, None
         if not is_shared:
             hosting, home = _find_or_host(job, plan, found.join_timeout_s, environment, stack)
             lighthouse = hosting.wait_until_joined() if hosting else home
@@ -131,6 +131,8 @@ def join_job(
             environ=environment if is_shared else {},  # an embedded lighthouse has no authentication keys
         )
         stack.callback(rendezvous.leave)
+        if hosting is not None:
+            hosting.on_error = rendezvous.expel
         try:
             yield rendezvous
         except LighthouseUnreachable:

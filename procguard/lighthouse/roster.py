@@ -31,7 +31,7 @@ RENEWALS_REMEMBERED = 60
 """A silent launcher is forgotten after this many lease renewals. By then, it is not allowed to take over."""
 CLAIMS_S = 5.0
 """After a restart or a stall, the time that launchers get to claim their seats before spares take them."""
-DOUBT_S = 5.0
+DOUBT_S = 10.0
 """How long a launcher with another command than the owner's waits for signs that it is of another job."""
 OTHER_JOB = "another job, with another command, uses this address and port"
 _PREDECESSOR = ""

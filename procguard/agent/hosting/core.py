@@ -312,7 +312,7 @@ class Hosting:
             return
         if answer.problem:
             fix = "Use a unique --node-rank on each node, and a unique port or --rdzv-id for each job"
-            self._note_conflict(f"{answer.problem}. {fix}.", None, now, is_urgent=self.rank is not None)
+            self._note_conflict(f"{answer.problem}. {fix}.", None, now, is_urgent=self.has_joined)
             self.rank = self._grant = None
             return
         if self._conflict.startswith(OTHER_JOB):

@@ -65,6 +65,7 @@ class HostingThread:
 
     Attributes:
         state: the state machine, which other threads may only read.
+        on_error: called once, on a background thread, with the error that ``check`` raises.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class HostingThread:
     ) -> None:
         self.state, self.lighthouse = Hosting(settings, directory, time.monotonic()), lighthouse
         self.seats = settings.seats
+        self.on_error: Callable[[Exception], None] | None = None
         self._settings, self._stack, home = settings, ExitStack(), settings.home
         self._host = local_addr or reachable_address(home.host if home else None)
         # On node 0's host, leave its port to a launcher that replaces it.
@@ -181,6 +183,9 @@ class HostingThread:
             self._perform(effect, now)
         with suppress(OSError):
             self._publish(now)
+        if self.state.error is not None and (on_error := self.on_error) is not None:
+            self.on_error = None
+            on_error(self.state.error)
 
     def _handle_events(self, now: float) -> None:
         while not self._inbox.empty():

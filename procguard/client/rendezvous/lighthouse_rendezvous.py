@@ -29,7 +29,7 @@ from procguard.system.servers import ReservedPort
 from procguard.transport.address_file import current_address
 from procguard.transport.base import MemberTransport
 from procguard.wire import rendezvous_messages
-from procguard.wire.messages import Cause, Incarnation
+from procguard.wire.messages import Cause, CauseKind, Incarnation, clipped
 from procguard.wire.rendezvous_messages import (
     NOTES_PREFIX,
     Finish,
@@ -110,6 +110,7 @@ class LighthouseRendezvous:
         self._port: ReservedPort | None = None
         self._has_left = False
         self._spare_at = 0.0
+        self._error: Exception | None = None
         self._is_ready = False
         self._supports_exchange: bool | None = None
         """Whether the lighthouse supports ``exchange_values``. None until it first replies."""
@@ -128,6 +129,8 @@ class LighthouseRendezvous:
         began_at = time.monotonic()
         offer = self._make_join_request()
         while True:
+            if self._error is not None:
+                raise self._error
             self._rejoin_if_evicted()
             self._membership.await_listener(LISTENER_TIMEOUT_S)
             with self._changed:
@@ -289,6 +292,11 @@ class LighthouseRendezvous:
         self._session_thread.close()
         if self._port is not None:
             self._port.close()
+
+    def expel(self, error: Exception) -> None:
+        """Cancel this node's round from any thread, and make ``join`` raise ``error``."""
+        self._error = error
+        self._on_evicted(self._membership.incarnation, Cause(CauseKind.LEFT, text=clipped(str(error))))
 
     # --- helpers
 

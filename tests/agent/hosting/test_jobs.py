@@ -232,6 +232,24 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
     assert [row[0] for row in lines(tmp_path / "rounds")] == ["first", "first"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [["--replicas=2"], []])
+def test_a_node_that_joined_another_job_warns_and_leaves_once_its_own_node_0_starts(run, tmp_path, mode):
+    options = *mode, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
+
+    def node(name, rank):
+        return run(WORKER, *options, f"--node-rank={rank}", arguments=(name,), NODE=name)
+
+    first, stray = node("first", 0), node("second", 1)
+    await_log(stray, "node 0 has another command")
+    until(lambda: len(lines(tmp_path / "rounds")) == 2, "the workers")
+    assert node("second", 0).wait(60) == 2
+    assert (stray.wait(60), "another job" in stray.stderr.read()) == (2, True)
+    replacement = node("first", 1)
+    until(lambda: [row[0] for row in lines(tmp_path / "rounds")].count("first") >= 2 + (not mode), "node 1")
+    finish(tmp_path, [first, replacement])
+
+
 def test_node_0_does_not_use_a_separate_lighthouse_that_has_its_port(run):
     with Lighthouse(f"--port={(port := free_ports())}") as lighthouse:
         lighthouse.listening()
