@@ -46,6 +46,8 @@ ASK_S, FAST_ASK_S = 0.5, 0.1
 READ_S, FAST_READ_S = 5.0, 0.25
 CONFLICT_S = 15.0
 """How long another job, or another node with this rank, gets to exit before this launcher reports it."""
+OUTCOME_RECORDED_S = 4.0
+"""A job that has just ended records its outcome within this time. One that does not is still training."""
 WAITING_LOG_S = 10.0
 DEPENDS_ON_NODE_0 = (
     "The job depends on this node, which hosts the lighthouse, unless all nodes share a checkpoint directory "
@@ -246,7 +248,10 @@ class Hosting:
             self.is_serving &= bool(self.job)
             if has_advanced and self.address is None:
                 where = f"--checkpoint-dir {self._directory!r} is in use by another job, on {record.host}"
-                self._note_conflict(self._describe(where, record.launch), record.outcome, now)
+                is_settled = now - self._conflict_since >= OUTCOME_RECORDED_S and record.outcome is None
+                self._note_conflict(
+                    self._describe(where, record.launch), record.outcome, now, is_urgent=is_settled
+                )
         elif record.is_released:
             is_followed = has_advanced and not self.is_serving and record.address == str(self.address)
             if self.has_joined and (self._has_seen_holder or is_followed):
@@ -331,7 +336,8 @@ class Hosting:
             self._logs.append(f"Another node has replaced this one as node {self.rank}")
             self.rank = self._grant = None
         else:
-            self.rank, self._grant = answer.rank, answer.grant
+            # A grant from a replaced node 0 that has no lease must not displace a node of the running job.
+            self.rank, self._grant = answer.rank, answer.grant if answer.lease_number else None
         self.outcome = answer.outcome
 
     def _describe(self, problem: str, launch: str) -> str:

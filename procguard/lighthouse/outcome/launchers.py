@@ -38,7 +38,9 @@ class Launchers:
         record.replicas = report.replicas
         if report.last_outcome_view is not None and report.epoch < self._ids.epoch:
             record.restore(report.last_outcome_view, has_trained=launch.has_trained)
-            step = 0 if report.last_outcome_view.is_final else report.last_outcome_view.step
+            step = report.last_outcome_view.step
+            if report.last_outcome_view.is_final and step <= launch.inherited_step + 1:
+                step = 0  # the others only had their last step left
             if launch.has_trained and report.node_rank not in launch.nodes and step > launch.inherited_step:
                 record.lost_steps += step - launch.inherited_step
                 record.last_rollback = (

@@ -9,6 +9,7 @@ from procguard.agent.hosting.core import (
     CONFLICT_S,
     LAPSED_S,
     NEWCOMER_DELAY_S,
+    OUTCOME_RECORDED_S,
     RENEWALS_MISSED_MAX,
     VALID_S,
     AccessLease,
@@ -282,6 +283,17 @@ def test_a_launcher_whose_seat_was_given_away_becomes_a_spare():
 )
 def test_a_conflict_is_an_error_once_the_other_party_has_had_time_to_exit(record, answer, home, text):
     launcher = Launcher(record, {HOME: answer}, home=home)
-    assert launcher.run(CONFLICT_S - 1, is_renewed=bool(record)).state.error is None
+    assert (
+        launcher.run((OUTCOME_RECORDED_S if record else CONFLICT_S) - 1, is_renewed=bool(record)).state.error
+        is None
+    )
     error = launcher.run(4.0, is_renewed=bool(record)).state.error
     assert isinstance(error, UsageError) and text in str(error) and not launcher.has_contended
+
+
+@pytest.mark.parametrize("lease_number", [0, 10])
+def test_a_launcher_claims_its_seat_elsewhere_only_with_the_grant_of_a_lease_holder(lease_number):
+    """A replaced node 0 may seat a duplicate of a running node before it finds the lease."""
+    launcher = Launcher(None, {HOME: ANSWER._replace(lease_number=lease_number)}).run(2.0)
+    request = [each.message for each in launcher.effects if isinstance(each, Send)][-1]
+    assert request.grant == (ANSWER.grant if lease_number else None)
