@@ -23,7 +23,7 @@ class Launchers:
         self._join_timeout_s = join_timeout_s
         self._members = members
         self._launches = members.launches
-        self._ids = ids
+        self._ids, self._first_epoch = ids, ids.epoch
         self._outbox = outbox
 
     def report(self, peer: bytes, report: LaunchReport, now: float) -> None:
@@ -41,7 +41,8 @@ class Launchers:
             step = report.last_outcome_view.step
             if report.last_outcome_view.is_final and step <= launch.inherited_step + 1:
                 step = 0  # the others only had their last step left
-            if launch.has_trained and report.node_rank not in launch.nodes and step > launch.inherited_step:
+            is_returning = report.epoch < self._first_epoch or report.node_rank not in launch.nodes
+            if launch.has_trained and is_returning and step > launch.inherited_step:
                 record.lost_steps += step - launch.inherited_step
                 record.last_rollback = (
                     f"went back from step {step} to step {launch.inherited_step}: node {report.node_rank} "

@@ -23,7 +23,8 @@ with 0, including the spares. The exceptions are:
 
 If only launchers that are cut off know that a successor repeats steps, ``last-copy`` requires the report once
 one of them has reached that successor. A replica no longer counts as a copy once a spare has taken its place
-in a quorum.
+in a quorum. A node whose rank a spare has taken need not rejoin in place, but must still not hold the only
+copy. If no lighthouse has served for the quorum timeout, a replica may end with the only copy.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ class HostedInvariants(JobInvariants):
         super().begin_launch(must_finish=must_finish)
         self._has_only_storage_faults = self._is_survivable = True
         self._has_exited = False
+        self._outage_began_at = inf
         self._began_at: dict[Lighthouse, float] = {}
         """When each lighthouse formed its first quorum, in that order."""
         self._formers: dict[int, Lighthouse] = {}
@@ -167,10 +169,20 @@ class HostedInvariants(JobInvariants):
                 )
         super().commits(rank, quorum_id)
 
+    def terminates(self, rank: Rank, why: str) -> None:
+        launcher, cluster = cast("HostedLauncher", rank.agent.launcher), self._cluster
+        if (attempt := self._attempts.get(rank.attempt)) is not None:
+            if launcher.hosting is not None and launcher.hosting.state.rank is None:
+                attempt.absent_s = inf
+            outage_s = 0.0 if cluster.lighthouse.is_serving else self._clock.now - self._outage_began_at
+            attempt.is_terminating |= outage_s >= cluster.plan.quorum_timeout_s
+        super().terminates(rank, why)
+
     # --- rollbacks
 
     def lighthouse_exits(self) -> None:
         super().lighthouse_exits()
+        self._outage_began_at = self._clock.now
         self._reached, self._owed_reports = set(), {}
 
     def _is_rollback_unknowable(self) -> bool:
