@@ -35,6 +35,7 @@ ONLY_IN_LATER_FIELDS = {
     "Failure": 4,
     "JobOutcome": 3,
     "LeaveReason": 4,
+    "Presence": 3,
 }
 """Enums that release 25e89d7 never decodes, because it skips the fields and messages that contain them."""
 

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from procguard.env import Address, parse_address
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
+from procguard.exit_codes import DONE
 from procguard.lighthouse.roster import OTHER_JOB, RENEWALS_REMEMBERED
 from procguard.system.deadlines import SuspensionDetector
 from procguard.wire.lease_record import LeaseRecord
@@ -120,7 +121,7 @@ class Hosting:
         is_serving: whether this launcher's lighthouse is the job's.
         answer: the lighthouse's last answer.
         outcome: how the job has ended, or None.
-        inherited_outcome: the outcome that a lighthouse left in the lease when it exited.
+        inherited_outcome: the outcome that a lighthouse left in the lease.
         error: why this launcher must exit, or None.
     """
 
@@ -267,6 +268,10 @@ class Hosting:
         if before is not None and not (is_renewal or is_alone) and self._is_ours(before):
             # The lighthouse at home has neither its predecessor's epoch nor a reason to wait for replicas.
             self._needs_start |= before.outcome is None
+            # The holder may have been lost before it told this node's supervisor of the job's success.
+            for outcome in (before.outcome, self.outcome) if self.has_joined else ():
+                if outcome is not None and any(each.exit_code == DONE for each in outcome.departures):
+                    self.inherited_outcome = outcome
         self._valid_until, self._has_seen_holder = None if is_alone else began_at + VALID_S, True
         self._own_address, self._ask_at = parse_address(record.address), -inf
         if not self.is_serving:

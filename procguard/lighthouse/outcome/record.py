@@ -134,7 +134,9 @@ class JobRecord:
         if known.outcome is JobOutcome.STOPPED and known.is_final:
             self._stopped_at = max(self._stopped_at, known.step)
         for departure in known.departures:
-            self.departures.setdefault(departure.group, departure)
+            last = self.departures.setdefault(departure.group, departure)
+            if last == departure._replace(exit_code=None):  # another launcher's copy was older
+                self.departures[departure.group] = departure
 
     # --- outcome
 

@@ -725,7 +725,13 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
     )
     ours, heavy = output.splitlines()
     parts = ("after_fork", "authenticator", "endpoints", "handshakes", "keys", "notice_sockets", "sockets")
-    transport = ("transport", "transport.base", "transport.zmq", *(f"transport.zmq.{part}" for part in parts))
+    transport = (
+        "transport",
+        "transport.address_file",
+        "transport.base",
+        "transport.zmq",
+        *(f"transport.zmq.{part}" for part in parts),
+    )
     helpers = ("after_fork", "open_files", "progress", "signals", "wakeup")
     system = ("system", *(f"system.{part}" for part in helpers))
     wire = [
@@ -737,6 +743,7 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
             "outcome_messages",
             "protocol",
             "rendezvous_messages",
+            "roster_messages",
             "snapshot_messages",
         )
     ]
