@@ -57,7 +57,7 @@ class ReadmeJob:
 
 @contextmanager
 def readme_job(clone, log):
-    (command,) = [block for block in code_blocks("README.md", "bash") if block.startswith("procguard-run")]
+    command = next(block for block in code_blocks("README.md", "bash") if block.startswith("procguard-run"))
     with log.open("w") as output:
         launcher = subprocess.Popen(command.split(), cwd=clone, stdout=output, stderr=output)
     try:
