@@ -68,7 +68,7 @@ class EventQueue:
     """A queue of the events that members have printed, in order of arrival."""
 
     def __init__(self) -> None:
-        self._queue: queue.SimpleQueue[tuple[str, dict[str, Any]]] = queue.SimpleQueue()
+        self._queue: queue.Queue[tuple[str, dict[str, Any]]] = queue.Queue()
 
     def put(self, replica_id: str, event: dict[str, Any]) -> None:
         self._queue.put((replica_id, event))

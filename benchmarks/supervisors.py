@@ -103,7 +103,7 @@ class Supervisor:
         directory.mkdir()
         self.name, self._is_exit_line = kind.name, kind.is_exit_line
         self._command = kind.configure(directory, programs)
-        self._exit_times: queue.SimpleQueue[float] = queue.SimpleQueue()
+        self._exit_times: queue.Queue[float] = queue.Queue()
         self.last_lines: deque[str] = deque(maxlen=LINES_KEPT)
         self.start()
 

@@ -57,7 +57,7 @@ class Agent:
             text=True,
             env={**os.environ, "OMP_NUM_THREADS": "1"},
         )
-        self._lines: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._lines: queue.Queue[str] = queue.Queue()
         threading.Thread(target=self._read, daemon=True).start()
 
     def _read(self) -> None:

@@ -228,6 +228,12 @@ def test_the_purity_check_detects_io_calls_and_imports_of_impure_modules(source,
     assert problem in found
 
 
+def test_no_module_waits_on_a_simple_queue_with_a_timeout():
+    """On Python 3.10 and 3.11, ``SimpleQueue.get`` never returns if its timeout expires as it starts."""
+    sources = {name: path.read_text(encoding="utf-8") for name, path in MODULES.items()}
+    assert not [name for name, text in sources.items() if "SimpleQueue" in text and ".get(timeout=" in text]
+
+
 # --- Imports shown in the documentation ---
 
 NAMED = re.compile(r"\bprocguard(?:\.[a-z_]+)+(?<!\.service)\b")

@@ -45,7 +45,7 @@ class Trainer:
 
     def __init__(self) -> None:
         self.weights = np.random.default_rng().normal(size=WEIGHTS_COUNT)
-        self.commands: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self.commands: queue.Queue[str] = queue.Queue()
         self.manager = Manager(
             pg=RingProcessGroup(COLLECTIVE_TIMEOUT),
             load_state_dict=self.load,

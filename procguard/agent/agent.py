@@ -20,7 +20,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from signal import SIGTERM
 from typing import Literal, Protocol
 from uuid import uuid4
@@ -166,7 +166,7 @@ class LocalElasticAgent:
         )
         self._readiness = Readiness(node_check, node_check_timeout, os.environ)
         self._state, self._core = RoundState(WorkerGroup(spec)), AgentCore()
-        self._inbox: SimpleQueue[object] = SimpleQueue()
+        self._inbox: Queue[object] = Queue()
         self._outcome: Outcome | None = None
         self._no_restart_reason = ""
         self._save_at = inf

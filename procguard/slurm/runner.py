@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Mapping, Sequence
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from random import Random
 
 from procguard.process.stop_signals import stop_signals
@@ -42,7 +42,7 @@ class Runner:
         self._variables = {**variables, "NUM_REPLICA_GROUPS": str(options.replicas)}
         self._interval_s, self._cancel_on_exit = interval_s, cancel_on_exit
         self._random = Random()
-        self._signals: SimpleQueue[int] = SimpleQueue()
+        self._signals: Queue[int] = Queue()
         self._status: int | None = None
 
     def run(self) -> int:

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from typing import BinaryIO
 
 from procguard.process.output.follower import LogFollower, sequential
@@ -74,7 +74,7 @@ class Tee:
     """Follows all files on one background thread. If the console blocks, flushing and closing time out."""
 
     def __init__(self) -> None:
-        self._requests: SimpleQueue[_Source | threading.Event] = SimpleQueue()
+        self._requests: Queue[_Source | threading.Event] = Queue()
         """New files for the thread to follow. An ``Event`` is a request to flush and close all files."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None

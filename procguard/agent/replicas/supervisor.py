@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import zip_longest
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -102,7 +102,7 @@ class _ArrivedLate(Exception):
 def _interruptible(line: CommandLine) -> Iterator[Callable[[float], None]]:
     """Yield a ``sleep`` function that raises ``SignalException`` on a stop signal."""
     stops, forwarded = (_parse_signals(line.options[key]) for key in ("signals_to_handle", "forward_signals"))
-    signals: SimpleQueue[int] = SimpleQueue()
+    signals: Queue[int] = Queue()
 
     def pause(seconds: float) -> None:
         with suppress(Empty):
@@ -201,7 +201,7 @@ class Supervisor:
         self._finished_at: dict[str, int] = {}
         """The step at which each group completed training, until the group exits successfully."""
         self._inherited: OutcomeView | None = None
-        self._inbox: SimpleQueue[WorkerEvent | int] = SimpleQueue()
+        self._inbox: Queue[WorkerEvent | int] = Queue()
         self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_replicas_")))
         self._tee = Tee()
         stack.callback(self._tee.close)
