@@ -30,7 +30,7 @@ from benchmarks.loops.journal import Event, Reader
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, DEFAULT, SETTINGS, TUNED
 from benchmarks.trials import POLL_S, Trial, run_trials
-from procguard.system.servers import ReservedPort
+from procguard.system.network.servers import ReservedPort
 
 PROCGUARD, TORCHRUN, TORCHRUN_ON_PROCGUARD = "procguard-run", "torchrun", "torchrun on ProcGuard"
 LAUNCHERS = {

@@ -25,7 +25,7 @@ from benchmarks import floors
 from benchmarks.crowd import emit
 from benchmarks.fleet import HelperProcesses
 from benchmarks.report import Case, Report, Target, median, new_report
-from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.healing.transport import HTTPTransport
 
 GIGABYTE = 10**9
 MEBIBYTE = 1 << 20

@@ -31,7 +31,6 @@ import psutil
 from benchmarks.ingest import cpu_percent
 from benchmarks.report import Case, Report, Target, new_report, quantile
 from benchmarks.restart import Timestamps
-from procguard.launcher.guard_link import GuardLink, parse_url
 from procguard.process.exits import WorkerState
 from procguard.process.health.events import HealthStatus
 from procguard.process.remote_messages import (
@@ -42,6 +41,7 @@ from procguard.process.remote_messages import (
     Registration,
     WorkerReport,
 )
+from procguard.remote_agent.guard_link import GuardLink, parse_url
 
 CONFIG = """
 workers: [WORKERS]

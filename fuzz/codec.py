@@ -38,7 +38,7 @@ from procguard.adapters.torchft.messages import (
     GetGroup,
     GroupDescription,
 )
-from procguard.client.checkpoint import stream as state_stream
+from procguard.client.healing import stream as state_stream
 from procguard.client.membership.link import LENGTH, Link, link_pair
 from procguard.errors import CheckpointError, ProtocolError
 from procguard.wire.codec import WIRE, Codec

@@ -6,6 +6,7 @@ An alias module is created on first import. It re-exports the objects of the cur
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
@@ -47,6 +48,34 @@ ALIASES: dict[str, tuple[str, ...]] = {
 If several of these modules define the same name, the first one wins.
 """
 
+_GROUPED = {
+    ("system", "network"): "interfaces peer_ports servers webhook",
+    ("adapters.torch", "checkpointing"): "resumed_state",
+    ("adapters.torch", "data"): (
+        "batch_order batch_schedule custom_order elastic_loader elastic_sampler generator_order "
+        "global_batch indexed_source micro_batches sampler shard_readers shards stream_plan "
+        "stream_source worker_signals epoch_passes"
+    ),
+    ("adapters.torch", "gradients"): (
+        "backward_end bucket ddp launch_order nonfinite rank_exchange reduction "
+        "running_statistics optimizer kept_gradients"
+    ),
+    ("adapters.torch", "groups"): (
+        "backends completion futures group nccl payload quorum store rank_group rank_values ranks"
+    ),
+    ("adapters.torch", "manager"): "training_manager lone_membership",
+    ("adapters.torch", "model"): "parallelism parameter_groups whole_tensors seeding",
+    ("adapters.torch", "setup"): "preparation healed_parts trainer_manager",
+    ("adapters.torch", "trainers"): """
+        trainer_replica checkpoint_directory event_files change_summary
+    """,
+    ("adapters.torch", "verification"): """
+        final_weights state_difference duplicate_data verifying_manager
+    """,
+    ("adapters.torch", "wrappers"): "prepared prepared_step updates discovered_state",
+}
+"""The modules that moved from a package into one of its subpackages."""
+
 MOVED = {
     # Release 25e89d7
     "guard.health": "process.health",
@@ -54,6 +83,14 @@ MOVED = {
     "guard.recovery.restart_policy": "process.restart_policy",
     "guard.remote.messages": "process.remote_messages",
     "guard.stop_signals": "process.stop_signals",
+    # Release ddb7537c
+    "client.checkpoint": "client.healing",
+    "launcher": "remote_agent",
+    **{
+        f"{parent}.{module}": f"{parent}.{package}.{module}"
+        for (parent, package), modules in _GROUPED.items()
+        for module in modules.split()
+    },
 }
 """Maps the old path of a module or package to its current path. A package entry covers all its modules."""
 
@@ -84,6 +121,10 @@ class _AliasLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         alias = module.__name__.removeprefix("procguard.")
+        if alias not in {*ALIASES, *RENAMED} and not hasattr(module, "__path__"):
+            # Both paths name one module, so that setting a constant through the old path takes effect.
+            sys.modules[module.__name__] = import_module(f"procguard.{self._targets[0]}")
+            return
         for target in reversed(self._targets):
             contents = vars(import_module(f"procguard.{target}"))
             vars(module).update({name: value for name, value in contents.items() if name[0] != "_"})

@@ -152,9 +152,9 @@ SLOW = {
         "test_a_worker_that_stops_sending_heartbeats*",
     ],
     "tests/guard/test_reload.py": ["test_reload_starts_new_stops_removed*"],
-    "tests/launcher/test_launcher.py": ["test_agent_executes_stop_start*"],
-    "tests/launcher/test_remote_workers_guide.py": ["test_startup_script_checks_for_every*"],
-    "tests/launcher/test_with_guard.py": [],
+    "tests/remote_agent/test_launcher.py": ["test_agent_executes_stop_start*"],
+    "tests/remote_agent/test_remote_workers_guide.py": ["test_startup_script_checks_for_every*"],
+    "tests/remote_agent/test_with_guard.py": [],
     "tests/lighthouse/test_cli.py": [
         "test_the_lighthouse_logs_its_address*",
         "test_every_config_key_has_a*",

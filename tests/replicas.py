@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
-from procguard.client.checkpoint.transport import CheckpointTransport
+from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.wire.messages import Rank
 from tests.client.fakes import DEADLINE_S, FakeCheckpoints, FakeMembership, participant, quorum

@@ -26,7 +26,7 @@ PACKAGE = REPOSITORY / "procguard"
 
 
 PURE = {
-    "adapters.torch.batch_order",
+    "adapters.torch.data.batch_order",
     "adapters.torchelastic.parameters",
     "agent.core",
     "agent.hosting.core",
@@ -55,7 +55,7 @@ PURE = {
     "adapters.torchft.messages",
     "adapters.torchft.quorum_result",
     "adapters.torchft.results",
-    "client.checkpoint.shards",
+    "client.healing.shards",
     "client.group.core",
     "client.step.catch_up",
     "client.step.description",
@@ -92,7 +92,7 @@ PURE = {
     "guard.recovery.tasks",
     "process.remote_messages",
     "guard.remote.session",
-    "launcher.core",
+    "remote_agent.core",
     "lighthouse.admission",
     "lighthouse.core",
     "lighthouse.events",

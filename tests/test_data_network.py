@@ -24,7 +24,7 @@ from benchmarks.fleet import lighthouse
 from procguard.adapters.collective import RingProcessGroup
 from procguard.adapters.collective.links import GreetingReader, Kind, RingConfig, greet
 from procguard.client import Manager
-from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.healing.transport import HTTPTransport
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.step.description import Description, quorum_secret
 from procguard.errors import CollectiveError, ConfigError, UsageError

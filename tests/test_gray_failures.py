@@ -20,7 +20,7 @@ from procguard import exit_codes  # noqa: E402
 from procguard.adapters.collective import RingProcessGroup  # noqa: E402
 from procguard.cli import lighthouse_status  # noqa: E402
 from procguard.client import Manager  # noqa: E402
-from procguard.client.checkpoint import fetch  # noqa: E402
+from procguard.client.healing import fetch  # noqa: E402
 from procguard.client.membership.diagnosis import unreachable  # noqa: E402
 from procguard.env import parse_address  # noqa: E402
 from procguard.errors import ReplicaQuarantined, UsageError  # noqa: E402

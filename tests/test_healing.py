@@ -21,8 +21,8 @@ import numpy as np
 import pytest
 
 from procguard.adapters.collective import RingProcessGroup
-from procguard.client.checkpoint.stream import SEND_CHUNK_BYTES
-from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.healing.stream import SEND_CHUNK_BYTES
+from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.errors import UnsupportedState
 from procguard.wire.messages import Participant, Quorum

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 from procguard.adapters.collective import RingProcessGroup
-from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.replica import Replica
 from tests.replicas import LONG, ReplicaSet
 

@@ -30,7 +30,7 @@ import numpy as np
 
 from procguard.adapters.collective import RingProcessGroup
 from procguard.client import Manager
-from procguard.client.checkpoint.stream import SEND_CHUNK_BYTES, Encoded
+from procguard.client.healing.stream import SEND_CHUNK_BYTES, Encoded
 from procguard.errors import UsageError
 from procguard.wire.messages import Notice
 

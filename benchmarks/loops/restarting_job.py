@@ -17,7 +17,7 @@ from benchmarks.loops.failures import LIGHTHOUSE, STOP, WEDGE, Failure
 from benchmarks.loops.job import POLL_S, REPOSITORY, Trainer, TrainingStopped
 from benchmarks.loops.journal import stuck_path
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, PROGRESS_TIMEOUT, lighthouse_flags
-from procguard.system.servers import ReservedPort
+from procguard.system.network.servers import ReservedPort
 
 RESTART_AFTER_S = 0.5
 STUCK_S = 10.0

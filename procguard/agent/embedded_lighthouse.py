@@ -19,8 +19,8 @@ from procguard.admin.query import Observer, read_snapshot
 from procguard.env import PORT_MAX, Address
 from procguard.errors import SignalException, UsageError
 from procguard.lighthouse.epoch_file import EpochFile
-from procguard.system.addresses import LOOPBACK, is_loopback, reachable_address, resolve
 from procguard.system.helper_process import HelperProcess
+from procguard.system.network.addresses import LOOPBACK, is_loopback, reachable_address, resolve
 from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.wire.codec import try_decode
 from procguard.wire.protocol import Message

@@ -22,8 +22,8 @@ from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.workers import WorkerStart
 from procguard.client.rendezvous.rounds import Round
 from procguard.process.manager import Output
-from procguard.system.addresses import gloo_environment, is_local, is_loopback, reachable_address
-from procguard.system.interfaces import interface_of, local_interfaces
+from procguard.system.network.addresses import gloo_environment, is_local, is_loopback, reachable_address
+from procguard.system.network.interfaces import interface_of, local_interfaces
 from procguard.wire import progress_messages
 
 

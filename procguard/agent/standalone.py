@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from procguard.agent.endpoints import LOOPBACK
 from procguard.client.rendezvous.rounds import Node, Round
-from procguard.system.servers import ReservedPort
+from procguard.system.network.servers import ReservedPort
 
 
 class StandaloneRendezvous:

@@ -23,7 +23,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal
 
-from procguard.client.checkpoint.transport import CheckpointTransport, HTTPTransport
+from procguard.client.healing.transport import CheckpointTransport, HTTPTransport
 from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
@@ -240,7 +240,7 @@ class Manager(Replica):
 
 def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
     """Checksum tensors on their device, viewing each tensor's memory as rows of ``row_bytes`` bytes."""
-    from procguard.client.checkpoint.tensor_sums import device_sums as torch_device_sums  # imports torch
+    from procguard.client.healing.tensor_sums import device_sums as torch_device_sums  # imports torch
 
     return torch_device_sums(tensors, row_bytes)
 

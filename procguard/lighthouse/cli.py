@@ -39,8 +39,8 @@ from procguard.lighthouse.page_process import page_process
 from procguard.lighthouse.service import Service
 from procguard.system.helper_process import linger_after_parent_exit
 from procguard.system.logs import log_output
+from procguard.system.network.webhook import Webhook
 from procguard.system.promptness import lock_mapped_pages, request_short_time_slice
-from procguard.system.webhook import Webhook
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.transport.zmq.key_files import read_server
 from procguard.wire.codec import WIRE

@@ -16,7 +16,7 @@ from pathlib import Path
 from procguard.config.lighthouse import LighthouseConfig
 from procguard.errors import ConfigError
 from procguard.system.helper_process import HelperProcess
-from procguard.system.servers import listening_socket
+from procguard.system.network.servers import listening_socket
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 
 MODULE = "procguard.web.lighthouse_page"

@@ -24,7 +24,7 @@ from procguard.config.guard import WebConfig
 from procguard.config.tls import tls_context
 from procguard.guard.control.api import GuardApi
 from procguard.guard.remote.api import RemoteApi
-from procguard.system.servers import listening_socket
+from procguard.system.network.servers import listening_socket
 from procguard.web.access.admission import TOKEN_ENV_VAR, Admission
 from procguard.web.access.connections import BoundedListener, BoundedProtocol, connections_max
 from procguard.web.access.gate import Gate

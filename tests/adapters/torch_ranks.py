@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from procguard.adapters.torch.group import ProcessGroupGloo, TorchProcessGroup
+from procguard.adapters.torch.groups.group import ProcessGroupGloo, TorchProcessGroup
 from tests.adapters.ranks import GroupRanks
 
 

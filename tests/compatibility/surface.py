@@ -30,7 +30,11 @@ DOCUMENTED = """
 """Modules without ``__all__`` that the docs or examples of a release import."""
 INTERNAL = {"Size", "book_of", "with_book", "with_workers", "optional_fields"}
 """Names in the ``DOCUMENTED`` modules that are implementation details, not public API."""
-COMMANDS = {"procguard": "main", "procguard-lighthouse": "lighthouse.cli", "procguard-worker": "launcher.cli"}
+COMMANDS = {
+    "procguard": "main",
+    "procguard-lighthouse": "lighthouse.cli",
+    "procguard-worker": "remote_agent.cli",
+}
 
 
 def has_module(name):

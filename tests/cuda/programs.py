@@ -18,7 +18,8 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.utils.data import DataLoader
 
-from procguard.adapters.torch import ProcessGroupGloo, ddp, prepare
+from procguard.adapters.torch import ProcessGroupGloo, prepare
+from procguard.adapters.torch.gradients import ddp
 from tests.adapters.torch.programs import await_file, die, is_alone_after_kill, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
 from tests.cuda.emulator import kernels, variable

@@ -16,8 +16,9 @@ from datetime import timedelta
 import pytest
 import torch
 
-from procguard.adapters.torch import DistributedDataParallel, ProcessGroupGloo, ProcessGroupNCCL, nccl
-from procguard.adapters.torch.completion import STALL_S
+from procguard.adapters.torch import DistributedDataParallel, ProcessGroupGloo, ProcessGroupNCCL
+from procguard.adapters.torch.groups import nccl
+from procguard.adapters.torch.groups.completion import STALL_S
 from procguard.errors import (
     CollectiveAborted,
     CollectiveError,
@@ -200,7 +201,7 @@ def test_two_replicas_on_one_gpu_get_a_duplicate_gpu_error_that_suggests_cuda_vi
 def test_a_replica_that_joins_on_a_gpu_already_used_by_a_peer_gets_a_usage_error(monkeypatch):
     """The error mentions ``CUDA_VISIBLE_DEVICES``. The existing replica only fails to commit that step."""
     # Delay the abort, so that both ranks get NCCL's error before either one closes the connection.
-    monkeypatch.setattr("procguard.adapters.torch.group.ABORT_GRACE_S", 2.0)
+    monkeypatch.setattr("procguard.adapters.torch.groups.group.ABORT_GRACE_S", 2.0)
 
     def step(rank, replica):
         replica.start_quorum()

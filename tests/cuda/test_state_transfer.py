@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from procguard.client.checkpoint.device import QueuedWork
-from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.healing.device import QueuedWork
+from procguard.client.healing.transport import HTTPTransport
 from tests.adapters.ranks import LONG
 
 

@@ -13,8 +13,8 @@ import signal
 import sys
 from pathlib import Path
 
-from procguard.client.checkpoint.shards import local
-from procguard.client.checkpoint.state_tree import by_path
+from procguard.client.healing.shards import local
+from procguard.client.healing.state_tree import by_path
 from procguard.client.step.driver import StepDriver
 
 KILL_AT = 3

@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from procguard.client.membership.lighthouse_client import local_address_toward
-from procguard.system import addresses
-from procguard.system.addresses import (
+from procguard.system.network import addresses
+from procguard.system.network.addresses import (
     address_toward,
     choose_address,
     gloo_environment,

@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from procguard.system import webhook
-from procguard.system.webhook import Webhook
+from procguard.system.network import webhook
+from procguard.system.network.webhook import Webhook
 from tests.guard.processes import until
 from tests.lighthouse.running import Lighthouse
 from tests.lighthouse.trainer import Trainer

@@ -23,14 +23,14 @@ from procguard.adapters.accelerate.optimizer import CommittingOptimizer, Committ
 from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
 from procguard.adapters.accelerate.train_loader import TrainLoader
 from procguard.adapters.torch import PreparedModel, TrainingManager, prepare
-from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from, staged
-from procguard.adapters.torch.generator_order import generator_seed
-from procguard.adapters.torch.kept_gradients import KeptGradients
-from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.prepared import unknown_parameter_error
-from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter, WriterElection
-from procguard.adapters.torch.trainer_replica import loader_options, reject_accumulation
-from procguard.adapters.torch.whole_tensors import is_sharded, loading_whole, saving_whole
+from procguard.adapters.torch.data.generator_order import generator_seed
+from procguard.adapters.torch.gradients.kept_gradients import KeptGradients
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole, saving_whole
+from procguard.adapters.torch.setup.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter, WriterElection
+from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume_from, staged
+from procguard.adapters.torch.trainers.trainer_replica import loader_options, reject_accumulation
+from procguard.adapters.torch.wrappers.prepared import unknown_parameter_error
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import accelerate.utils
 
-from procguard.adapters.torch.seeding import derived_seed
+from procguard.adapters.torch.model.seeding import derived_seed
 from procguard.env import TrainerSettings
 
 

@@ -35,7 +35,7 @@ from procguard.adapters.collective.io_thread import IoThread, RingQuorum
 from procguard.adapters.collective.links import RingConfig, prepare_socket, split_handle
 from procguard.adapters.collective.ring import Announcement, Payload, new_pool
 from procguard.errors import CollectiveAborted, UsageError
-from procguard.system.peer_ports import bind_address, listen
+from procguard.system.network.peer_ports import bind_address, listen
 
 BACKLOG = 128
 SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread exits within a millisecond unless it is in a DNS lookup

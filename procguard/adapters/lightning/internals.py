@@ -27,7 +27,7 @@ from lightning.pytorch.trainer import call
 from torch import Tensor
 
 from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, AtomicCheckpointIO
-from procguard.client.checkpoint.shards import local
+from procguard.client.healing.shards import local
 
 LOGGER_STEP_KEY = "batches_that_stepped"
 OPTIMIZER_PROGRESS_KEY = "epoch_loop.automatic_optimization.optim_progress"

@@ -13,8 +13,8 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from torch.distributed.device_mesh import init_device_mesh
 
 from procguard.adapters.lightning.internals import BaseStrategy
-from procguard.adapters.torch.trainer_replica import TrainerReplica
-from procguard.adapters.torch.whole_tensors import is_sharded, loading_whole
+from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole
+from procguard.adapters.torch.trainers.trainer_replica import TrainerReplica
 from procguard.errors import UsageError
 
 

@@ -36,11 +36,12 @@ from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.lightning.unsupported_options import BATCH_COUNT_EXAMPLES, reject_unsupported_options
 from procguard.adapters.torch import TrainingManager
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.generator_order import generator_seed
-from procguard.adapters.torch.lone_membership import is_alone
-from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.rank_values import all_gather_values
-from procguard.adapters.torch.trainer_manager import (
+from procguard.adapters.torch.data.generator_order import generator_seed
+from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.manager.lone_membership import is_alone
+from procguard.adapters.torch.model.whole_tensors import gather, is_sharded
+from procguard.adapters.torch.setup.trainer_manager import (
     DEFAULT_TIMEOUT,
     CheckpointWriter,
     WriterElection,
@@ -48,13 +49,12 @@ from procguard.adapters.torch.trainer_manager import (
     resume,
     warn_save_skipped,
 )
-from procguard.adapters.torch.trainer_replica import (
+from procguard.adapters.torch.trainers.trainer_replica import (
     TrainerReplica,
     buffer_keys,
     loader_options,
     reject_accumulation,
 )
-from procguard.adapters.torch.whole_tensors import gather, is_sharded
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError

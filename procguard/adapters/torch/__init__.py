@@ -19,17 +19,17 @@ except ModuleNotFoundError as error:
 
 from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus
-from procguard.adapters.torch.ddp import DistributedDataParallel
-from procguard.adapters.torch.elastic_loader import ElasticLoader
-from procguard.adapters.torch.elastic_sampler import ElasticSampler
-from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL
-from procguard.adapters.torch.micro_batches import MicroBatches
-from procguard.adapters.torch.optimizer import Optimizer
-from procguard.adapters.torch.preparation import prepare
-from procguard.adapters.torch.prepared import PreparedModel
-from procguard.adapters.torch.ranks import job_rank
-from procguard.adapters.torch.sampler import DistributedSampler
-from procguard.adapters.torch.training_manager import TrainingManager
+from procguard.adapters.torch.data.elastic_loader import ElasticLoader
+from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
+from procguard.adapters.torch.data.micro_batches import MicroBatches
+from procguard.adapters.torch.data.sampler import DistributedSampler
+from procguard.adapters.torch.gradients.ddp import DistributedDataParallel
+from procguard.adapters.torch.gradients.optimizer import Optimizer
+from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
+from procguard.adapters.torch.groups.ranks import job_rank
+from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.setup.preparation import prepare
+from procguard.adapters.torch.wrappers.prepared import PreparedModel
 from procguard.client.manager import Manager, WorldSizeMode
 
 __all__ = [

@@ -27,9 +27,9 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from procguard.adapters.collective.fenced_group import QuorumConfig, Task, without_traceback
-from procguard.adapters.torch.completion import release_when
-from procguard.adapters.torch.futures import ManagedFuture
-from procguard.adapters.torch.quorum import TorchQuorum
+from procguard.adapters.torch.groups.completion import release_when
+from procguard.adapters.torch.groups.futures import ManagedFuture
+from procguard.adapters.torch.groups.quorum import TorchQuorum
 from procguard.errors import CollectiveAborted
 
 _log = logging.getLogger(__name__)

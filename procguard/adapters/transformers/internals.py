@@ -21,9 +21,9 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import rotate_checkpoints
 
 from procguard.adapters.torch import ElasticLoader, TrainingManager
-from procguard.adapters.torch.checkpoint_directory import staged
-from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter
-from procguard.adapters.torch.trainer_replica import TrainerReplica
+from procguard.adapters.torch.setup.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter
+from procguard.adapters.torch.trainers.checkpoint_directory import staged
+from procguard.adapters.torch.trainers.trainer_replica import TrainerReplica
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 

@@ -19,17 +19,17 @@ from pathlib import Path
 from typing import Any
 
 from procguard.adapters.torch import MicroBatches, TrainingManager
-from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.trainer_manager import (
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.setup.trainer_manager import (
     CheckpointWriter,
     WriterElection,
     evaluation,
     resume,
     warn_save_skipped,
 )
-from procguard.adapters.torch.trainer_replica import (
+from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume_from
+from procguard.adapters.torch.trainers.trainer_replica import (
     TrainerReplica,
     buffer_keys,
     loader_options,

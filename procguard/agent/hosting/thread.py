@@ -29,9 +29,9 @@ from procguard.agent.hosting.identity import digest
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
 from procguard.snapshots.keeper import READY_SUFFIX
-from procguard.system.addresses import reachable_address
 from procguard.system.files import replace_file
 from procguard.system.logs import printable
+from procguard.system.network.addresses import reachable_address
 from procguard.system.threads import JobThread
 from procguard.system.wakeup import Wakeup
 from procguard.transport import address_file

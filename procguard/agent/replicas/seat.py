@@ -23,7 +23,7 @@ from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, SIGNAL_BASE, STOPPED, UNFIT_NODE
 from procguard.lighthouse.roster import CLAIMS_S
-from procguard.system.addresses import LOOPBACK
+from procguard.system.network.addresses import LOOPBACK
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 from procguard.wire.roster_messages import Presence
 

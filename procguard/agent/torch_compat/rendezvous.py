@@ -17,7 +17,7 @@ from typing import Any
 
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.errors import RendezvousClosed
-from procguard.system.servers import ReservedPort
+from procguard.system.network.servers import ReservedPort
 
 POLL_S = 0.1
 KEEP_ALIVE_S = 15.0

@@ -10,7 +10,7 @@ from http.server import ThreadingHTTPServer
 from typing import Any
 
 from procguard.errors import UsageError
-from procguard.system.servers import DeadlineRequestHandler, listening_socket
+from procguard.system.network.servers import DeadlineRequestHandler, listening_socket
 
 PORT_ENV_VAR = "TORCHELASTIC_HEALTH_CHECK_PORT"
 HOST = "0.0.0.0"

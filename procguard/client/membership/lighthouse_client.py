@@ -37,8 +37,8 @@ from procguard.errors import (
     ReplicaGroupLost,
     UsageError,
 )
-from procguard.system.addresses import address_toward, is_loopback, is_remote_address
 from procguard.system.deadlines import SuspensionDetector
+from procguard.system.network.addresses import address_toward, is_loopback, is_remote_address
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire import codec

@@ -25,7 +25,7 @@ from procguard.errors import (
     RendezvousClosed,
     RendezvousTimeout,
 )
-from procguard.system.servers import ReservedPort
+from procguard.system.network.servers import ReservedPort
 from procguard.transport.address_file import current_address
 from procguard.transport.base import MemberTransport
 from procguard.wire import rendezvous_messages

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from procguard.client.checkpoint.transport import CheckpointTransport
+from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.step.fence import DEPARTURE_GRACE_S, Fence, Outcome
 from procguard.wire.diagnosis_messages import Abort
 from procguard.wire.messages import Cause, Incarnation, Notice, Quorum, QuorumId, Regroup

@@ -23,10 +23,10 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal
 
-from procguard.client.checkpoint.device import QueuedWork
-from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.departure import leave_reason, stop_reason
 from procguard.client.group.client import VoteWait
+from procguard.client.healing.device import QueuedWork
+from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.progress import ManagerProgress

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
-from procguard.client.checkpoint.transport import CheckpointTransport
+from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.catch_up import observers_of, plan_transfer

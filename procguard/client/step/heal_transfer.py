@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any
 from urllib.parse import urlsplit
 
-from procguard.client.checkpoint.transport import CheckpointTransport, HTTPTransport
+from procguard.client.healing.transport import CheckpointTransport, HTTPTransport
 from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Participant, Quorum
 

@@ -15,7 +15,7 @@ from datetime import timedelta
 from functools import cached_property, partial
 from typing import Any
 
-from procguard.client.checkpoint.device import finish_writes
+from procguard.client.healing.device import finish_writes
 from procguard.client.step.catch_up import peers_of
 from procguard.client.step.driver import StepDriver
 from procguard.client.step.machine import Round, StepOptions, WorldSizeMode

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from procguard.client.checkpoint.state_checksum import DeviceSums, state_sum
-from procguard.client.checkpoint.state_tree import matches_any_key
+from procguard.client.healing.state_checksum import DeviceSums, state_sum
+from procguard.client.healing.state_tree import matches_any_key
 from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import Divergence
 

@@ -17,8 +17,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from procguard.client.checkpoint.shards import Unpacker, needs_unpacking, pack
-from procguard.client.checkpoint.state_tree import by_path, find_reassigned_scalar, matches_any_key, transform
+from procguard.client.healing.shards import Unpacker, needs_unpacking, pack
+from procguard.client.healing.state_tree import by_path, find_reassigned_scalar, matches_any_key, transform
 from procguard.errors import CheckpointError, UsageError, without_frames
 from procguard.wire.messages import Phase
 

@@ -24,7 +24,7 @@ from procguard.snapshots.mirrors import transfer
 from procguard.snapshots.mirrors.store import MirrorStore
 from procguard.snapshots.mirrors.transfer import Heartbeat, Hello, Peer, Reply, Sender
 from procguard.snapshots.slots import Overwritten, Slot
-from procguard.system import peer_ports
+from procguard.system.network import peer_ports
 
 HEARTBEAT_S = 1.0
 SILENCE_S = 5.0

@@ -14,7 +14,7 @@ from contextlib import suppress
 import zmq
 
 from procguard.errors import UsageError
-from procguard.system.peer_ports import candidate_ports
+from procguard.system.network.peer_ports import candidate_ports
 from procguard.transport.base import Frame
 from procguard.transport.zmq.authenticator import Authenticator
 from procguard.transport.zmq.keys import MemberKeys

@@ -36,7 +36,7 @@ from torch.utils.data import DataLoader
 
 from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.lightning.internals import TrainingLoops
-from procguard.adapters.torch import trainer_manager
+from procguard.adapters.torch.setup import trainer_manager
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 

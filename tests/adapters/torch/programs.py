@@ -32,7 +32,7 @@ from procguard.adapters.torch import (
     job_rank,
     prepare,
 )
-from procguard.adapters.torch.rank_values import all_gather_values
+from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.errors import UsageError
 from tests.adapters.torch import reference
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of, token_losses

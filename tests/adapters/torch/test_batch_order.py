@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("numpy", reason="numpy is not installed: pip install 'procguard[torch]'")
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.adapters.torch.batch_order import BatchOrder, BatchPosition, ReadAhead
+from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition, ReadAhead
 from procguard.client.step.heal_plan import recovery_plan
 from tests.client.fakes import participant, quorum
 

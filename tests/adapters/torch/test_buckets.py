@@ -12,8 +12,8 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
-from procguard.adapters.torch.bucket import buckets_of, pad  # noqa: E402
-from procguard.adapters.torch.launch_order import LaunchOrder  # noqa: E402
+from procguard.adapters.torch.gradients.bucket import buckets_of, pad  # noqa: E402
+from procguard.adapters.torch.gradients.launch_order import LaunchOrder  # noqa: E402
 from tests.adapters.torch import reference  # noqa: E402
 from tests.adapters.torch.bucket_programs import Shuffled  # noqa: E402
 from tests.adapters.torch.jobs import Job  # noqa: E402

@@ -10,7 +10,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.adapters.torch.completion import Operation, wait_briefly
+from procguard.adapters.torch.groups.completion import Operation, wait_briefly
 
 
 class FakeOperation:

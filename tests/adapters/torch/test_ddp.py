@@ -17,14 +17,14 @@ from typing import Any
 
 import pytest
 
-from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.healing.transport import HTTPTransport
 from procguard.client.step.replica import Replica
 from procguard.errors import QuorumTimeout, UsageError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
 from procguard.adapters.torch import DistributedDataParallel, Optimizer, ProcessGroupGloo  # noqa: E402
-from procguard.adapters.torch.trainer_manager import resume  # noqa: E402
+from procguard.adapters.torch.setup.trainer_manager import resume  # noqa: E402
 from tests.replicas import LONG, RULES, ReplicaSet  # noqa: E402
 
 

@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 from torch.utils.data import DataLoader, WeightedRandomSampler  # noqa: E402
 
 from procguard.adapters.torch import ElasticLoader  # noqa: E402
-from procguard.adapters.torch.global_batch import GlobalBatch  # noqa: E402
+from procguard.adapters.torch.data.global_batch import GlobalBatch  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.test_elastic_loader import FakeManager  # noqa: E402
 

@@ -22,7 +22,7 @@ from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeo
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.adapters.torch.group import (  # noqa: E402
+from procguard.adapters.torch.groups.group import (  # noqa: E402
     ProcessGroupGloo,
     ProcessGroupNCCL,
     TorchProcessGroup,
@@ -264,7 +264,7 @@ def test_creating_an_nccl_group_without_cuda_raises_an_error_that_suggests_gloo(
 EXIT_DURING_ALLREDUCE = """
 import os, sys, threading, torch
 from datetime import timedelta
-from procguard.adapters.torch.group import ProcessGroupGloo
+from procguard.adapters.torch.groups.group import ProcessGroupGloo
 for statement in sys.argv[1:]:  # fork for each statement, so that torch is imported only once
     if not os.fork():
         break

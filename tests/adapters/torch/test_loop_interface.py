@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from procguard.client.checkpoint import stream as state_stream
+from procguard.client.healing import stream as state_stream
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 from tests.client.fakes import DEADLINE_S

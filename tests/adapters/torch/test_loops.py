@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from procguard.adapters.collective.group import RingProcessGroup  # noqa: E402
 from procguard.adapters.torch import DistributedDataParallel, ElasticLoader, Optimizer, ProcessGroupGloo  # noqa: E402
-from procguard.client.checkpoint.transport import HTTPTransport  # noqa: E402
+from procguard.client.healing.transport import HTTPTransport  # noqa: E402
 from procguard.errors import CollectiveMismatch, UsageError  # noqa: E402
 from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
 from tests.replicas import LONG, RULES, ReplicaSet  # noqa: E402

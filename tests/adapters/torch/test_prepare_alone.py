@@ -18,7 +18,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 from torch.optim import lr_scheduler  # noqa: E402
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, RandomSampler, WeightedRandomSampler  # noqa: E402
 
-from procguard.adapters.torch import discovered_state, job_rank, prepare  # noqa: E402
+from procguard.adapters.torch import job_rank, prepare  # noqa: E402
+from procguard.adapters.torch.wrappers import discovered_state  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
 

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.client.checkpoint.state_checksum import ROW_BYTES, row_and_column_sums
-from procguard.client.checkpoint.stream import encode_leaf
+from procguard.client.healing.state_checksum import ROW_BYTES, row_and_column_sums
+from procguard.client.healing.stream import encode_leaf
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.client.checkpoint.tensor_sums import device_sums  # noqa: E402
+from procguard.client.healing.tensor_sums import device_sums  # noqa: E402
 
 
 def test_device_and_host_checksums_are_equal_for_various_dtypes_strides_and_offsets() -> None:

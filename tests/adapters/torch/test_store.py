@@ -21,9 +21,9 @@ from torch.distributed import HashStore  # noqa: E402
 
 from procguard.adapters.collective.fenced_group import QuorumConfig  # noqa: E402
 from procguard.adapters.collective.group import RingProcessGroup  # noqa: E402
-from procguard.adapters.torch import group as torch_group  # noqa: E402
-from procguard.adapters.torch import store as torch_store  # noqa: E402
-from procguard.adapters.torch.store import await_ranks, sync_stores  # noqa: E402
+from procguard.adapters.torch.groups import group as torch_group  # noqa: E402
+from procguard.adapters.torch.groups import store as torch_store  # noqa: E402
+from procguard.adapters.torch.groups.store import await_ranks, sync_stores  # noqa: E402
 from tests.adapters import ring_ranks, torch_ranks  # noqa: E402
 from tests.adapters.ranks import DEADLINE_S, LONG, assert_works, until  # noqa: E402
 

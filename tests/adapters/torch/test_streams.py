@@ -19,7 +19,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset  # noqa: E402
 
 from procguard.adapters.torch import ElasticLoader  # noqa: E402
-from procguard.adapters.torch.stream_plan import Position, Report, StepPlan  # noqa: E402
+from procguard.adapters.torch.data.stream_plan import Position, Report, StepPlan  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.lockstep import DEADLINE_S, Lockstep  # noqa: E402
 

@@ -22,8 +22,8 @@ if importlib.util.find_spec("torch") is None:
 import numpy as np
 import torch
 
-from procguard.adapters.torch import trainer_manager
-from procguard.adapters.torch.trainer_manager import WriterElection, evaluation
+from procguard.adapters.torch.setup import trainer_manager
+from procguard.adapters.torch.setup.trainer_manager import WriterElection, evaluation
 from procguard.wire.messages import Notice
 from tests.client.fakes import KILLED, LEFT, TERMINATED, notice, participant
 

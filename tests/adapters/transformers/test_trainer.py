@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from procguard.client.checkpoint.state_checksum import state_sum
+from procguard.client.healing.state_checksum import state_sum
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 from procguard.wire.messages import Cause
@@ -40,7 +40,8 @@ import transformers
 from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArguments
 
-from procguard.adapters.torch import ProcessGroupGloo, trainer_manager
+from procguard.adapters.torch import ProcessGroupGloo
+from procguard.adapters.torch.setup import trainer_manager
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import dump_progress, load_progress

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from procguard.client.checkpoint.device import QueuedWork
+from procguard.client.healing.device import QueuedWork
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.formation import Formation
 from procguard.client.step.machine import QuorumTerms, Round, StepMachine, StepOptions

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from procguard.client.checkpoint.stream import encode
+from procguard.client.healing.stream import encode
 from procguard.client.step.machine import FAILED_LOADS_MAX
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck

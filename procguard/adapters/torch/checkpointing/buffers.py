@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from procguard.adapters.torch import internals
 from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import Slot
 
@@ -98,11 +99,11 @@ class Copy:
         with torch.no_grad():
             for (device, _), (targets, sources) in by_kind.items():
                 if device.type != "cuda":
-                    torch._foreach_copy_(targets, sources)  # releases the GIL once, not once per tensor
+                    internals.copy_all(targets, sources)  # releases the GIL once, not once per tensor
                     continue
                 with torch.cuda.stream(stream := _side_stream(device)):
                     stream.wait_event(self._events[device])
-                    torch._foreach_copy_(targets, sources, non_blocking=True)
+                    internals.copy_all(targets, sources, non_blocking=True)
         for device in self._events:
             _side_stream(device).synchronize()
 

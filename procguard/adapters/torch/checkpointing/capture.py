@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.client.checkpoint.shards import is_dtensor, local
-from procguard.client.checkpoint.stream import DEPTH_MAX
+from procguard.client.healing.shards import is_dtensor, local
+from procguard.client.healing.stream import DEPTH_MAX
 from procguard.errors import UnsupportedState
 from procguard.snapshots.format import Chunk, KeyPath
 from procguard.snapshots.slots import DATA_START
@@ -131,7 +132,7 @@ class Capturer:
     def _tensor(self, tensor: torch.Tensor, path: KeyPath) -> Any:
         data, spec = tensor, None
         if type(tensor) not in PLAIN_TENSOR_TYPES and is_dtensor(tensor):
-            data, spec = tensor._local_tensor, tensor._spec
+            data, spec = internals.shard_and_spec(tensor)
         if type(data) not in PLAIN_TENSOR_TYPES or data.layout is not torch.strided:
             data = _dense(local(tensor), path)
         fingerprint = (

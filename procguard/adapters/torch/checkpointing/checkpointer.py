@@ -25,9 +25,9 @@ from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, Checkpo
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
-from procguard.adapters.torch.optimizer import Optimizer
-from procguard.adapters.torch.parallelism import ddp_modules
-from procguard.adapters.torch.rank_group import RankGroup
+from procguard.adapters.torch.gradients.optimizer import Optimizer
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.client.progress import pause_progress, report_progress
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from procguard.adapters.torch.seeding import derived_seed, seed_all
+from procguard.adapters.torch.model.seeding import derived_seed, seed_all
 
 
 def generator_state() -> dict[str, Any]:

@@ -10,13 +10,13 @@ import logging
 from collections.abc import Collection
 from typing import Any
 
-from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
-from procguard.adapters.torch.loop import loop_of
-from procguard.client.checkpoint.state_tree import by_path, matches_any_key, transform
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.client.healing.state_tree import by_path, matches_any_key, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
 CHECKPOINT_NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}

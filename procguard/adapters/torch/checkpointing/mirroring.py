@@ -14,8 +14,8 @@ from typing import NamedTuple
 import msgspec
 
 from procguard.adapters.torch.checkpointing.capture import Capture
-from procguard.adapters.torch.rank_group import RankGroup
-from procguard.client.checkpoint.transport import healing_address
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.client.healing.transport import healing_address
 from procguard.env import MIRRORS, TrainerSettings
 from procguard.errors import ConfigError
 from procguard.snapshots.memory import below_peak_bytes
@@ -24,7 +24,7 @@ from procguard.snapshots.mirrors.schedule import Pace, targets
 from procguard.snapshots.mirrors.transfer import Peer
 from procguard.snapshots.schedule import Vote
 from procguard.snapshots.slots import Slot, Snapshot
-from procguard.system.addresses import reachable_address
+from procguard.system.network.addresses import reachable_address
 
 CONSEQUENCE = "so a lost node takes the job back to its last checkpoint"
 

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from procguard.adapters.torch.parallelism import ddp_modules
-from procguard.adapters.torch.parameter_groups import restore_groups
-from procguard.client.checkpoint.shards import is_dtensor
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.parallelism import ddp_modules
+from procguard.adapters.torch.model.parameter_groups import restore_groups
+from procguard.client.healing.shards import is_dtensor
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath, TensorNode
 
-WRAPPER_ATTRS = ("_orig_mod", "_checkpoint_wrapped_module")
 ADDED_PARAMS_KEY = "optimizer_added"
 """The checkpoint entry for parameters added by ``add_param_group``: a list of ``(fqn, requires_grad)``."""
 
@@ -151,5 +151,7 @@ class ModelState:
             for prefix in self._ddp_prefixes:
                 if name.startswith(f"{prefix}module."):
                     name = prefix + name.removeprefix(f"{prefix}module.")
-            self._names[key] = ".".join(each for each in name.split(".") if each not in WRAPPER_ATTRS)
+            self._names[key] = ".".join(
+                each for each in name.split(".") if each not in internals.WRAPPER_ATTRS
+            )
         return self._names[key]

@@ -17,7 +17,7 @@ import torch
 
 from procguard.adapters.torch.checkpointing.capture import offsets_of
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.client.checkpoint.shards import is_dtensor, local
+from procguard.client.healing.shards import is_dtensor, local
 from procguard.errors import UsageError
 from procguard.snapshots.dcp_files import data_file
 from procguard.snapshots.directory import CheckpointDirectory

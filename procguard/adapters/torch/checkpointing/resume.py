@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.spill import Spill
-from procguard.adapters.torch.rank_group import RankGroup
+from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Damaged

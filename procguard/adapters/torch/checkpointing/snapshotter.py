@@ -27,6 +27,7 @@ from uuid import uuid4
 
 import torch
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
 from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, Source, lay_out
 from procguard.adapters.torch.checkpointing.generators import generator_state
@@ -36,8 +37,8 @@ from procguard.adapters.torch.checkpointing.options import CheckpointOptions
 from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
 from procguard.adapters.torch.checkpointing.writing import DiskStatus, Write
-from procguard.adapters.torch.rank_group import RankGroup
-from procguard.client.checkpoint.device import QueuedWork
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.client.healing.device import QueuedWork
 from procguard.env import TrainerSettings, Variable
 from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
@@ -467,7 +468,7 @@ class Snapshotter:
         for key, view in buffer.views.items():
             tensor, data, is_trained = sources[key]
             if is_trained and key not in self._volatile:
-                self._versions.append((key, tensor, tensor._version))
+                self._versions.append((key, tensor, internals.version_of(tensor)))
                 later.append((view, data))
             else:
                 now.append((view, data))
@@ -541,7 +542,7 @@ class Snapshotter:
         for key in (chunk.key for chunk in part.chunks):
             tensor, data, is_trained = sources[key]
             if is_trained and key not in self._volatile:
-                self._versions.append((key, tensor, tensor._version))
+                self._versions.append((key, tensor, internals.version_of(tensor)))
                 tensors[key] = data.detach()
             else:
                 tensors[key] = data.detach().clone()
@@ -682,4 +683,4 @@ class Snapshotter:
 
 
 def _changed(versions: list[tuple[str, torch.Tensor, int]]) -> list[str]:
-    return [key for key, tensor, version in versions if tensor._version != version]
+    return [key for key, tensor, version in versions if internals.version_of(tensor) != version]

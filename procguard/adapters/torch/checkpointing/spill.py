@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
-from procguard.adapters.torch.rank_group import RankGroup
+from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.snapshots import handover
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.handover import Marker

@@ -14,7 +14,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.system.servers import ReservedPort
+from procguard.system.network.servers import ReservedPort
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.jobs import require_fsdp2
 from tests.forkserver import Child

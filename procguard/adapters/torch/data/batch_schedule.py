@@ -1,0 +1,319 @@
+"""Assigns batches to a rank in each training step. Used by the elastic data loaders.
+
+The job's samples are cut into equal, consecutively numbered *shares*. In each step, a replica normally takes
+one share and splits it into batches for its ranks. With a fixed global batch size, a replica may get several
+shares or none.
+
+The assignment depends on the quorum (the replicas that take part in the step), so fetching the first batch
+starts the step. A step ends when it commits (its update is applied) or is discarded.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Protocol
+
+from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
+from procguard.adapters.torch.data.global_batch import GlobalBatch
+from procguard.adapters.torch.loop.state import Contribution, begin_step_for_batch, loop_of
+from procguard.errors import ProcGuardError, UsageError
+
+SEED_MAX = 2**32 - 1
+NUM_PLACEHOLDERS = 16
+"""The number of placeholder batches to cycle through when a step is retried.
+
+A rank that skips a bad batch must still run backward to join the all-reduce. It does so on a *placeholder*
+batch, whose gradients are ignored. The placeholder could be bad too, so each retry uses a different one.
+"""
+
+_log = logging.getLogger(__name__)
+
+
+class Steps(Protocol):
+    """The Manager methods that data loading uses.
+
+    ``require_alike`` makes the Manager check that all replicas pass the same ``description`` of their setup.
+    """
+
+    def start_quorum(self) -> None: ...
+
+    def is_in_step(self) -> bool: ...
+
+    def steps_begun(self) -> int: ...
+
+    def current_step(self) -> int: ...
+
+    def batches_committed(self) -> int: ...
+
+    def batch_number(self) -> int | None: ...
+
+    def num_participants(self) -> int: ...
+
+    def is_participating(self) -> bool: ...
+
+    def report_error(self, error: Exception) -> None: ...
+
+    def require_alike(self, description: str) -> Callable[[], None]: ...
+
+
+class BatchSchedule:
+    """Tracks this rank's batches in the current step. Between steps, it describes the previous step.
+
+    A batch is identified by its position in the job's data, a ``BatchPosition``. In the names of attributes,
+    methods and arguments, ``place`` means such a position.
+
+    Args:
+        data_description: extra text that identifies the data. It must be identical on all replicas.
+
+    Attributes:
+        global_batch: splits a fixed global batch among the replicas. None if the size is not fixed.
+        step_places: the positions of this rank's batches.
+        step_shares: the shares that all replicas together train on.
+        own_shares: the shares that this replica trains on.
+        skips_bad_batches: if a batch causes repeated step failures, skip the batch instead of raising.
+        is_abandoned: whether the loop abandoned the current step. If so, the next fetch starts a new step.
+        requested_epoch: the epoch that the script passed to ``set_epoch``. The loader uses this value to
+            detect that the script is repeating a completed epoch.
+        contributes: False if this rank is running on placeholder batches.
+    """
+
+    def __init__(
+        self, manager: Steps, order: BatchOrder, global_batch_size: int | None, data_description: str
+    ) -> None:
+        _check(order)
+        self.order = order
+        self.manager = manager
+        self.global_batch = (
+            None if global_batch_size is None else GlobalBatch.from_size(global_batch_size, order)
+        )
+        loop_of(manager).data_ranks = order.group_world_size
+        # Replicas on different releases compare this description, so keep its format stable.
+        description = f"data: {order._replace(group_rank=0)}{data_description}"
+        if global_batch_size is not None:
+            description += f", global_batch_size={global_batch_size}"
+        weakref.finalize(self, manager.require_alike(description)).atexit = False
+        self.step_places: list[BatchPosition] = []
+        self.step_shares = self.own_shares = range(0)
+        self.skips_bad_batches = False
+        self.contributes = False
+        self.requested_epoch: int | None = None
+        self.is_abandoned = False
+        self._assigned_step = 0
+        self._num_fetched = 0
+        self._batches_committed_before_step = 0
+
+    @property
+    def epoch(self) -> int:
+        """The number of epochs whose samples have all been committed."""
+        if self.global_batch is None:
+            return self.order.epochs_before(self.manager.batches_committed())
+        return self.order.epochs_before(self.manager.current_step() * self.global_batch.shares)
+
+    @property
+    def step_ends_epoch(self) -> bool:
+        """Whether the step contains the last sample of an epoch. Valid after the step's first fetch."""
+        shares = self.step_shares
+        return self.order.epochs_before(shares.stop) > self.order.epochs_before(shares.start)
+
+    @property
+    def samples_per_epoch(self) -> int | None:
+        """The length of an epoch, or None for a stream."""
+        return self.order.dataset_size
+
+    @property
+    def batches_in_step(self) -> int:
+        """The number of batches assigned to this rank in the step."""
+        return len(self.step_places)
+
+    @property
+    def batches_left(self) -> int:
+        """The number of batches that this rank has yet to fetch in the step."""
+        return len(self.step_places) - self._num_fetched
+
+    @property
+    def has_all_batches(self) -> bool:
+        """Whether this rank has fetched all of its batches for the step."""
+        return not self.batches_left
+
+    def places(self) -> Iterator[BatchPosition]:
+        """Yield the position of each of this rank's batches, until the end of the epoch.
+
+        A replica that heals (loads a peer's state) jumps to that peer's epoch. The iterator may then stop
+        early, in which case the next iterator yields the rest of that epoch.
+        """
+        epoch = self.epoch
+        while self.is_serving_step() or self.epoch == epoch:
+            place = self.take()
+            epoch = self.epoch  # healing may have changed the epoch
+            yield place
+
+    def set_epoch(self, epoch: int) -> None:
+        """Record the epoch, for loops written for ``DistributedSampler``. It does not affect the order."""
+        self.requested_epoch = epoch
+
+    def end_updates(self) -> None:
+        """Commit a step that is still open after its last batch.
+
+        With several optimizers, a step normally commits once all of them have stepped. If the training loop
+        skips an optimizer, the step stays open until this method commits it.
+        """
+        if self.has_all_batches:
+            loop_of(self.manager).end_updates()
+
+    def rewind_step(self) -> None:
+        """Serve the current step's batches again from the start."""
+        self._num_fetched = 0
+
+    give_back = rewind_step  # deprecated; use rewind_step
+
+    def begin(self) -> None:
+        """Start a step if none is in progress, and assign its batches.
+
+        Raises:
+            UsageError: the previous step committed without fetching all of its batches, or the current step
+                has no batches left.
+            QuorumTimeout: no quorum formed in time.
+        """
+        manager = self.manager
+        self.end_updates()
+        if not manager.is_in_step():
+            self._check_last_step()
+            begin_step_for_batch(manager)
+        elif self.is_abandoned:
+            begin_step_for_batch(manager)
+        self.is_abandoned = False
+        if manager.steps_begun() != self._assigned_step:
+            self._enter_step()
+        elif self.has_all_batches:
+            raise UsageError(
+                f"this step has had its {self.batches_in_step} batches ({self._option_for_errors}) and has "
+                "not ended. Call step() on the wrapped optimizer after them: pass every optimizer to "
+                "prepare(), and set batches_per_step to accumulate gradients. To read the data without "
+                "training, loop over loader.original; if a DataLoader with workers reads ahead, wrap it in "
+                "ElasticLoader; if the step was abandoned, start another with manager.start_quorum()"
+            )
+
+    def take(self) -> BatchPosition:
+        """Start a step if none is in progress, and return the position of the next batch."""
+        self.begin()
+        self._num_fetched += 1
+        return self.step_places[self._num_fetched - 1]
+
+    def after(self, place: BatchPosition, participants: int) -> BatchPosition:
+        """Predict the position of this rank's next batch, given the number of participating replicas."""
+        if self.global_batch is None:
+            return self.order.after(place, participants)
+        return BatchPosition(self.global_batch.next_share(place.share, participants))
+
+    @property
+    def _option_for_errors(self) -> str:
+        return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
+
+    def is_serving_step(self) -> bool:
+        """Return whether a step is in progress and this rank has fetched a batch for it.
+
+        A step that has not fetched a batch yet does not count, because it may belong to the next epoch.
+        """
+        return (
+            self._num_fetched > 0
+            and self.manager.is_in_step()
+            and self.manager.steps_begun() == self._assigned_step
+        )
+
+    def _enter_step(self) -> None:
+        manager = self.manager
+        number = manager.batch_number()
+        if number is not None and not manager.is_participating():
+            manager.report_error(
+                ProcGuardError("this replica could not heal, and its samples would be skipped")
+            )
+        bad = self._bad_batches()
+        first = self._batches_committed_before_step = manager.batches_committed()
+        self._assigned_step, self._num_fetched = manager.steps_begun(), 0
+        participants = max(1, manager.num_participants())
+        if self.global_batch is None:
+            division, start = GlobalBatch(participants), first
+        else:
+            division, start = self.global_batch, manager.current_step() * self.global_batch.shares
+        self.step_shares = range(start, start + division.shares)
+
+        def shares_of(batch_number: int) -> range:
+            part = division.shares_for(0, batch_number - first, participants)
+            return range(start + part.start, start + part.stop)
+
+        self.own_shares = shares = range(0) if number is None else shares_of(number)
+        self.contributes = bool(shares) and number not in bad
+        if self.global_batch is not None or bad:
+            counted = division.shares - sum(len(shares_of(each)) for each in bad)
+            weight = len(shares) / counted if self.contributes else 0.0
+            loop_of(manager).contribution = Contribution(
+                self._assigned_step, weight, weight, self.global_batch is not None
+            )
+        # A replica without samples still needs one backward pass to take part in the reduction.
+        if not self.contributes:
+            placeholder = self.step_shares.stop + self._assigned_step % NUM_PLACEHOLDERS if bad else start
+            shares = range(placeholder, placeholder + 1)
+        self.step_places = [
+            BatchPosition(share, part) for share in shares for part in range(self.order.batches_per_step)
+        ]
+
+    def _bad_batches(self) -> dict[int, str]:
+        """Return this step's batches that have repeatedly caused failures, as ``{batch number: reason}``."""
+        query = getattr(self.manager, "bad_batches", None)
+        bad: dict[int, str] = {} if query is None else query(suspected=self.skips_bad_batches)
+        if bad and not self.skips_bad_batches:
+            raise UsageError(
+                f"{'; '.join(bad.values())}. Fix or remove these samples, pass skip_bad_batches=True to "
+                "prepare() or ElasticLoader, or call reduce_gradients() on the model instead of backward() "
+                "for such a batch"
+            )
+        for reason in bad.values():
+            _log.warning("Skipping a batch: %s", reason)
+        return bad
+
+    def _check_last_step(self) -> None:
+        manager = self.manager
+        if self._assigned_step and manager.steps_begun() != self._assigned_step:
+            raise UsageError(
+                "a step was started after its batch was taken, or without a batch. Taking a batch "
+                "starts the step; otherwise call manager.start_quorum() before it. "
+                "Optimizer.zero_grad() may come after it"
+            )
+        if self.batches_left and manager.batches_committed() > self._batches_committed_before_step:
+            raise UsageError(
+                f"the last step took {self._num_fetched} of its {self.batches_in_step} batches "
+                f"({self._option_for_errors}); the others would be skipped in this epoch. To abandon a "
+                "step, for example after an error in a batch, call manager.report_error(error) and then "
+                "optimizer.step()"
+            )
+
+
+def batch_order(
+    size: int,
+    batch_size: int,
+    batches_per_step: int,
+    rank: int | None,
+    ranks: int | None,
+    shuffle: bool,
+    seed: int,
+) -> BatchOrder:
+    """Build a ``BatchOrder``. ``rank`` defaults to ``$RANK``, and ``ranks`` to ``$WORLD_SIZE``."""
+    rank = int(os.environ.get("RANK", "0")) if rank is None else rank
+    ranks = int(os.environ.get("WORLD_SIZE", "1")) if ranks is None else ranks
+    return BatchOrder(size, batch_size, batches_per_step, rank, ranks, shuffle, seed)
+
+
+def _check(order: BatchOrder) -> None:
+    for name in ("dataset_size", "batch_size", "batches_per_step", "group_world_size"):
+        if getattr(order, name) < 1:
+            raise UsageError(f"{name} is {getattr(order, name)}; it must be at least 1")
+    if not 0 <= order.group_rank < order.group_world_size:
+        raise UsageError(
+            f"group_rank {order.group_rank} of group_world_size {order.group_world_size} is out of "
+            "range; ranks start at 0"
+        )
+    if not 0 <= order.seed <= SEED_MAX:
+        raise UsageError(f"seed is {order.seed}; use a value from 0 to {SEED_MAX}")

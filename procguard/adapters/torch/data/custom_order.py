@@ -1,0 +1,155 @@
+"""Lets a user's sampler or batch sampler define the sample order of an elastic job.
+
+Every rank runs the sampler with the same seed and stores the whole epoch, so any rank can load any batch.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sized
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import RandomSampler
+
+from procguard.adapters.torch.data.batch_order import EPOCH_CACHE_SIZE, BatchOrder, BatchPosition
+from procguard.adapters.torch.model.seeding import derived_seed, seeded
+from procguard.errors import UsageError
+
+LAZY_LENGTH_THRESHOLD, LENGTH_MAX = 1 << 28, 1 << 32
+"""Thresholds for ``len(sampler)``.
+
+A ``RandomSampler`` with replacement that is longer than ``LAZY_LENGTH_THRESHOLD`` is evaluated lazily, in
+blocks. Other samplers are limited to ``LENGTH_MAX``, because an epoch must fit in memory.
+"""
+LAZY_BLOCK_SIZE = 1 << 12
+
+
+class _Epoch(NamedTuple):
+    indices: Any
+    bounds: Any
+    """For a batch sampler, batch ``i`` is ``indices[bounds[i]:bounds[i + 1]]``. Otherwise None."""
+
+    def checksum(self) -> int:
+        return zlib.crc32(self.indices, 0 if self.bounds is None else zlib.crc32(self.bounds))
+
+
+class CustomOrder:
+    """Gives random access to a sampler's output in any epoch.
+
+    Args:
+        batch_size: None if ``sampler`` is a batch sampler.
+
+    Attributes:
+        batch_size: for a batch sampler, the size of the largest batch in the first epoch.
+        size: the number of samples per epoch. For a batch sampler, this is ``len(sampler) * batch_size``.
+
+    Raises:
+        UsageError: the sampler is not reproducible, has no length, or already divides the data among ranks.
+    """
+
+    def __init__(self, sampler: Any, seed: int, batch_size: int | None) -> None:
+        self._sampler, self._seed, self._yields_batches = sampler, seed, batch_size is None
+        self._name = type(sampler).__name__
+        if not isinstance(sampler, Sized):
+            raise UsageError(f"{self._name} has no __len__; define it as the length of one epoch")
+        for each in sampler_chain(sampler):
+            if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) != 1:
+                raise UsageError(
+                    f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
+                    "itself; pass a sampler over the whole dataset"
+                )
+        self._length = len(sampler)
+        self._is_lazy = (
+            type(sampler) is RandomSampler
+            and self._sampler.replacement
+            and self._length > LAZY_LENGTH_THRESHOLD
+        )
+        if self._is_lazy and batch_size is not None:
+            self.batch_size, self.size, self.has_equal_batches = batch_size, self._length, True
+            self._checksum = zlib.crc32(repr(self._slice(0, 0, LAZY_BLOCK_SIZE)).encode())
+            return
+        if self._length > LENGTH_MAX:
+            raise UsageError(
+                f"{self._name} has {self._length:,} items per epoch, which every rank would hold in memory; "
+                "make the epochs shorter and loop over more of them"
+            )
+        first = self._draw(0)
+        self._epochs = {0: first}
+        self._checksum = first.checksum()
+        if self._draw(0).checksum() != self._checksum:
+            raise UsageError(
+                f"{self._name} yields a different order each time, so replicas cannot agree on it; derive "
+                "the order from set_epoch(epoch), a torch.Generator in the attribute 'generator', or the "
+                "global random number generators"
+            )
+        self.batch_size = batch_size or int(np.diff(first.bounds).max(initial=1))
+        self.size = self._length * (self.batch_size if self._yields_batches else 1)
+        self.has_equal_batches = self.size == len(first.indices)
+
+    def __str__(self) -> str:
+        return f"{self._name} (first epoch {self._checksum:08x})"
+
+    def reseed(self, seed: int) -> None:
+        self._seed, self._epochs = seed, {}
+
+    def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
+        if not self._yields_batches:
+            return order.samples(place, self._slice)
+        epoch, batch = divmod(order.batch_index(place), self._length)
+        return self._slice(epoch, *self._epoch(epoch).bounds[batch : batch + 2])
+
+    def _slice(self, epoch: int, first: int, end: int) -> list[int]:
+        if self._is_lazy:
+            end, size = min(end, self._length), len(self._sampler.data_source)
+            seeds = [
+                [self._seed, epoch, block]
+                for block in range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
+            ]
+            drawn = np.concatenate(
+                [np.random.RandomState(each).randint(size, size=LAZY_BLOCK_SIZE) for each in seeds]
+            )
+            return list(map(int, drawn[first % LAZY_BLOCK_SIZE :][: end - first]))
+        indices: list[int] = self._epoch(epoch).indices[first:end].tolist()
+        return indices
+
+    def _epoch(self, epoch: int) -> _Epoch:
+        if epoch not in self._epochs:
+            if len(self._epochs) >= EPOCH_CACHE_SIZE:
+                del self._epochs[max(self._epochs, key=lambda kept: abs(kept - epoch))]
+            self._epochs[epoch] = self._draw(epoch)
+        return self._epochs[epoch]
+
+    def _draw(self, epoch: int) -> _Epoch:
+        seed = derived_seed(self._seed, epoch)
+        with seeded(seed):
+            for each in sampler_chain(self._sampler):
+                if isinstance(getattr(each, "generator", None), torch.Generator):
+                    each.generator.manual_seed(seed)
+                if hasattr(each, "set_epoch"):
+                    each.set_epoch(epoch)
+            try:
+                if self._yields_batches:
+                    batches = [list(batch) for batch in self._sampler]
+                    bounds = np.cumsum([0, *map(len, batches)], dtype=np.int64)
+                    drawn, length = _Epoch(np.fromiter(chain(*batches), np.int64), bounds), len(batches)
+                else:
+                    drawn = _Epoch(np.fromiter(self._sampler, np.int64), None)
+                    length = len(drawn.indices)
+            except (TypeError, ValueError) as error:
+                raise UsageError(f"{self._name} must yield integer indices: {error}") from error
+        if length != self._length:
+            raise UsageError(
+                f"{self._name} yields {length} items in epoch {epoch}, but its length was {self._length}; "
+                "make all epochs equally long"
+            )
+        return drawn
+
+
+def sampler_chain(sampler: Any) -> Iterator[Any]:
+    """Yield ``sampler``, followed by the samplers that it wraps."""
+    while sampler is not None:
+        yield sampler
+        sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))

@@ -1,0 +1,275 @@
+"""``ElasticLoader``: a ``DataLoader`` wrapper that redistributes the data as replicas join and leave."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.data.batch_order import BatchPosition
+from procguard.adapters.torch.data.batch_schedule import Steps
+from procguard.adapters.torch.data.epoch_passes import EpochPasses
+from procguard.adapters.torch.data.generator_order import GeneratorOrder, generator_seed
+from procguard.adapters.torch.data.indexed_source import IndexedSource
+from procguard.adapters.torch.data.micro_batches import MicroBatches
+from procguard.adapters.torch.data.stream_source import StreamSource
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.model.seeding import batch_seed, seed_all
+from procguard.errors import UsageError
+
+_log = logging.getLogger(__name__)
+
+
+class ElasticLoader:
+    """Assigns each sample of an epoch to exactly one committed step as replicas join and leave.
+
+    ::
+
+        loader = ElasticLoader(manager, DataLoader(dataset, 32, shuffle=True, num_workers=2))
+        for epoch in loader.epochs(EPOCHS):
+            for images, labels in loader:
+                optimizer.zero_grad()
+                ...
+
+    Fetching a batch starts a step if none is in progress. The samples of a failed step are redistributed.
+    ``DataLoader`` workers restart after an error, and in each epoch unless ``persistent_workers=True``.
+
+    Args:
+        manager: this rank's ``Manager``.
+        loader: supplies the dataset, batch size, sampler and worker settings. ``drop_last`` is ignored: the
+            last batch of an epoch is filled with samples from the next.
+        seed: seed of the sample order. None takes it from the loader's ``generator``, if there is one.
+        batches_per_step, group_rank, group_world_size, global_batch_size: see ``ElasticSampler``.
+        seed_micro_batches: seed Python, NumPy and PyTorch for each batch, from ``seed`` and the batch's
+            global index.
+        shuffle_buffer: for a stream (an ``IterableDataset``), the number of samples that are shuffled
+            together. If nonzero, the order of the stream's *shards* (such as files) is shuffled too.
+        open_shards: for a stream, how many shards the whole job reads concurrently. Defaults to the number of
+            batches that all ranks together consume in a step.
+        skip_bad_batches: skip a batch that repeatedly makes the step fail, instead of raising ``UsageError``.
+
+    Attributes:
+        original: the wrapped ``DataLoader``, for uses other than training, such as evaluation.
+
+    Raises:
+        UsageError: the loader's sample order could differ between replicas, or an argument is invalid.
+    """
+
+    def __init__(
+        self,
+        manager: Steps,
+        loader: DataLoader[Any],
+        *,
+        seed: int | None = 0,
+        batches_per_step: int = 1,
+        group_rank: int | None = None,
+        group_world_size: int | None = None,
+        global_batch_size: int | None = None,
+        seed_micro_batches: bool = False,
+        shuffle_buffer: int = 0,
+        open_shards: int | None = None,
+        skip_bad_batches: bool = False,
+    ) -> None:
+        if not isinstance(loader, DataLoader):
+            raise UsageError(f"the training data loader is a {type(loader).__name__}; use a DataLoader")
+        options: dict[str, Any] = {
+            "seed": seed or 0,
+            "batches_per_step": batches_per_step,
+            "group_rank": group_rank,
+            "group_world_size": group_world_size,
+            "global_batch_size": global_batch_size,
+        }
+        self._source: IndexedSource | StreamSource
+        if isinstance(loader.dataset, IterableDataset):
+            options |= {"shuffle_buffer": shuffle_buffer, "open_shards": open_shards}
+            self._source = StreamSource(manager, loader, seed_micro_batches, **options)
+        elif shuffle_buffer or open_shards is not None:
+            raise UsageError(
+                f"shuffle_buffer and open_shards apply to an IterableDataset, not to a "
+                f"{type(loader.dataset).__name__}; use DataLoader(..., shuffle=True) instead"
+            )
+        else:
+            drawn = generator_seed(loader) if seed is None else None
+            self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
+            if drawn is not None:
+                size = self._source.sampler.order.dataset_size
+                self._source.sampler.follow(drawn, partial(GeneratorOrder, loader, size))
+        self.sampler = self._source.sampler
+        self.sampler.skips_bad_batches = skip_bad_batches
+        self.original = loader
+        self._passes = EpochPasses(self.sampler)
+        self._loop = loop_of(manager)
+        self._iterator: Callable[[], Any] = lambda: None
+        self._has_checked_for_enumerate = False
+        self._seeds_batches = seed_micro_batches
+        self._peeked: dict[BatchPosition, Any] = {}
+        """Cache of the current step's batches, for ``peek()`` and for loops with several optimizers."""
+        self._peeked_at_step = 0
+
+    @property
+    def dataset(self) -> Any:
+        return self.original.dataset
+
+    @property
+    def batch_size(self) -> int | None:
+        """Samples per batch on one rank."""
+        size: int | None = self.original.batch_size
+        return size
+
+    @property
+    def epoch(self) -> int:
+        """The number of epochs whose samples have all been committed."""
+        self._loop.script_tracks_progress = True
+        return self.sampler.epoch
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Like ``range(count)``, but skips the epochs that the job has already completed.
+
+        The iterator ends early after a graceful stop. If ``prepare()`` created this loader, the end of the
+        loop also verifies that all replicas have the same weights.
+        """
+        return self._passes.epochs(count)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the epoch of the next loop over this loader.
+
+        That loop yields no batches if the job has already completed ``epoch`` without this process, as can
+        happen after a restart.
+        """
+        self.sampler.set_epoch(epoch)
+
+    def __len__(self) -> int:
+        """Return the number of batches per epoch, assuming that no replica is missing.
+
+        With ``global_batch_size``, return the number of steps per epoch instead.
+        """
+        if self.is_streaming:
+            raise TypeError("a stream has no length")
+        order = self.sampler.order
+        return -(-order.dataset_size // (order.share_size * self._nominal_replicas)) * order.batches_per_step
+
+    @property
+    def _nominal_replicas(self) -> int:
+        fixed = self.sampler.global_batch
+        return getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
+
+    def __bool__(self) -> bool:
+        return True
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the dataset is an ``IterableDataset``."""
+        return isinstance(self._source, StreamSource)
+
+    def state_dict(self) -> dict[str, str]:
+        """Return the read position of a streaming dataset as of the last committed step.
+
+        Save it together with ``manager.state_dict()``. It is the same on all ranks, and empty for a map-style
+        dataset.
+        """
+        return self._source.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, str]) -> None:
+        """Restore the result of ``state_dict``. An empty dict starts a stream from its beginning."""
+        self._source.load_state_dict(state_dict)
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield this rank's batches until the end of the epoch.
+
+        ``next(iter(loader))`` only peeks: the training loop still receives that batch.
+        """
+        batches = self._batches(None)
+        self._iterator = weakref.ref(batches)
+        return batches
+
+    def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
+        """Like ``enumerate(loader)``, but all replicas get the same index, even after a restart.
+
+        The index measures the job's progress through the epoch, on the same scale as ``len(loader)``. An
+        index can repeat after a failed step, or while replicas are missing. For a streaming dataset, the
+        index counts from the start of the job.
+        """
+        return self._batches(start)
+
+    def _index(self, position: BatchPosition) -> int:
+        sampler, order = self.sampler, self.sampler.order
+        if self.is_streaming:
+            return sampler.manager.current_step() * order.batches_per_step + position.part
+        into_epoch = sampler.step_shares.start * order.share_size % order.dataset_size
+        return (
+            into_epoch // (order.share_size * self._nominal_replicas) * order.batches_per_step + position.part
+        )
+
+    def _warn_if_enumerated(self) -> None:
+        self._has_checked_for_enumerate = True
+        iterator = self._iterator()
+        if iterator is not None and any(type(each) is enumerate for each in internals.referrers(iterator)):
+            _log.warning(
+                "The index of enumerate(loader) begins again after a restart and counts discarded steps. If "
+                "it decides anything but logging, write: for i, batch in loader.enumerate()"
+            )
+
+    def _batches(self, start: int | None) -> Iterator[Any]:
+        passes, is_next_call = self._passes, internals.is_advanced_by_call()
+        if not (self._has_checked_for_enumerate or is_next_call) and getattr(
+            self.sampler.manager, "has_peers", False
+        ):
+            self._warn_if_enumerated()
+        is_peek = is_next_call and passes.uses_epochs_iterator and passes.has_looped
+        if is_peek or getattr(self.sampler.manager, "is_shut_down", False):
+            yield from self.original if start is None else enumerate(self.original, start)
+            return
+        has_asked = self._loop.script_tracks_progress
+        with closing(passes.run_pass(is_next_call=is_next_call)) as places:
+            for number, position in enumerate(places):
+                if not (number or is_next_call):
+                    self._source.begin_pass()
+                batch = self._deliver(position)
+                # Fetching a batch calls ``manager.current_step()``, which sets ``script_tracks_progress``. A
+                # peek should not have this side effect, so restore the flag.
+                if is_next_call and not number:
+                    self._loop.script_tracks_progress = has_asked
+                yield batch if start is None else (start + self._index(position), batch)
+
+    def take(self) -> Any:
+        """Return this rank's next batch, continuing into the next epoch if necessary."""
+        self._passes.undo_peek(is_loop=False)
+        return self._deliver(self.sampler.take())
+
+    def micro_batches(self) -> MicroBatches:
+        """Start a step if none is in progress, and return this rank's batches for it."""
+        self._passes.undo_peek(is_loop=True)
+        self.sampler.begin()
+        return MicroBatches(self.sampler, self.take, self._peek)
+
+    def _peek(self) -> list[Any]:
+        places = self.sampler.step_places[self.sampler.batches_in_step - self.sampler.batches_left :]
+        for position in places:
+            batch = self._read(position)
+            self._peeked[position] = batch
+        return [self._peeked[position] for position in places]
+
+    def _read(self, position: BatchPosition) -> Any:
+        if self._peeked_at_step != (step := self.sampler.manager.steps_begun()):
+            self._peeked, self._peeked_at_step = {}, step
+        is_reread = self._loop.prepared_step() is not None  # each optimizer may loop over the step's batches
+        if position in self._peeked:
+            return self._peeked[position] if is_reread else self._peeked.pop(position)
+        try:
+            batch = self._source.read(position)
+            return self._peeked.setdefault(position, batch) if is_reread else batch
+        finally:
+            if report := getattr(self.sampler.manager, "report_samples", None):
+                report(self._source.sample_ids(position))
+
+    def _deliver(self, position: BatchPosition) -> Any:
+        batch = self._read(position)
+        if self._seeds_batches:
+            seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.batch_index(position)))
+        return batch

@@ -1,0 +1,93 @@
+"""``ElasticSampler``: assigns each sample of an epoch to exactly one committed step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sized
+from typing import Any
+
+from torch.utils.data import Sampler
+
+from procguard.adapters.torch.data.batch_order import BatchPosition
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule, Steps, batch_order
+from procguard.adapters.torch.data.custom_order import CustomOrder
+from procguard.adapters.torch.data.generator_order import EpochPermutations
+
+
+class ElasticSampler(BatchSchedule, Sampler[list[int]]):
+    """Yields the sample indices of this rank's batches.
+
+    Use it directly, or as the ``batch_sampler`` of a ``DataLoader`` with ``num_workers=0``. If you need
+    ``num_workers > 0``, use ``ElasticLoader``. The position in the dataset is part of
+    ``Manager.state_dict()``, so a restarted replica recovers it automatically.
+
+    Args:
+        manager: this rank's ``Manager``.
+        dataset: the whole dataset, identical on all replicas.
+        batch_size: samples per batch on one rank.
+        shuffle: reshuffle every epoch.
+        seed: seed for shuffling.
+        batches_per_step: number of batches accumulated per step.
+        group_rank: data-parallel rank within the replica. Default: ``RANK``, or 0.
+        group_world_size: number of data-parallel ranks in the replica. Default: ``WORLD_SIZE``, or 1.
+        global_batch_size: a fixed number of samples per step across all replicas, as an alternative to
+            ``batches_per_step``. The number of batches that a rank accumulates (``batches_in_step``) then
+            depends on how many replicas are alive.
+        custom: the sample order of a user-defined sampler. Set by ``ElasticLoader``.
+
+    Raises:
+        UsageError: an argument is invalid, or the training loop skips batches.
+    """
+
+    def __init__(
+        self,
+        manager: Steps,
+        dataset: Sized,
+        batch_size: int,
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        batches_per_step: int = 1,
+        group_rank: int | None = None,
+        group_world_size: int | None = None,
+        global_batch_size: int | None = None,
+        custom: CustomOrder | None = None,
+    ) -> None:
+        size = len(dataset) if custom is None else custom.size
+        order = batch_order(size, batch_size, batches_per_step, group_rank, group_world_size, shuffle, seed)
+        super().__init__(manager, order, global_batch_size, "" if custom is None else f", {custom}")
+        self._custom = custom
+        self._make_permutations: Callable[[int], EpochPermutations] | None = None
+        self._seed: int | None = None
+        self._permutations: EpochPermutations | None = None
+
+    def follow(self, seed: int, draw: Callable[[int], EpochPermutations]) -> None:
+        """Follow the shuffling order of another sampler, such as ``DistributedSampler``.
+
+        Args:
+            seed: the shuffling seed for a new job. A job that is past step 0 keeps its existing seed.
+            draw: ``draw(job_seed)`` must return the random permutations of the dataset, one per epoch.
+        """
+        manager: Any = self.manager
+        self._make_permutations = draw
+        if not manager.current_step():
+            manager.order_seed = seed
+
+    @property
+    def order_seed(self) -> int | None:
+        """The shuffling seed that all replicas share, or None if ``follow`` has not been called."""
+        return None if self._make_permutations is None else getattr(self.manager, "order_seed", None)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        for place in self.places():
+            yield self.samples(place)
+
+    def samples(self, place: BatchPosition) -> list[int]:
+        """Return the dataset indices of a batch."""
+        if (seed := self.order_seed) != self._seed and self._make_permutations is not None:
+            self._seed = seed
+            self._permutations = None if seed is None else self._make_permutations(seed)
+            if self._custom is not None:
+                self._custom.reseed(self.order.seed if seed is None else seed)
+        if self._custom is not None:
+            return self._custom.samples(self.order, place)
+        return self.order.samples(place, None if self._permutations is None else self._permutations.of_epoch)

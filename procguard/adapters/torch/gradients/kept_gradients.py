@@ -1,0 +1,37 @@
+"""Gradient accumulation for Accelerate scripts that call ``zero_grad()`` after every micro-batch.
+
+The ``global_batch_size`` option fixes the number of samples per optimizer step. To reach that number, a step
+may span several micro-batches, even if the script was not written for gradient accumulation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+
+from procguard.adapters.torch import internals
+from procguard.errors import UsageError
+
+
+class KeptGradients:
+    """Keeps references to the gradients of ``parameters``, so that they survive ``zero_grad()``."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor] = ()) -> None:
+        self._kept = [
+            (each, each.grad, internals.version_of(each.grad)) for each in parameters if each.grad is not None
+        ]
+
+    def restore(self) -> None:
+        """Restore the gradients that the loop set to None.
+
+        Raises ``UsageError`` if the loop zeroed the gradients in place instead.
+        """
+        for parameter, gradient, version in self._kept:
+            if internals.version_of(gradient) != version and not gradient.any():
+                raise UsageError(
+                    "the gradients were zeroed between the batches of one step, which global_batch_size "
+                    "accumulates; clear them with optimizer.zero_grad()"
+                )
+            if parameter.grad is None:
+                parameter.grad = gradient

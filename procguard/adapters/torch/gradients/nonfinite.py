@@ -1,0 +1,157 @@
+"""Keeps NaN and infinite gradients out of the cross-replica average, for ``on_nonfinite="exclude"``.
+
+Gradient buckets are normally all-reduced during the backward pass, so a non-finite value may be found too
+late to hold it back. Recovery therefore takes two attempts:
+
+1. The affected replica reports an error, so all replicas discard the step and retry it.
+2. In the retry, the all-reduce is deferred until the backward pass ends. If the replica's gradients are
+   non-finite again, it is *excluded*: all its ranks send zeros instead.
+
+An excluded replica sets a flag, an extra element in the last bucket. All replicas then rescale the averaged
+gradients to make up for the missing samples.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.loop.state import contribution_of, loop_of
+from procguard.errors import CollectiveError
+
+OVERFLOWS_MAX = 5
+"""The number of consecutive ``GradScaler`` overflows after which a replica counts as faulty.
+
+Occasional overflows are normal. Steps in which all replicas overflow do not count.
+"""
+EXCLUDED, LAST_CHECK_FINITE = 0, 1
+"""Indices of the flags in the last bucket. The all-reduce sums each flag over the replicas.
+
+- Index ``EXCLUDED``: this replica sent zeros instead of its gradients.
+- Index ``LAST_CHECK_FINITE + r``: rank ``r`` of this replica had finite gradients when they were last
+  checked. A sum of zero means that no replica had finite gradients on rank ``r``.
+"""
+
+_log = logging.getLogger(__name__)
+
+
+class FiniteCheck:
+    """Checks one model's gradients for non-finite values in each step.
+
+    Args:
+        ranks_finish_together: whether all ranks of the replica finish the backward pass together. If not, as
+            with pipeline stages, they cannot agree on an exclusion, and non-finite gradients fail the step.
+    """
+
+    def __init__(self, manager: Any, *, ranks_finish_together: bool) -> None:
+        self._manager = manager
+        self.exclusion_enabled = manager.on_nonfinite == "exclude"
+        ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
+        self._can_defer = self.exclusion_enabled and (ranks_finish_together or ranks == 1)
+        self.defers_allreduce = False
+        """Whether this step's all-reduce is deferred until the backward pass ends.
+
+        All ranks of the replica must agree on this value, because a deferred step runs an extra collective
+        among them.
+        """
+        self.expects_exclusion = False
+        """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
+        self._step = -2
+        self._sums: list[torch.Tensor] = []
+        self._is_excluded = self._saw_exclusion = False
+        self._was_finite: bool | None = None
+        """The result of the last check, or None if this replica had no samples in that step."""
+        self._finite_before = False
+        self._overflows = 0
+        self._follows_overflow = False
+
+    def begin(self) -> None:
+        step = self._manager.current_step()
+        self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
+        self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
+        self._finite_before = self._was_finite is True
+        self._step, self._sums, self._is_excluded = step, [], False
+
+    def add(self, gradients: torch.Tensor) -> None:
+        """Add gradients to the check. Only their sum is kept, since a NaN or infinity propagates to it."""
+        is_narrow = gradients.dtype == torch.float16
+        self._sums.append(gradients.sum(dtype=torch.float32 if is_narrow else None))
+
+    def are_finite(self, contributes: bool) -> torch.Tensor | None:
+        """Return whether all gradients are finite, or None if this replica contributes no samples."""
+        if not contributes:
+            return None
+        return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
+
+    def decide_exclusion(self, are_finite: bool | None) -> bool:
+        """Record the check's result, and return whether this replica must send zeros.
+
+        If the gradients should be excluded but cannot be, reports an error to the Manager instead.
+        """
+        manager, is_finite = self._manager, are_finite is not False
+        self._follows_overflow = self._was_finite is False and not is_finite
+        self._was_finite = are_finite
+        if is_finite:
+            self._overflows = 0
+        is_faulty = not is_finite and (not loop_of(manager).has_scaler or self._overflows >= OVERFLOWS_MAX)
+        if self.defers_allreduce and dist.is_initialized() and dist.get_world_size() > 1:
+            is_faulty = any(all_gather_values(is_faulty))
+        self._is_excluded = is_faulty and self.defers_allreduce and not contribution_of(manager).is_required
+        if not is_faulty or manager.errored() is not None:
+            return self._is_excluded
+        if not self.exclusion_enabled:
+            _log.warning(
+                "%s; on_nonfinite='exclude' would keep them out of the average", self._error_message()
+            )
+            return False
+        manager.report_nonfinite()
+        if self._is_excluded:
+            _log.warning("%s; they are excluded from the average", self._error_message())
+        else:
+            manager.report_error(FloatingPointError(self._error_message()))
+        return self._is_excluded
+
+    def flags(self, rank: int) -> list[int]:
+        """Return the indices of the flags that this rank sets.
+
+        Flags are summed by the all-reduce and only tested for nonzero, so low-precision dtypes are safe.
+        """
+        finite_before = self._was_finite is True if self.defers_allreduce else self._finite_before
+        return [EXCLUDED] * self._is_excluded + [LAST_CHECK_FINITE + rank] * finite_before
+
+    def rescale_factor(self, flags: Sequence[float], rank: int, *, gradients_in_use: bool) -> float:
+        """Return the factor by which to scale the averaged gradients to make up for excluded replicas.
+
+        Args:
+            flags: the flags after the all-reduce.
+            gradients_in_use: the training loop already has the gradients, so it is too late to rescale them.
+                If a replica was excluded, the step fails instead.
+        """
+        manager, self._saw_exclusion = self._manager, bool(flags[EXCLUDED])
+        self._overflows = (
+            self._overflows + 1 if self._follows_overflow and flags[LAST_CHECK_FINITE + rank] else 0
+        )
+        if not self._saw_exclusion:
+            return 1.0
+        if gradients_in_use:
+            reason = "another replica's gradients were excluded unexpectedly"
+            manager.report_error(CollectiveError(reason, manager.quorum_id()))
+            return 1.0
+        loss_fraction = 0.0 if self._is_excluded else contribution_of(manager).loss_fraction
+        total = torch.full((1,), loss_fraction, dtype=torch.float64, device=loop_of(manager).device)
+        manager.allreduce(total, "sum").wait()
+        included: float = total.item()
+        if not included and manager.errored() is None:
+            manager.report_error(
+                FloatingPointError(f"all replicas have non-finite gradients in step {self._step}")
+            )
+        return 1 / included if included else 1.0
+
+    def _error_message(self) -> str:
+        return f"Replica {self._manager.replica_id()} has non-finite gradients in step {self._step}"

@@ -1,0 +1,252 @@
+"""The fault-tolerant ``Optimizer`` wrapper, which starts a step in ``zero_grad`` and commits it in ``step``.
+
+A step *commits* if the Manager confirms that it ran without errors. Otherwise its gradients are discarded.
+The wrapper subclasses ``torch.optim.Optimizer`` so that learning rate schedulers accept it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Protocol
+
+import torch
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, wrapper_of
+from procguard.adapters.torch.loop.state import begin_step, loop_of
+from procguard.client.healing.shards import local
+from procguard.errors import UsageError
+
+
+class ManagerLike(Protocol):
+    """The Manager methods that the optimizer uses."""
+
+    def start_quorum(self) -> None: ...
+
+    def is_in_step(self) -> bool: ...
+
+    def should_stop(self) -> bool: ...
+
+    def should_commit(self) -> bool: ...
+
+    def errored(self) -> Exception | None: ...
+
+    def report_error(self, error: Exception) -> None: ...
+
+
+class SchedulerLike(Protocol):
+    """A scheduler from ``torch.optim.lr_scheduler``, or any object with the same methods."""
+
+    def step(self) -> None: ...
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None: ...
+
+
+class Optimizer(torch.optim.Optimizer):
+    """Applies an optimizer, and optionally a scheduler, only in steps that commit.
+
+    ::
+
+        adamw = torch.optim.AdamW(model.parameters())
+        optimizer = Optimizer(manager, adamw, CosineAnnealingLR(adamw, T_max=STEPS))
+        optimizer.zero_grad()            # starts a step
+        loss(model(batch)).backward()    # averages gradients across replicas
+        optimizer.step()                 # returns whether the step committed
+
+    ``zero_grad`` may also come last in the loop.
+
+    ``GradScaler.step`` accepts this optimizer if the Manager has ``use_async_quorum=False``. If the gradients
+    overflow, the step still commits, but no replica updates its weights.
+
+    ``scheduler`` advances once per committed step. Recovering replicas load its state from a peer
+    automatically, but you must add it to your own checkpoints.
+
+    Only one ``Optimizer`` wrapper may commit a step. With two torch optimizers, such as Muon and AdamW, wrap
+    one of them, and step the other when the wrapper's ``step`` returns True.
+    """
+
+    _step_supports_amp_scaling = True
+    """Makes ``GradScaler.step`` always call ``step``, with ``grad_scale`` and ``found_inf`` set.
+
+    Otherwise the scaler would skip the call after an overflow, and the Manager would never finish the step.
+    """
+
+    def __init__(
+        self, manager: ManagerLike, optim: torch.optim.Optimizer, scheduler: SchedulerLike | None = None
+    ) -> None:
+        self.manager = manager
+        self.optim = optim
+        self.scheduler = scheduler
+        self._is_initializing = False
+        loop_of(manager).has_optimizer = True
+        loop_of(manager).turns.add(self)
+        if scheduler is not None:
+            _check_schedule(scheduler)
+            register_scheduler(manager, scheduler)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
+        was_initializing, self._is_initializing = self._is_initializing, False
+        if not was_initializing:
+            self._begin_step()
+        self.optim.zero_grad(set_to_none)
+
+    def step(self, closure: Any = None) -> bool:
+        """Update the weights if the step commits, and return whether it did.
+
+        Raises the errors of ``Manager.should_commit``, and ``UsageError`` if the gradients were not averaged.
+        """
+        if closure is not None:
+            raise UsageError("optimizer closures are not supported; call step() without one")
+        if "found_inf" in self.__dict__ and getattr(self.manager, "use_async_quorum", False):
+            raise UsageError(
+                "with a GradScaler, a healing replica needs its peers' scale before its backward pass; "
+                "create the Manager with use_async_quorum=False"
+            )
+        if "found_inf" in self.__dict__:
+            loop_of(self.manager).has_scaler = True
+        if self._is_state_initialization():
+            self._is_initializing = True
+            self.optim.step()
+            return False
+        if not self.manager.is_in_step():
+            raise UsageError(self._no_step_message())
+        if (problem := self._misuse_message()) and self.manager.errored() is None:
+            self.manager.report_error(UsageError(problem))
+            raise UsageError(problem)
+        return self._commit()
+
+    def _no_step_message(self) -> str:
+        return (
+            "no step is in progress; zero_grad() starts one. To use two torch optimizers, wrap "
+            "only one, and step the other one yourself when optimizer.step() returns True"
+        )
+
+    def _commit(self) -> bool:
+        loop = loop_of(self.manager)
+        loop.turns.check(self.manager, self, loop.device)
+        commits = self.manager.should_commit()
+        if commits:
+            loop.notify_models_of_commit()
+            self._apply()
+            if self.scheduler is not None:
+                self.scheduler.step()
+        loop.turns.resync_after_mismatch(self.manager)
+        return commits
+
+    def _ddp_wrappers(self) -> set[DistributedDataParallel]:
+        """Return the DDP wrappers of the optimized models. Checks one trainable parameter per group."""
+        trained = (next((p for p in group["params"] if p.requires_grad), None) for group in self.param_groups)
+        found = {wrapper_of(parameter) for parameter in trained if parameter is not None}
+        return {wrapper for wrapper in found if wrapper is not None}
+
+    def _begin_step(self) -> None:
+        # Do not start a step while the replica is stopping, because a final ``zero_grad`` would then make it
+        # rejoin the job. If the training loop keeps running anyway, its next ``backward`` starts the step.
+        if not (self._ddp_wrappers() and self.manager.should_stop()):
+            begin_step(self.manager)
+
+    def _is_state_initialization(self) -> bool:
+        """Return whether ``torch.distributed.checkpoint`` is calling ``step`` to create optimizer state.
+
+        It runs ``step`` with zero gradients and a zero learning rate, followed by ``zero_grad``. Neither call
+        belongs to a training step.
+        """
+        if self.optim.state or any(group.get("lr", 1) != 0 for group in self.param_groups):
+            return False
+        if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
+            return False
+        gradients = [p.grad for group in self.param_groups for p in group["params"] if p.requires_grad]
+        return all(gradient is not None and not local(gradient).any() for gradient in gradients)
+
+    def _misuse_message(self) -> str | None:
+        if all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
+            return None
+        return (
+            "the gradients of this step were not averaged: its last backward() was skipped or ran inside "
+            "no_sync(), or the parameters were replaced after wrapping (see prepare()). To skip a batch, "
+            "call reduce_gradients() on the wrapped model instead of backward()"
+        )
+
+    def _apply(self) -> None:
+        found_inf, grad_scale = (self.__dict__.get(name) for name in ("found_inf", "grad_scale"))
+        if found_inf is None:  # no GradScaler, or a disabled one
+            self.optim.step()
+        # A fused optimizer handles grad_scale and found_inf itself.
+        elif internals.unscales_gradients_itself(self.optim):
+            vars(self.optim).update(found_inf=found_inf, grad_scale=grad_scale)
+            try:
+                self.optim.step()
+            finally:
+                del self.optim.found_inf, self.optim.grad_scale
+        elif not found_inf.item():
+            if grad_scale is not None:  # None if the training loop has called GradScaler.unscale_
+                self._divide_gradients(grad_scale)
+            self.optim.step()
+
+    def _divide_gradients(self, by: torch.Tensor) -> None:
+        with torch.no_grad():
+            for group in self.optim.param_groups:
+                for parameter in group["params"]:
+                    if parameter.grad is not None:
+                        local(parameter.grad).div_(by.to(parameter.grad.device))
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        self.optim.add_param_group(param_group)
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = self.optim.state_dict()
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.optim.load_state_dict(state_dict)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "optim":  # avoid infinite recursion before __init__ has run
+            raise AttributeError(name)
+        return getattr(self.optim, name)
+
+    def __repr__(self) -> str:
+        return f"Optimizer({self.optim!r})"
+
+    def __getstate__(self) -> dict[str, Any]:
+        raise UsageError("a fault-tolerant optimizer cannot be copied; save its state_dict()")
+
+
+def _check_schedule(scheduler: Any) -> None:
+    kind = type(scheduler).__name__
+    for name in ("step", "state_dict", "load_state_dict"):
+        if not callable(getattr(scheduler, name, None)):
+            raise UsageError(
+                f"scheduler is a {kind} without {name}(); use a scheduler from torch.optim.lr_scheduler"
+            )
+    if wanted := required_arguments(scheduler):
+        raise UsageError(
+            f"{kind}.step requires {wanted[0]!r}, which Optimizer cannot supply. Omit scheduler and "
+            "include it in the Manager's state_dict. Step it yourself when optimizer.step() "
+            "returns True, with a value that all replicas share, such as a loss that "
+            "manager.allreduce has averaged before"
+        )
+
+
+def required_arguments(scheduler: Any) -> list[str]:
+    """Return the names of the arguments that a scheduler's ``step`` needs, such as a metric."""
+    step = getattr(scheduler, "step", None)
+    return (
+        [p.name for p in inspect.signature(step).parameters.values() if _is_required(p)]
+        if callable(step)
+        else []
+    )
+
+
+def _is_required(parameter: inspect.Parameter) -> bool:
+    catches_all = parameter.kind in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    return parameter.default is parameter.empty and not catches_all
+
+
+def register_scheduler(manager: Any, scheduler: SchedulerLike) -> None:
+    """Register a scheduler's state with the Manager, so that recovering replicas load it from a peer."""
+    number = loop_of(manager).num_schedulers = loop_of(manager).num_schedulers + 1
+    manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)

@@ -1,0 +1,371 @@
+"""Averages the gradients of one backward pass across replicas, for ProcGuard's DDP wrapper.
+
+All replicas all-reduce their buckets in the same order, regardless of when the gradients become ready. Errors
+caused by a peer are not raised into autograd. They are reported to the Manager, which then discards the step
+instead of committing it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping
+from functools import partial
+from itertools import islice
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.torch.gradients.bucket import Bucket
+from procguard.adapters.torch.gradients.launch_order import LaunchOrder
+from procguard.adapters.torch.gradients.nonfinite import LAST_CHECK_FINITE, FiniteCheck
+from procguard.adapters.torch.gradients.rank_exchange import RankExchange
+from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
+from procguard.adapters.torch.loop.state import contribution_of
+from procguard.client.healing.shards import local
+from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
+
+POSITION, FLAGS = 0, 1
+"""Offsets into the extra values at the end of each bucket. See ``Reduction``."""
+
+
+class ReductionManager(Protocol):
+    """The Manager methods that gradient averaging uses.
+
+    ``require_alike`` compares ``description`` across replicas, to check that they have the same setup.
+
+    A failed ``allreduce`` may keep writing to ``buffers``, so the caller must treat that memory as lost. The
+    ``on_lost`` callback is then called to allocate a replacement.
+    """
+
+    def require_alike(self, description: str) -> Callable[[], None]: ...
+
+    def num_participants(self) -> int: ...
+
+    def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Any = None) -> Any: ...
+
+    def report_error(self, error: Exception) -> None: ...
+
+    def errored(self) -> Exception | None: ...
+
+    def steps_begun(self) -> int: ...
+
+    def batch_number(self) -> int | None: ...
+
+    def is_participating(self) -> bool: ...
+
+    @property
+    def use_async_quorum(self) -> bool: ...
+
+    def register_state_dict_fn(
+        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
+    ) -> None: ...
+
+
+class _Readback:
+    """Copies small tensors to the host asynchronously. ``values`` waits for all with one synchronization."""
+
+    def __init__(self, tensors: Mapping[Hashable, torch.Tensor]) -> None:
+        self._sizes = {key: tensor.numel() for key, tensor in tensors.items()}
+        device = next(iter(tensors.values())).device
+        # The tensors may have a complex dtype
+        parts = [tensor.real.reshape(-1) for tensor in tensors.values()]
+        self._host = torch.cat([part.to(device, torch.float32) for part in parts])
+        self._copied = None
+        if device.type == "cuda":
+            self._host = self._host.to("cpu", non_blocking=True)  # into pinned memory
+            self._copied = torch.cuda.current_stream(device).record_event()
+
+    def values(self) -> dict[Hashable, list[float]]:
+        if self._copied is not None:
+            self._copied.synchronize()
+        elements = iter(self._host.tolist())
+        return {key: list(islice(elements, size)) for key, size in self._sizes.items()}
+
+
+class Reduction:
+    """The bucketed gradient all-reduce of one backward pass.
+
+    To avoid separate collectives, each bucket ends with a few extra values (*extras*), which are summed along
+    with the gradients:
+
+    - At ``POSITION``: how late in the backward pass the bucket became ready. The replicas derive a common
+      bucket order from these sums.
+    - From ``FLAGS`` on: the flags of ``FiniteCheck``. For example, one flag reports that a replica sent zeros
+      because its gradients were non-finite.
+
+    Args:
+        local_group: if given, buckets are also summed over this process group within the replica.
+        check: detects non-finite gradients.
+        order: learns the order in which to all-reduce the buckets.
+    """
+
+    def __init__(
+        self,
+        manager: Any,
+        buckets: list[Bucket],
+        statistics: RunningStatistics,
+        local_group: Any,
+        check: FiniteCheck | None,
+        order: LaunchOrder | None = None,
+    ) -> None:
+        self._manager = manager
+        self._buckets = buckets
+        self._local_group = local_group
+        self._rank: int = 0 if local_group is None else local_group.rank()
+        ranks = 1 if local_group is None else local_group.size()
+        device = local(buckets[0].parameters[0]).device
+        self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
+        self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
+        self._positions: dict[int, int] = {}
+        """Maps a bucket's index to the number of buckets that became ready before it."""
+        self._started = 0
+        self._works: list[Any] = []
+        self._stream: Any = None
+        self._has_failed = False
+        self.step = manager.steps_begun()
+        self.is_non_participant = False
+        """Whether this replica contributes no gradients, for example while it loads a peer's state.
+
+        A non-participant receives averaged gradients even for its frozen parameters, in case loading the
+        peer's state unfreezes those parameters.
+        """
+        self._quorum_id = 0
+        self._order = order
+        self._scale = self._replica_weight() / ranks
+        learned = None if order is None else order.begin(self._quorum_id, len(buckets))
+        self._bucket_order = learned or list(range(len(buckets)))
+        self._measures_order = order is not None and learned is None and len(buckets) > 1
+        self._statistics = statistics
+        self._check = check
+        if self._check is not None:
+            self._check.begin()
+        self._waits_for_backward = self._check is not None and self._check.defers_allreduce
+        """Whether all communication waits until backward has ended and the gradients have been checked."""
+        self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
+        """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
+
+        The sync may reveal an error, such as non-finite gradients, that must stop every replica from
+        committing. The sync can thus be postponed only if the Manager waits for all replicas before each
+        commit.
+        """
+        self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
+        self._pending_readback: _Readback | None = None
+        if not self._waits_for_backward:
+            self._reduce_statistics()
+
+    def is_gradient_pending(self, bucket: int, index: int) -> bool:
+        return index in self._missing[bucket]
+
+    def ready(self, bucket: int, index: int) -> None:
+        self._copy_to_bucket(bucket, index)
+        if self._exchange is not None:
+            self._exchange.poll()
+        while not self._waits_for_backward and self._started < len(self._bucket_order):
+            if self._missing[self._bucket_order[self._started]]:
+                break
+            self._start_next()
+
+    def finish(self) -> None:
+        """Reduce the remaining buckets, and make subsequent computation wait for all reductions."""
+        if not self._has_failed and any(bucket.was_overwritten() for bucket in self._buckets):
+            error = UsageError(
+                "another wrapper or hook, such as torch's DistributedDataParallel, overwrote gradients while "
+                "they were being averaged across replicas; apply that wrapper first and pass the result to "
+                "procguard.adapters.torch.prepare()"
+            )
+            self.fail(UsageError(str(error)))
+            raise error
+        for number, missing in enumerate(self._missing):
+            for index in sorted(missing):
+                self._copy_to_bucket(number, index)
+        if self._waits_for_backward:
+            self._handle_nonfinite()
+            self._reduce_statistics()
+        while self._started < len(self._bucket_order):
+            self._start_next()
+        if self._exchange is not None:
+            self._exchange.finish()
+        while self._works:
+            self._works.pop(0).synchronize()
+        self._read_extras()
+        for bucket in self._buckets:
+            bucket.release_if_sharded()
+
+    def sync_before_commit(self) -> None:
+        """Complete the GPU-to-host sync if ``finish`` postponed it. This can still fail the step."""
+        unread, self._pending_readback = self._pending_readback, None
+        if unread is not None and self._manager.errored() is None:  # a sync could hang after a failure
+            self._apply_extras(unread.values(), is_late=True)
+
+    def abort(self) -> None:
+        """Abandon an interrupted backward pass.
+
+        If any bucket has already been sent, the step fails, because another backward pass would send that
+        bucket twice.
+        """
+        error = RuntimeError("a backward pass was not finished")
+        for work in self._works:
+            work.give_up(error)
+        if self._started and self.step == self._manager.steps_begun():
+            self.fail(error)
+        for number in self._bucket_order[: self._started]:
+            if (bucket := self._buckets[number]).flat is not None:
+                bucket.discard_buffer(bucket.flat)
+
+    def fail(self, error: Exception) -> None:
+        """Prevent the step from committing."""
+        self._has_failed = True
+        self._manager.report_error(without_frames(error))
+
+    def retry(self, reason: str) -> None:
+        """Discard the step so that it is retried, without marking this replica or its batch as faulty."""
+        self.fail(CollectiveError(reason, self._quorum_id))
+
+    def _replica_weight(self) -> float:
+        try:
+            self.is_non_participant = not self._manager.is_participating()
+            if hasattr(self._manager, "quorum_id"):
+                self._quorum_id = self._manager.quorum_id()
+            if self.is_non_participant and self._manager.batch_number() is not None:
+                raise ProcGuardError("this replica could not heal, so the average would lack its gradients")
+            return contribution_of(self._manager).weight
+        except UsageError:
+            raise
+        except Exception as error:  # noqa: BLE001  # e.g. no quorum; should_commit raises the error again
+            self.fail(error)
+            return 1.0
+
+    def _copy_to_bucket(self, number: int, index: int) -> None:
+        bucket, missing = self._buckets[number], self._missing[number]
+        missing.remove(index)
+        if not missing:
+            self._positions[number] = len(self._positions)
+        if bucket.parameters[index].is_cuda:  # FSDP delivers gradients on its own streams
+            stream = torch.cuda.current_stream(bucket.parameters[index].device)
+            if self._stream is not None and self._stream != stream:
+                stream.wait_stream(self._stream)
+            self._stream = stream
+        if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
+            # Check a gradient for non-finite values before copying it, so that the copy hits the cache.
+            self._check.add(local(gradient).detach())
+        bucket.copy_gradient(index, self._scale, include_frozen=self.is_non_participant)
+
+    def _are_finite(self, check: FiniteCheck) -> torch.Tensor | None:
+        return check.are_finite(bool(self._scale) and not self.is_non_participant)
+
+    def _handle_nonfinite(self) -> None:
+        if self._check is None:
+            return
+        are_finite = self._are_finite(self._check)
+        if self._check.decide_exclusion(None if are_finite is None else bool(are_finite)):
+            self._scale = 0.0
+            for bucket in self._buckets:
+                for index in range(len(bucket.parameters)):
+                    bucket.copy_gradient(index, 0.0)
+
+    def _reduce_statistics(self) -> None:
+        excludes = self._check is not None and self._check.exclusion_enabled
+        if (values := self._statistics.gather(self._scale, repair=excludes)) is not None:
+            if self._local_group is not None:
+                dist.all_reduce(values, group=self._local_group)
+            self._reduce(values)
+
+    def _start_next(self) -> None:
+        number = self._bucket_order[self._started]
+        self._started += 1
+        extras = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
+        if self._started == len(self._bucket_order):
+            if not (self._waits_for_backward or self._postpones_finite_check):
+                # Check for non-finite gradients now, because peers can commit once the last bucket is sent.
+                self._handle_nonfinite()
+            if self._check is not None and self._check.exclusion_enabled:
+                extras |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
+        bucket = self._buckets[number]
+        flat = bucket.tensor_to_reduce(extras)
+        average = partial(self._reduce, on_lost=partial(_replace_memory, bucket, bucket.flat, self._stream))
+        if self._exchange is None:
+            average(flat)
+        else:
+            self._exchange.start(flat, average)
+
+    def _reduce(self, values: torch.Tensor, on_lost: Callable[[], None] | None = None) -> Any:
+        if self._has_failed:
+            return None
+        try:
+            work = self._manager.allreduce(values, "sum", on_lost=on_lost)
+        except UsageError:
+            raise
+        except Exception as error:  # noqa: BLE001  # report it instead of raising it into autograd
+            self.fail(error)
+            return None
+        self._works.append(work)
+        return work
+
+    def _read_extras(self) -> None:
+        check = self._check
+        if any(bucket.flat is None for bucket in self._buckets):
+            return  # a bucket's reduction was aborted, so the step has failed
+        wanted: dict[Hashable, torch.Tensor] = {}
+        for number, bucket in enumerate(self._buckets):
+            # Unused parameters normally have their ``.grad`` set to None. Skip this in a warm-up step (a
+            # local step before the replica joins the job), where every parameter looks unused but the
+            # training loop still expects gradients.
+            if (
+                bucket.may_have_unused(contributed=not self.is_non_participant)
+                and not self._manager.is_rehearsing()
+            ):
+                wanted["uses", number] = bucket.use_counts()
+        is_urgent = (
+            bool(wanted) or not self._can_postpone_sync or (check is not None and check.expects_exclusion)
+        )
+        if self._measures_order:
+            wanted["positions"] = torch.stack(
+                [each.extras()[POSITION].real.float() for each in self._buckets]
+            )
+        if check is not None and check.exclusion_enabled:
+            wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]
+        if check is not None and self._postpones_finite_check:
+            if (are_finite := self._are_finite(check)) is None:
+                check.decide_exclusion(None)
+            else:
+                wanted["finite"] = are_finite
+        if wanted and is_urgent:
+            self._apply_extras(_Readback(wanted).values(), is_late=False)
+        elif wanted:
+            self._pending_readback = _Readback(wanted)
+
+    def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
+        if self._check is not None and "finite" in extras:
+            self._check.decide_exclusion(bool(extras["finite"][0]))
+        if self._has_failed or self._manager.errored() is not None:
+            return  # the step has failed, so the extras were not reduced
+        if self._order is not None and "positions" in extras:
+            self._order.propose(self._quorum_id, extras["positions"])
+        correction = 1.0
+        if self._check is not None and "flags" in extras:
+            correction = self._check.rescale_factor(extras["flags"], self._rank, gradients_in_use=is_late)
+        if correction != 1:
+            self._statistics.rescale(correction)
+        for number, bucket in enumerate(self._buckets):
+            if correction != 1:
+                bucket.tensor_to_reduce({}).mul_(correction)
+            if ("uses", number) in extras:
+                bucket.drop_unused(extras["uses", number])
+
+
+def num_extras_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: int) -> int:
+    if check is not None and check.exclusion_enabled:
+        return FLAGS + LAST_CHECK_FINITE + ranks
+    return 0 if order is None else FLAGS
+
+
+def _replace_memory(bucket: Bucket, flat: torch.Tensor, stream: Any) -> None:
+    """Give a bucket new memory, allocated on the same CUDA stream as its old memory."""
+    if stream is None:
+        bucket.discard_buffer(flat)
+        return
+    current = torch.cuda.current_stream(stream.device)
+    stream.wait_stream(current)
+    with torch.cuda.stream(stream):
+        bucket.discard_buffer(flat)
+    current.wait_stream(stream)

@@ -1,0 +1,59 @@
+"""Averages the running statistics of batch norms over the replicas, along with each step's gradients.
+
+Each replica sees different samples. With local statistics, replicas would get different evaluation results,
+and decisions based on them, such as stopping early or keeping a checkpoint, would diverge.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch import internals
+
+
+class RunningStatistics:
+    def __init__(self, module: nn.Module) -> None:
+        self._norms = [each for each in module.modules() if isinstance(each, internals.NormBase)]
+        self._averages: torch.Tensor | None = None
+        self._last_finite = self._flat()
+
+    def gather(self, scale: float, *, repair: bool = False) -> torch.Tensor | None:
+        """Return the flattened statistics times ``scale``, or None if the model has none.
+
+        The caller must all-reduce the result in place. Layers in evaluation mode are included, so that the
+        size is the same on all replicas.
+
+        Args:
+            repair: replace non-finite values, which a failed step can leave behind, with the last finite
+                ones.
+        """
+        if (values := self._flat()) is None:
+            return None
+        if repair and self._last_finite is not None and self._last_finite.shape == values.shape:
+            values = self._last_finite = values.where(values.isfinite(), self._last_finite.to(values))
+        self._averages = values * scale
+        return self._averages
+
+    def rescale(self, factor: float) -> None:
+        if self._averages is not None:
+            self._averages.mul_(factor)
+
+    def _flat(self) -> torch.Tensor | None:
+        parts = [part for norm in self._norms for part in _statistics(norm)]
+        return torch.cat(parts) if parts else None
+
+    def apply(self) -> None:
+        """Copy the averages into the layers that are in training mode. Call after the step has committed."""
+        averages, self._averages = self._averages, None
+        if averages is None:
+            return
+        parts = [(part, norm.training) for norm in self._norms for part in _statistics(norm)]
+        sizes = [len(part) for part, _ in parts]
+        for (part, learns), average in zip(parts, averages.split(sizes), strict=True):
+            if learns:
+                part.copy_(average)
+
+
+def _statistics(norm: internals.NormBase) -> list[torch.Tensor]:
+    return [part for part in (norm.running_mean, norm.running_var) if part is not None]

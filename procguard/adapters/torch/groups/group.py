@@ -1,0 +1,351 @@
+"""``ProcessGroupGloo`` and ``ProcessGroupNCCL``: abortable process groups for all-reducing PyTorch tensors.
+
+A group is reconfigured for each quorum (the set of replicas that train together). Any thread may call
+``abort``, which immediately unblocks ``configure`` and ``TorchWork.wait``. An aborted all-reduce never writes
+to the caller's tensors, unless it was started with ``in_place=True``.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+import zlib
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from contextlib import nullcontext
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.collective.fenced_group import (
+    FencedGroup,
+    GroupWork,
+    QuorumConfig,
+    Task,
+    check_configure_args,
+    positive_seconds,
+)
+from procguard.adapters.collective.group import RingProcessGroup
+from procguard.adapters.collective.links import split_handle
+from procguard.adapters.collective.ring import Announcement
+from procguard.adapters.torch.groups.backends import DTYPES, GlooBackend, check_gloo_interfaces
+from procguard.adapters.torch.groups.completion import Waiting, interpreter_exit, poll_until
+from procguard.adapters.torch.groups.futures import torch_future
+from procguard.adapters.torch.groups.nccl import NcclBackend
+from procguard.adapters.torch.groups.payload import Payload, new_pool
+from procguard.adapters.torch.groups.quorum import Backend, TorchQuorum, WaitHandles, backend_error
+from procguard.adapters.torch.groups.store import await_ranks, describe_missing_ranks, sync_stores
+from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
+
+ABORT_GRACE_S = 0.3
+"""How long to wait before raising a connection error.
+
+Raising the error fails the step. If the lighthouse (the quorum server) reports a failed peer during the wait,
+the error is dropped, and the Manager continues the same step with a new quorum.
+"""
+
+
+class TorchWork(GroupWork[TorchQuorum]):
+    """A handle to an asynchronous all-reduce."""
+
+    def __init__(
+        self,
+        group: FencedGroup[TorchQuorum],
+        quorum: TorchQuorum,
+        future: Future[Any],
+        waits: WaitHandles,
+    ) -> None:
+        super().__init__(group, quorum, future)
+        self._stream_wait, self._wait_briefly, self._is_computing = waits
+
+    def wait_for_device(self, limit: timedelta) -> timedelta:
+        """Wait until this rank's GPU has produced the operands, and return what is left of ``limit``."""
+        is_computing, began = self._is_computing, time.monotonic()
+        if is_computing is None:
+            return limit
+        poll_until(lambda: self._future.done() or not is_computing(), limit.total_seconds())
+        return max(timedelta(0), limit - timedelta(seconds=time.monotonic() - began))
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        wait_briefly, self._wait_briefly = self._wait_briefly, None
+        if wait_briefly is not None and timeout != timedelta(0) and not self._future.done():
+            wait_briefly()
+        return super().wait(timeout)
+
+    def synchronize(self) -> bool:
+        """Make the current CUDA stream wait for the operation without blocking the host.
+
+        Returns False if that is not possible.
+        """
+        if self._stream_wait is not None:
+            self._stream_wait()
+        return self._stream_wait is not None
+
+
+class TorchProcessGroup(FencedGroup[TorchQuorum]):
+    """The base class of the Gloo and NCCL process groups.
+
+    ``timeout`` limits each collective, and defaults to the timeout passed to ``configure``. ``host`` is the
+    address at which peers reach this machine. Each ``configure`` call needs a higher quorum ID than the last.
+    A forked child process cannot use the group.
+
+    The ranks are also connected in a TCP ring (a ``RingProcessGroup``), which bootstraps Gloo or NCCL and
+    detects mismatched collectives. For each all-reduce, a rank sends its neighbor an *announcement*: the
+    step, the reduce op, and a checksum of the tensors' dtypes and sizes.
+    """
+
+    _stages_cuda = False
+    """Whether CUDA tensors are accepted and reduced as copies in host memory."""
+
+    def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
+        super().__init__(timeout, host)
+        self._pool = new_pool()
+        self._ring = RingProcessGroup(host=host)
+        self._at_exit = partial(_shut_down, weakref.ref(self))
+        interpreter_exit.register(self._at_exit)
+
+    # --- backend-specific methods -------------------------------------------------------------------
+
+    @abstractmethod
+    def _backend(self, store: dist.Store, config: QuorumConfig, timeout_s: float) -> Backend:
+        """Create the backend after all ranks have joined the quorum's ring. May block."""
+
+    def _payload(self, buffers: Sequence[Any], op: str, ranks: int, in_place: bool) -> Payload:
+        return Payload(
+            buffers,
+            op,
+            device_type=self.device_type,
+            dtypes=DTYPES,
+            ranks=ranks,
+            pool=self._pool,
+            in_place=in_place,
+            stage_on_cpu=self._stages_cuda,
+        )
+
+    # --- the ProcessGroup interface -----------------------------------------------------------------
+
+    def handle(self) -> str:
+        """Return the ``host:port`` (``[host]:port`` for IPv6) that peers pass to ``configure``."""
+        return self._ring.handle()
+
+    def advertise(self, host: str) -> None:
+        self._ring.advertise(host)
+        super().advertise(host)
+
+    def authenticate(self, secret: bytes) -> None:
+        """Require peers to prove that they know ``secret`` in the next ``configure``."""
+        self._ring.authenticate(secret)
+
+    def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
+        """Connect to the members of a new quorum, aborting the previous one.
+
+        Raises:
+            CollectiveAborted: this quorum was aborted or replaced.
+            CollectiveTimeout: a peer did not connect within ``timeout``.
+            CollectiveError: a peer is unreachable.
+        """
+        check_configure_args(handles, rank, quorum_id, split_handle)
+        config, timeout_s = QuorumConfig(quorum_id, rank, tuple(handles)), positive_seconds(timeout)
+        quorum = self._switch_quorum(config, timeout_s)
+        if config.world_size == 1:
+            quorum.finish(quorum.connect_task)
+        else:
+            self._connect_in_background(quorum, partial(self._rendezvous, quorum, timeout))
+        try:
+            self._await(quorum.connect_task.future, quorum, "configure", timeout_s)
+        except CollectiveTimeout as error:
+            absent = describe_missing_ranks(config) or "torch to connect the ranks"
+            raise CollectiveTimeout(f"{error}: waiting for {absent}", quorum_id) from None
+
+    def allreduce(
+        self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False, step: int | None = None
+    ) -> TorchWork:
+        """Start reducing ``buffers`` elementwise with ``op`` (sum, avg, max or min).
+
+        All ranks must make the same calls in the same order, which is verified if they pass ``step``. Sums
+        use the tensors' dtype, and ``avg`` rounds integers down. Unsupported operands raise ``UsageError``;
+        other errors surface in the returned work.
+
+        By default, the operation reduces a copy and writes the tensors only on success. ``in_place`` avoids
+        that copy, but a failed operation may then keep writing to the tensors.
+        """
+        self._check_not_forked()
+        quorum = self._quorum
+        if quorum is None or not quorum.connect_task.future.done():
+            raise UsageError("allreduce before configure(); configure the process group first")
+        payload = self._payload(buffers, op, quorum.config.world_size, in_place)
+        task, is_in_place = Task(payload), payload.is_in_place
+        if step is None or quorum.config.world_size == 1:
+            waits = quorum.submit(task)
+        else:
+            waits = self._submit_checked(quorum, task, _announcement(payload, op, step))
+        return TorchWork(
+            self, quorum, task.future, waits if is_in_place else waits._replace(stream_wait=None)
+        )
+
+    def confirm(self, step: int) -> GroupWork[Any]:
+        """Start a barrier that succeeds only if all ranks completed the same collectives in ``step``."""
+        return self._ring.allreduce([], step=step)
+
+    def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
+        """Convert a standard library future to the future type of this backend, ``torch.futures.Future``."""
+        return torch_future(future, value)
+
+    # --- internals ----------------------------------------------------------------------------------
+
+    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
+        """Launch ``task`` once the previous rank in the ring has announced a matching collective.
+
+        Checking one neighbor is enough, because the all-reduce cannot complete until every rank launches it.
+        The check must precede the launch, because Gloo terminates the process if tensor sizes differ.
+        """
+        quorum.register(task)
+        self._announce(quorum, announcement, partial(quorum.launch, task))
+        return WaitHandles()
+
+    def _announce(self, quorum: TorchQuorum, announcement: Announcement, then: Callable[[], object]) -> None:
+        def checked(future: Future[Any]) -> None:
+            error = future.exception()
+            if isinstance(error, CollectiveError):
+                quorum.end(error)
+            else:
+                with interpreter_exit.delay():
+                    then()
+
+        if quorum.error is None:
+            self._ring.announce(announcement, quorum.config.quorum_id, checked)
+
+    def _new_quorum(self, config: QuorumConfig, timeout_s: float) -> TorchQuorum:
+        # Abort the ring when the quorum ends, so that peers find out. Gloo and NCCL do not notify peers.
+        return TorchQuorum(config, timeout_s, partial(self._ring.abort, config.quorum_id))
+
+    def _close(self) -> None:
+        self._ring.shutdown()
+        interpreter_exit.unregister(self._at_exit)
+
+    def _rendezvous(self, quorum: TorchQuorum, timeout: timedelta) -> None:
+        """Wait for all ranks, then connect the backend. Ranks exchange ``Store`` entries over the ring."""
+        config, store = quorum.config, dist.HashStore()
+        # The ring's timeout must exceed the timeouts of ``configure`` and of the collectives, so that the
+        # user sees one of those timeout errors rather than an internal error from the ring.
+        await_ranks(self._ring, config, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
+        store.set_timeout(timeout)
+        connected = threading.Event()
+
+        def connect() -> None:
+            backend = self._backend(store, config, quorum.timeout_s)
+            quorum.attach(backend)
+            backend.connect()
+            connected.set()
+
+        self._connect_in_background(quorum, connect)
+        sync_stores(self._ring, config, store, connected.is_set)
+        # The ring carries both store entries and announcements. To keep the two from interleaving, allow
+        # collectives only after all store entries have been exchanged.
+        quorum.finish(quorum.connect_task)
+
+    def _connect_in_background(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
+        """Run ``connect`` on a daemon thread, so that an abort does not have to wait for it."""
+
+        def run() -> None:
+            with interpreter_exit.delay():
+                try:
+                    connect()
+                except Exception as error:  # noqa: BLE001 # configure() re-raises the error
+                    if wait([quorum.connect_task.future], ABORT_GRACE_S).done:
+                        return  # the quorum has already connected or been aborted
+                    if not isinstance(error, CollectiveError):
+                        error = backend_error(
+                            f"the ranks of {quorum.config} cannot connect", error, quorum.config
+                        )
+                    quorum.end(error)
+
+        threading.Thread(target=run, name="procguard-torch-configure", daemon=True).start()
+
+
+class ProcessGroupGloo(TorchProcessGroup):
+    """Abortable all-reduce with Gloo. CUDA tensors are copied through host memory.
+
+    Args:
+        timeout: for each collective. Default: the Manager's ``timeout``.
+        host: the address at which peers reach this rank. If ``GLOO_SOCKET_IFNAME`` is set, Gloo sends the
+            tensors over the interfaces that it names instead.
+    """
+
+    _stages_cuda = True
+
+    def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
+        # Validate ``GLOO_SOCKET_IFNAME`` before connecting, so that a bad value raises an error in the user's
+        # script. If Gloo rejected the value later, the step would just fail and be retried.
+        check_gloo_interfaces()
+        super().configure(handles, rank, quorum_id, timeout)
+
+    def _backend(self, store: dist.Store, config: QuorumConfig, timeout_s: float) -> Backend:
+        return GlooBackend(store, config, timeout_s, self._host)
+
+
+class ProcessGroupNCCL(TorchProcessGroup):
+    """Abortable all-reduce with NCCL on the current CUDA device. Tested against an emulator, never on a GPU.
+
+    Args:
+        timeout: for each collective. Default: the Manager's ``timeout``.
+        host: the address at which peers reach this rank. NCCL chooses its own network interfaces.
+
+    Raises:
+        UsageError: there is no CUDA device, or PyTorch lacks NCCL or cannot abort it.
+    """
+
+    device_type = "cuda"
+    # Run the ``confirm`` barrier before committing a step. An aborted NCCL kernel can look successful to its
+    # peers even though it skipped some data.
+    confirms_steps = True
+
+    def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
+        if not dist.is_nccl_available() or not torch.cuda.is_available():
+            raise UsageError(
+                f"ProcessGroupNCCL needs a PyTorch built with NCCL and a CUDA device, and PyTorch "
+                f"{torch.__version__} here lacks one; use ProcessGroupGloo on CPUs"
+            )
+        if not hasattr(dist.ProcessGroupNCCL, "abort"):
+            raise UsageError(
+                f"PyTorch {torch.__version__} cannot abort NCCL collectives; upgrade to 2.6 or later, "
+                "or use ProcessGroupGloo"
+            )
+        super().__init__(timeout, host)
+        self._device = torch.device("cuda", torch.cuda.current_device())
+        self._waiting: Waiting = nullcontext
+
+    def track_waits(self, waiting: Waiting) -> None:
+        self._waiting = waiting
+
+    def _backend(self, store: dist.Store, config: QuorumConfig, timeout_s: float) -> Backend:
+        barrier = partial(_barrier, self._ring, config, timedelta(seconds=timeout_s))
+        return NcclBackend(store, config, timeout_s, self._device, barrier, self._waiting)
+
+    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
+        """Launch ``task`` immediately, without waiting for the neighbor's announcement.
+
+        Launching from the caller's thread keeps the kernel order deterministic across NCCL communicators. If
+        the announcements turn out to differ, the kernel is aborted and ``confirm`` fails.
+        """
+        self._announce(quorum, announcement, lambda: None)
+        return quorum.submit(task)
+
+
+def _barrier(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta) -> None:
+    ring.allreduce([], quorum_id=config.quorum_id).wait(timeout)
+
+
+def _announcement(payload: Payload, op: str, step: int) -> Announcement:
+    operands = [(str(flat.dtype), flat.numel()) for flat in payload.flats]
+    return Announcement(step, op, zlib.crc32(repr(operands).encode()), sum(size for _, size in operands))
+
+
+def _shut_down(group: weakref.ref[TorchProcessGroup]) -> None:
+    if (present := group()) is not None:
+        present.shutdown()

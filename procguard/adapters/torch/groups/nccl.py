@@ -1,0 +1,265 @@
+"""The NCCL backend of ProcGuard's process group. It is tested against an emulator, never on a GPU.
+
+Each quorum (the current set of live replicas) gets its own communicator. Any NCCL call can hang on a dead
+peer, so all calls run on background threads that can be abandoned.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import contextmanager, nullcontext, suppress
+from datetime import timedelta
+from functools import cache, partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.collective.fenced_group import QuorumConfig
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.groups.backends import allreduce_options, timeout_error
+from procguard.adapters.torch.groups.completion import (
+    CompletionWatcher,
+    OnComplete,
+    Operation,
+    Waiting,
+    interpreter_exit,
+    poll_until,
+)
+from procguard.adapters.torch.groups.payload import Payload
+from procguard.adapters.torch.groups.quorum import WaitHandles
+from procguard.errors import CollectiveAborted
+from procguard.system.threads import JobThread
+
+TORCH_TIMEOUT = timedelta(days=365)
+"""Effectively disables PyTorch's timeout, because ProcGuard enforces its own."""
+LAUNCH_GRACE_S = 2.0
+"""How long an abort waits for another thread to finish launching a collective.
+
+A launch takes longer than this only if a peer fails while NCCL is connecting.
+"""
+WITHOUT_WATCHDOG = {
+    "TORCH_NCCL_BLOCKING_WAIT": "1",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    # Make PyTorch cache CUDA events instead of freeing them. Without a watchdog, PyTorch's flight recorder
+    # would keep dangling pointers to the freed events.
+    "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
+}
+"""Environment variables that select blocking-wait mode, in which PyTorch starts no NCCL watchdog.
+
+Disabling async error handling is not enough. After a network error, the watchdog would still set a
+process-wide flag that makes the default group's heartbeat monitor kill the process.
+"""
+
+_environment_lock = threading.Lock()
+_idle_launchers: list[JobThread] = []
+"""Idle threads for launching collectives.
+
+They are reused because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that created it.
+"""
+_log = logging.getLogger(__name__)
+
+
+class NcclBackend:
+    """One nonblocking NCCL communicator.
+
+    Args:
+        barrier: blocks until all ranks have called it. Raises if the quorum is aborted.
+        waiting: returns a context manager that marks this rank as blocked on its peers, rather than hung.
+    """
+
+    def __init__(
+        self,
+        store: dist.Store,
+        config: QuorumConfig,
+        timeout_s: float,
+        device: torch.device,
+        barrier: Callable[[], object],
+        waiting: Waiting,
+    ) -> None:
+        # Shorten PyTorch's 30-minute wait for NCCL initialization, which holds a lock that abort() needs.
+        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout_s)))
+        options = internals.nccl_options(TORCH_TIMEOUT)
+        options.config.blocking = False
+        self._config = config
+        self._timeout_s = timeout_s
+        self._device = device
+        self._barrier, self._waiting = barrier, waiting
+        with torch.cuda.device(device), _temporary_environment(WITHOUT_WATCHDOG):
+            self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
+            self._completion_stream = torch.cuda.Stream(device)
+            # Completion callbacks need their own stream, or they would queue behind collectives. A
+            # high-priority stream cannot be the same as NCCL's stream, which has default priority.
+            self._result_stream = torch.cuda.Stream(device, priority=-1)
+        self._closed: Future[Any] = Future()
+        self._communicator_lock = threading.Lock()
+        """Serializes collective launches, status polls and the abort, which race in PyTorch:
+
+        - Polling during a launch caches the status "in progress", which hides all later errors.
+        - Polling during an abort blocks while holding the GIL.
+        - Aborting during a launch leaves the launching thread polling a null communicator.
+        """
+        self._seen_collective_kinds: set[Hashable] = set()
+        self._inputs_ready_event = torch.cuda.Event()
+        self._launcher = _take_launcher()
+        self._watcher = CompletionWatcher("procguard-nccl", partial(torch.cuda.set_device, device), waiting)
+
+    def connect(self) -> None:
+        try:
+            with torch.cuda.device(self._device):
+                self._nccl.eager_connect_single_device(self._device)
+        finally:
+            if self._closed.done():  # close() may have run before there was a communicator to abort
+                self._abort()
+
+    def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
+        """Start an all-reduce, and return once its kernels are queued.
+
+        NCCL connects to peers lazily, on the first use of each algorithm, and cannot be aborted cleanly while
+        it connects. So a barrier precedes any collective that might select a new algorithm: one with a new
+        combination of dtype, reduce op and size (rounded to a power of two).
+        """
+        stream, done = torch.cuda.current_stream(self._device), torch.cuda.Event()
+        ready = self._inputs_ready_event = stream.record_event()
+        kinds = {(flat.dtype, payload.op, flat.nbytes.bit_length()) for flat in payload.flats}
+        is_new = not kinds <= self._seen_collective_kinds
+        self._seen_collective_kinds |= kinds
+        with self._waiting() if is_new else nullcontext():
+            if is_new:
+                self._barrier()
+            launched = self._launcher.submit(partial(self._launch, payload, on_complete, stream, ready, done))
+            wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
+        if not launched.done():
+            raise timeout_error(self._config, self._timeout_s)
+        launched.result()
+        return WaitHandles(
+            stream_wait=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing
+        )
+
+    def close(self) -> None:
+        self._closed.set_result(None)
+        threading.Thread(target=self._abort, name="procguard-nccl-abort", daemon=True).start()
+        self._watcher.close(self._release_launcher)
+
+    def _is_computing(self) -> bool:
+        return not self._inputs_ready_event.query()
+
+    def _release_launcher(self) -> None:
+        self._launcher.call(partial(_idle_launchers.append, self._launcher))
+
+    def _abort(self) -> None:
+        with interpreter_exit.delay():
+            torch.cuda.set_device(self._device)
+            if self._communicator_lock.acquire(timeout=LAUNCH_GRACE_S):
+                # The abort takes the lock only to wait for a launch or poll that is in progress. No new one
+                # can start, because the backend is already marked as closed.
+                self._communicator_lock.release()
+            try:
+                self._nccl.abort()
+            except RuntimeError as error:
+                _log.warning("Aborting the NCCL communicator of %s failed: %s", self._config, error)
+
+    def _launch(
+        self,
+        payload: Payload,
+        on_complete: OnComplete,
+        stream: torch.cuda.Stream,
+        ready: torch.cuda.Event,
+        done: torch.cuda.Event,
+    ) -> None:
+        with interpreter_exit.delay(), self._watcher.launching():
+            torch.cuda.set_device(self._device)
+            works = []
+            with self._communicator_lock, torch.cuda.stream(stream):
+                self._check_open()
+                for flat in payload.flats:
+                    works.append(self._nccl.allreduce([flat], allreduce_options(payload.op)))
+                    _decrement_pending_collective_count()
+            with torch.cuda.stream(self._completion_stream):
+                for work in works:
+                    work.get_future().wait()  # blocks the stream only; work.wait() would block this thread
+                done.record()
+            deadline = time.monotonic() + self._timeout_s
+
+            def has_ended() -> bool:
+                return done.query() or self._has_completed(works) or time.monotonic() > deadline
+
+            problem, deliver = partial(self._get_error, works), partial(self._deliver, on_complete)
+            is_free, poll = partial(_kernels_finished, payload.flats, done), partial(poll_until, has_ended)
+            self._watcher.add(Operation(has_ended, problem, deliver, is_free, poll, ready.query))
+
+    def _check_open(self) -> None:
+        if self._closed.done():
+            raise CollectiveAborted(f"{self._config} was aborted", self._config.quorum_id)
+
+    def _has_completed(self, works: Sequence[dist.Work]) -> bool:
+        """Return whether all ``works`` have finished or failed. Returns False if the lock is busy."""
+        if not self._communicator_lock.acquire(blocking=False):
+            return False
+        try:
+            return not self._closed.done() and all(work.is_completed() for work in works)
+        finally:
+            self._communicator_lock.release()
+
+    def _get_error(self, works: Sequence[dist.Work]) -> Exception | None:
+        with self._communicator_lock, torch.cuda.stream(self._completion_stream):
+            self._check_open()
+            for work in works:
+                if not work.is_completed():
+                    return timeout_error(self._config, self._timeout_s)
+                work.wait()  # raises NCCL's error, if there is one
+        return None
+
+    def _deliver(self, on_complete: OnComplete, problem: Exception | None) -> None:
+        """Run ``on_complete`` on a side stream, because a later collective may block the training stream."""
+        with torch.cuda.stream(self._result_stream):
+            on_complete(problem)
+
+
+def _take_launcher() -> JobThread:
+    with suppress(IndexError):
+        return _idle_launchers.pop()
+    return JobThread("procguard-nccl-launch")
+
+
+@contextmanager
+def _temporary_environment(values: dict[str, str]) -> Iterator[None]:
+    """Set environment variables only within this context, so that other process groups are unaffected."""
+    with _environment_lock:
+        before = {name: os.environ.get(name) for name in values}
+        os.environ.update(values)
+        try:
+            yield
+        finally:
+            for name, value in before.items():
+                if value is None:
+                    del os.environ[name]
+                else:
+                    os.environ[name] = value
+
+
+def _wait_in_stream(event: torch.cuda.Event, device: torch.device) -> None:
+    torch.cuda.current_stream(device).wait_event(event)
+
+
+def _kernels_finished(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
+    """Return whether the kernels have finished. ``flats`` is passed only to keep their buffers alive."""
+    return bool(event.query())
+
+
+def _decrement_pending_collective_count() -> None:
+    """Decrement PyTorch's count of pending collectives, which is normally the watchdog's job.
+
+    In PyTorch 2.6, CUDA graph capture blocks until this count reaches zero.
+    """
+    if (retire := _find_dec_pending_event_queries()) is not None:
+        retire()
+
+
+_find_dec_pending_event_queries = cache(internals.find_dec_pending_event_queries)

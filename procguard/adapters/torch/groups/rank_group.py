@@ -1,0 +1,94 @@
+"""``RankGroup``: small collectives among the ranks of a replica, separate from those of the model."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.torch.groups.quorum import short_error_message
+from procguard.errors import CheckpointError, ReplicaGroupLost, UsageError
+from procguard.system.network.addresses import gloo_environment, reachable_address
+
+T = TypeVar("T")
+
+TIMEOUT = timedelta(minutes=30)
+POLL = timedelta(seconds=0.25)
+
+
+def select_gloo_interface() -> None:
+    """Keep Gloo off loopback in a replica that spans nodes, under launchers other than ``procguard-run``."""
+    size = os.environ.get("WORLD_SIZE")
+    if os.environ.get("LOCAL_WORLD_SIZE") != size:
+        os.environ.update(gloo_environment(reachable_address(os.environ.get("MASTER_ADDR")), os.environ))
+
+
+class RankGroup:
+    """A Gloo group over the ranks of a replica. Every rank must create this object.
+
+    Collectives raise ``ReplicaGroupLost`` if another rank has failed.
+
+    Args:
+        check: called periodically while waiting for a collective. It can raise to abort the wait.
+    """
+
+    def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:
+        self.rank, self.size, self.check = rank, size, check
+        if size > 1:
+            select_gloo_interface()
+        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if size > 1 else None
+
+    def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:
+        """Start an all-reduce with ``MAX``, and return a function that waits for the result."""
+        if self._group is None:
+            return partial(list, values)
+        tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
+        work = dist.all_reduce(tensor, dist.ReduceOp.MAX, self._group, async_op=True)
+
+        def result() -> list[int]:
+            self._wait(work)
+            maxima: list[int] = tensor.tolist()
+            return maxima
+
+        return result
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return every rank's value. Values are sent as JSON, so tuples arrive as lists."""
+        content = json.dumps(value).encode()
+        if self._group is None:
+            return [json.loads(content)]
+        (length,) = self.begin_max([len(content)])()
+        own = torch.frombuffer(bytearray(content.ljust(length)), dtype=torch.uint8)
+        gathered = [torch.empty_like(own) for _ in range(self.size)]
+        self._wait(dist.all_gather(gathered, own, self._group, async_op=True))
+        return [json.loads(each.numpy().tobytes()) for each in gathered]
+
+    def run_on_all_ranks(self, function: Callable[[], T]) -> T:
+        """Call ``function``. If any rank raises ``UsageError`` or ``CheckpointError``, all ranks do."""
+        try:
+            result = function()
+        except (UsageError, CheckpointError) as error:
+            self.gather([isinstance(error, UsageError), str(error)])
+            raise
+        for is_usage, text in filter(None, self.gather(None)):
+            raise UsageError(text) if is_usage else CheckpointError(text)
+        return result
+
+    def _wait(self, work: Any) -> None:
+        while True:
+            has_ended = work.is_completed()
+            try:
+                work.wait(POLL)
+                return
+            except RuntimeError as error:
+                if has_ended:
+                    raise ReplicaGroupLost(
+                        f"another rank has failed ({short_error_message(error)}); restart all ranks"
+                    ) from None
+            self.check()

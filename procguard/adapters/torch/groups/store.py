@@ -1,0 +1,118 @@
+"""Rendezvous for Gloo and NCCL without a ``TCPStore``.
+
+PyTorch's backends exchange connection details through a store. ``TCPStore`` does a reverse DNS lookup for
+each peer, which would add seconds to every recovery if a DNS server is down. Instead, each rank has a local
+``HashStore``, and this module replicates the entries over ``RingProcessGroup``, ProcGuard's own TCP backend.
+
+While PyTorch connects, it waits for peers in C++ and cannot be interrupted if one fails. The ranks therefore
+first pass an interruptible barrier, ``await_ranks``.
+
+A ``QuorumConfig`` argument holds this process's rank, the quorum ID, and the addresses of all ranks in the
+quorum.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
+from datetime import timedelta
+
+import numpy as np
+from msgspec import msgpack
+from torch.distributed import Store
+
+from procguard.adapters.collective.fenced_group import QuorumConfig
+from procguard.adapters.collective.group import RingProcessGroup
+from procguard.adapters.collective.links import Kind, greet, split_handle
+from procguard.adapters.torch.groups.backends import check_gloo_interfaces
+
+PROBE_TIMEOUT_S = 0.5
+POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
+
+
+def await_ranks(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta) -> None:
+    """Block until all ranks have arrived. Raises the same errors as ``RingProcessGroup.configure``."""
+    ring.configure(config.handles, config.rank, config.quorum_id, timeout)  # only waits for adjacent ranks
+    ring.allreduce([np.zeros(1, np.int32)], quorum_id=config.quorum_id).wait()
+
+
+def sync_stores(
+    ring: RingProcessGroup, config: QuorumConfig, store: Store, is_connected: Callable[[], bool]
+) -> None:
+    """Copy new entries between the stores of all ranks, until all ranks are connected.
+
+    Raises ``CollectiveError`` if a rank leaves before all ranks are connected.
+    """
+    known: set[str] = set()
+    pause_s = POLL_S_MIN
+    while True:
+        mine = {key: store.get(key) for key in _keys(store, config.rank) if key not in known}
+        reports = [
+            msgpack.decode(payload)
+            for payload in _gather(ring, config, msgpack.encode((is_connected(), mine)))
+        ]
+        if all(connected for connected, _ in reports):
+            return
+        entries = {key: value for _, values in reports for key, value in values.items()}
+        for key in entries.keys() - mine.keys():
+            store.set(key, entries[key])
+        known |= entries.keys()
+        if not entries:
+            time.sleep(pause_s)
+            pause_s = min(pause_s * 2, POLL_S_MAX)
+
+
+def _gather(ring: RingProcessGroup, config: QuorumConfig, payload: bytes) -> list[bytes]:
+    """All-gather byte strings, by summing zeroed buffers in which each rank fills its own slice."""
+    sizes = np.zeros(config.world_size, np.int64)
+    sizes[config.rank] = len(payload)
+    ring.allreduce([sizes], quorum_id=config.quorum_id).wait()
+    ends = np.cumsum(sizes)
+    starts = ends - sizes
+    words = np.zeros(-(-int(ends[-1]) // 4), np.int32)
+    words.view(np.uint8)[starts[config.rank] : ends[config.rank]] = np.frombuffer(payload, np.uint8)
+    ring.allreduce([words], quorum_id=config.quorum_id).wait()
+    whole = words.tobytes()
+    return [whole[start:end] for start, end in zip(starts, ends, strict=True)]
+
+
+def _keys(store: Store, rank: int) -> list[str]:
+    if hasattr(store, "list_keys"):
+        return list(store.list_keys())
+    devices = range(max(1, len(check_gloo_interfaces())))  # older PyTorch cannot list a store's keys
+    # NCCL uses the key "0"; the other keys are Gloo's
+    known = [
+        "0",
+        *(f"{device}/{name}" for device in devices for name in (f"rank_{rank}", rank)),
+    ]
+    return [key for key in known if store.check([key])]
+
+
+def describe_missing_ranks(config: QuorumConfig) -> str:
+    """List the ranks that have not joined this quorum or do not respond.
+
+    Thread-safe. Blocks for at most ``PROBE_TIMEOUT_S``.
+    """
+    others = [rank for rank in range(config.world_size) if rank != config.rank]
+    threads = ThreadPoolExecutor(len(others) or 1)
+    answers = {rank: threads.submit(_has_joined, config, rank) for rank in others}
+    done = wait(answers.values(), PROBE_TIMEOUT_S).done
+    threads.shutdown(wait=False)
+    absent = (rank for rank, answer in answers.items() if answer not in done or not answer.result())
+    return ", ".join(f"replica rank {rank} ({config.handles[rank]})" for rank in absent)
+
+
+def _has_joined(config: QuorumConfig, rank: int) -> bool:
+    """Probe a rank with a deliberately invalid handshake.
+
+    Only ranks that have joined this quorum reply, so even a rejection proves that the rank has joined.
+    """
+    try:
+        with socket.create_connection(split_handle(config.handles[rank]), PROBE_TIMEOUT_S) as sock:
+            greet(sock, Kind.HELLO, replace(config, rank=-1))
+            return bool(sock.recv(1))
+    except OSError:
+        return False

@@ -1,0 +1,110 @@
+"""All uses of PyTorch's private API, of garbage collector searches and of stack frames in this adapter.
+
+``tests/adapters/torch/test_internals.py`` checks this module against each supported PyTorch version.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import dis
+import gc
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.nn.modules.batchnorm import _NormBase
+from torch.utils import _pytree
+from torch.utils.data import _utils
+
+T = TypeVar("T")
+WRAPPER_ATTRS = ("_orig_mod", "_checkpoint_wrapped_module")
+"""The attributes in which ``torch.compile`` and ``checkpoint_wrapper`` hold the module that they wrap."""
+
+NormBase = _NormBase
+tree_leaves = _pytree.tree_leaves
+pin_memory = _utils.pin_memory.pin_memory
+copy_all = torch._foreach_copy_
+referrers = gc.get_referrers
+current_backward = torch._C._current_graph_task_id
+"""Returns the ID of the innermost running backward pass, or -1."""
+current_autograd_node = torch._C._current_autograd_node
+queue_backward_callback = torch.autograd.Variable._execution_engine.queue_callback
+
+
+def version_of(tensor: torch.Tensor) -> int:
+    """Return a counter that in-place operations on ``tensor`` increment."""
+    return tensor._version
+
+
+def shard_and_spec(dtensor: Any) -> tuple[torch.Tensor, Any]:
+    return dtensor._local_tensor, dtensor._spec
+
+
+def is_fsdp_module(module: Any) -> bool:
+    return hasattr(module, "_get_fsdp_state")
+
+
+def fsdp_parameter_groups(module: Any) -> list[Any]:
+    state = module._get_fsdp_state()
+    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+    return [group for group in groups if group is not None]
+
+
+def fsdp_parameters(group: Any) -> list[Any]:
+    # FSDP's ``sharded_param`` references are stale from a load by assignment until the next forward pass.
+    return [getattr(each._module_info.module, each._module_info.param_name) for each in group.fsdp_params]
+
+
+def unscales_gradients_itself(optimizer: Any) -> bool:
+    return bool(getattr(optimizer, "_step_supports_amp_scaling", False))
+
+
+def nested_schedulers(scheduler: Any) -> list[Any]:
+    return list(vars(scheduler).get("_schedulers", ()))
+
+
+def set_last_lr(scheduler: Any, rates: list[Any]) -> None:
+    scheduler._last_lr = rates
+
+
+def is_split_by_node(dataset: Any) -> bool:
+    """Return whether ``dataset`` comes from ``datasets.distributed.split_dataset_by_node``."""
+    return bool(getattr(dataset, "_distributed", None))
+
+
+def gloo_options(timeout: timedelta, devices: list[Any]) -> Any:
+    options = dist.ProcessGroupGloo._Options()
+    options._timeout, options._devices = timeout, devices
+    return options
+
+
+def nccl_options(timeout: timedelta) -> Any:
+    options = dist.ProcessGroupNCCL.Options()
+    options._timeout = timeout
+    return options
+
+
+def find_dec_pending_event_queries() -> Callable[[], object] | None:
+    """Return ``at::cuda::CUDAGraph::dec_pending_event_queries``, which has no Python binding."""
+    if not torch.__version__.startswith("2.6."):
+        return None
+    return getattr(ctypes.CDLL(torch._C.__file__), "_ZN2at4cuda9CUDAGraph25dec_pending_event_queriesEv", None)
+
+
+def find_caller(kind: type[T], method: str) -> T | None:
+    """Return the innermost instance of ``kind`` whose ``method`` is on the stack."""
+    frame = sys._getframe().f_back
+    while frame is not None:
+        if frame.f_code.co_name == method and isinstance(caller := frame.f_locals.get("self"), kind):
+            return caller
+        frame = frame.f_back
+    return None
+
+
+def is_advanced_by_call() -> bool:
+    """In a generator, return whether a call such as ``next()`` is advancing it, and not a ``for`` loop."""
+    frame = sys._getframe(1).f_back
+    return frame is not None and "CALL" in dis.opname[frame.f_code.co_code[frame.f_lasti]]

@@ -1,0 +1,94 @@
+"""Lets a single-replica job run without a lighthouse."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.client.options import RUN_JOB_ID
+from procguard.env import TrainerSettings, Variable
+from procguard.wire.messages import BadBatch, Directive, Incarnation, Participant, Quorum, QuorumId, StopScope
+
+BAD_BATCH_FAILURES = 3
+"""With ``skip_bad_batches``, a batch is skipped after it has failed this many times in a row."""
+
+
+def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica_size: int) -> bool:
+    """Return whether the job is configured with a single replica and no lighthouse of its own."""
+    if lighthouse_addr is not None or min_replica_size != 1:
+        return False
+    if settings.lighthouse is not None and not has_rendezvous_lighthouse(settings):
+        return False
+    if settings.num_replica_groups is not None:
+        return settings.num_replica_groups == 1
+    return settings.replica_group_id is None and settings.replica_id is None
+
+
+def has_rendezvous_lighthouse(settings: TrainerSettings) -> bool:
+    """Return whether the lighthouse is set only because the nodes of one unnamed world meet there."""
+    is_own_job = settings.job_id == Variable(RUN_JOB_ID, str).read(os.environ)
+    return settings.job_id is not None and is_own_job and not settings.group
+
+
+class LoneMembership:
+    """A local substitute for ``Membership``, the lighthouse client.
+
+    Quorums form immediately, and the replica's ranks use a Gloo all-reduce to vote on committing each step.
+    """
+
+    incarnation = Incarnation(0, 1)
+    # Without a lighthouse, quorums are not cached across steps, and there is no peer to fetch state from.
+    can_reuse_quorum = can_prefetch_state = is_lighthouse_unreachable = False
+
+    def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
+        self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size
+        self.listening_pids: list[int] = []
+        self.training_thread: int | None = None
+        self._job_id, self._ranks = job_id, ranks
+        self._quorum_number = 1
+        self._requested_stop = self._agreed_stop = StopScope.NONE
+
+    def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
+        """Return a quorum whose only member is this replica.
+
+        The member's ``stops`` field tells the caller whether to stop training gracefully. If the replica has
+        several ranks, they first agree on a stop request in ``vote``, so that they all stop at the same step.
+        """
+        # A failed step aborts the process group, so change the quorum ID to have the group reconfigured.
+        self._quorum_number += request.commit_failures > 0
+        stops = request.stops if self.group_world_size == 1 else self._agreed_stop
+        member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
+        directive = None
+        if (
+            request.commit_failures >= BAD_BATCH_FAILURES
+            and request.report
+            and request.report.batch is not None
+        ):
+            text = f"batch {request.report.batch} failed {request.commit_failures} times in a row"
+            directive = Directive(bad_batches=(BadBatch(request.report.batch, text, False),))
+        return Quorum(QuorumId(0, self._quorum_number), self._job_id, (member,), directive=directive)
+
+    def vote(self, round: int, commits: bool, timeout_s: float, wait: object = None) -> bool:
+        """Return whether the step commits on all ranks."""
+        has_failed, stops = self._ranks.begin_max([not commits, self._requested_stop])()
+        self._agreed_stop = StopScope(stops)
+        return not has_failed
+
+    def update_status(self, *, stop_scope: StopScope | None = None, **others: object) -> None:
+        if stop_scope is not None:
+            self._requested_stop = stop_scope
+
+    def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
+        timer = threading.Timer(delay_s, call)
+        timer.daemon = True
+        timer.start()
+
+    def is_lease_valid(self) -> bool:
+        return False
+
+    def _ignore(self, *arguments: object, **keywords: object) -> None:
+        """Do nothing. There is no lighthouse to receive status updates or health metrics (vitals)."""
+
+    record_leave_reason = check_group = update_vitals = leave = _ignore

@@ -1,0 +1,3 @@
+"""Inspects a model, its optimizers and the random number generators. Read ``parallelism`` first."""
+
+from __future__ import annotations

@@ -1,0 +1,3 @@
+"""Builds a replica from a script's objects and options. Read ``preparation`` first."""
+
+from __future__ import annotations

@@ -1,0 +1,393 @@
+"""``prepare``: makes a model, optimizer and data loader fault tolerant in one call."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
+from itertools import chain
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+from procguard.adapters.torch.checkpointing.manager_state import ManagerState
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.checkpointing.resumed_state import ResumedState
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule
+from procguard.adapters.torch.data.elastic_loader import ElasticLoader
+from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
+from procguard.adapters.torch.data.generator_order import DistributedOrder, generator_seed
+from procguard.adapters.torch.data.indexed_source import COPIED_LOADER_OPTIONS
+from procguard.adapters.torch.data.worker_signals import with_sigterm_safe_workers
+from procguard.adapters.torch.gradients.ddp import wrapper_of
+from procguard.adapters.torch.gradients.optimizer import (
+    Optimizer,
+    SchedulerLike,
+    register_scheduler,
+    required_arguments,
+)
+from procguard.adapters.torch.groups.rank_group import select_gloo_interface
+from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
+from procguard.adapters.torch.setup.healed_parts import register_parts
+from procguard.adapters.torch.setup.trainer_manager import (
+    DEFAULT_TIMEOUT,
+    join_for_trainer,
+    process_group_for,
+)
+from procguard.adapters.torch.verification.duplicate_data import DuplicateData
+from procguard.adapters.torch.wrappers.discovered_state import DiscoveredState
+from procguard.adapters.torch.wrappers.prepared import (
+    PreparedModel,
+    PreparedOptimizer,
+    unknown_parameter_error,
+)
+from procguard.adapters.torch.wrappers.prepared_step import PreparedStep
+from procguard.client.healing.shards import is_dtensor, local
+from procguard.client.step.train_state import DEFAULT_PART
+from procguard.errors import UsageError
+
+_log = logging.getLogger(__name__)
+
+DEFAULTS: dict[str, Any] = {
+    "min_replica_size": 1,
+    "check_state_every": 1000,
+    "on_nonfinite": "exclude",
+    "state_dict": None,
+    "load_state_dict": None,
+}
+
+
+def prepare(
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    loader: DataLoader[Any] | None,
+    scheduler: SchedulerLike | Sequence[SchedulerLike] | None = None,
+    *,
+    scheduler_interval: Literal["step", "epoch", "manual"] = "step",
+    batches_per_step: int = 1,
+    seed: int | None = None,
+    global_batch_size: int | None = None,
+    seed_micro_batches: bool = False,
+    shuffle_buffer: int = 0,
+    open_shards: int | None = None,
+    skip_bad_batches: bool = False,
+    checkpoint_dir: str | os.PathLike[str] | None = None,
+    checkpoint_every: int | timedelta | None = None,
+    keep_checkpoints: int | None = None,
+    snapshot_every: int | None = None,
+    snapshot_buffers: int | None = None,
+    **manager_arguments: Any,
+) -> tuple[TrainingManager, Any, Any, Any]:
+    """Join a fault-tolerant job. Call on every rank, from the main thread.
+
+    ::
+
+        manager, model, optimizer, loader = prepare(model, optimizer, loader, checkpoint_dir="checkpoints")
+        for epoch in loader.epochs(10):
+            for inputs, labels in loader:
+                optimizer.zero_grad()
+                cross_entropy(model(inputs), labels).backward()
+                optimizer.step()
+        manager.shutdown()
+
+    Each replica is a separate ``torch.distributed`` world. Gradients are averaged over all ranks of all
+    replicas. If the job is already running, this call loads the training state from a peer, including the
+    schedulers and gradient scalers that act on the optimizer. A job with one replica needs no lighthouse.
+
+    Args:
+        model: a module, which may be wrapped in torch's DDP. It may instead use ``fully_shard``, tensor
+            parallelism, or the two combined. Move it to its device first: the device determines whether Gloo
+            or NCCL is used. In a list of modules, those that no optimizer trains are returned as they are.
+            Their state is still saved in checkpoints and sent to recovering replicas.
+        optimizer: an optimizer over parameters of ``model``, or a list of them. The updates of one iteration
+            commit together.
+        loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks
+            receive the same batch.
+        scheduler: a learning rate scheduler, or one per optimizer. ``optimizer.step()`` advances it. Do not
+            pass a scheduler that your training loop steps itself.
+        scheduler_interval: whether the schedulers advance after each committed step, after each epoch, or
+            only when the loop calls their ``step``. A scheduler that needs a metric is always "manual".
+        batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
+            the last one.
+        seed: seed of the sample order. Default: the seed of the loader's ``DistributedSampler`` or
+            ``generator``, or 0.
+        global_batch_size: samples per step over all replicas. Each step then trains on the same samples,
+            however many replicas are alive. Loop over ``loader.micro_batches()`` in each step.
+        seed_micro_batches: seed the random number generators for each batch, so that dropout and data
+            augmentation do not depend on which rank computes it.
+        shuffle_buffer, open_shards, skip_bad_batches: see ``ElasticLoader``.
+        checkpoint_dir: a directory that all ranks share. The job resumes from the newest snapshot or
+            checkpoint, and saves in the background and in ``manager.shutdown()``. SIGTERM and SIGUSR1 make
+            the job save and exit with code 143, unless you pass other ``stop_signals``. With this option,
+            ``progress_timeout`` defaults to "auto".
+        checkpoint_every: steps or time between checkpoints on disk. Default: 10 minutes.
+        keep_checkpoints: number of checkpoints to keep. Default: 3.
+        snapshot_every: steps between snapshots, which are in-memory checkpoints held by the ``procguard-run``
+            launcher. Default: the shortest interval at which snapshots take at most 3% of the training time.
+        snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2. Setting
+            ``snapshot_every`` raises the default to 3, to keep snapshots on schedule during disk writes.
+        manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
+            ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a
+            ``timeout`` of 10 minutes. Use ``state_dict`` and ``load_state_dict`` for additional state, such
+            as counters.
+
+    Returns:
+        The ``Manager``, the ``PreparedModel``, the ``Optimizer``, and an ``ElasticLoader`` or None. If
+        ``model`` or ``optimizer`` is a list, the corresponding result is a list too.
+
+    Raises:
+        UsageError: the arguments are invalid or unsupported, or ``checkpoint_dir`` belongs to another model
+            or a running job.
+        CheckpointError: all checkpoints in ``checkpoint_dir`` are damaged.
+    """
+    options: dict[str, Any] = {
+        "batches_per_step": batches_per_step,
+        "seed": seed,
+        "global_batch_size": global_batch_size,
+        "seed_micro_batches": seed_micro_batches,
+        "shuffle_buffer": shuffle_buffer,
+        "open_shards": open_shards,
+        "skip_bad_batches": skip_bad_batches,
+    }
+    given = [name for name, value in options.items() if value != prepare.__kwdefaults__[name]]  # type: ignore[index]
+    if loader is None and given:
+        raise UsageError(f"{given[0]} requires a loader; pass one, or accumulate with model.no_sync()")
+    models, optimizers = _as_list(model), _as_list(optimizer)
+    device = _validate(models, optimizers)
+    schedulers = _schedulers_for(optimizers, scheduler, scheduler_interval, has_loader=loader is not None)
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    rank, ranks = join_replica(device, manager_arguments)
+    optimized = {id(each) for one in optimizers for group in one.param_groups for each in group["params"]}
+    trained = [each for each in models if len(models) == 1 or optimized & set(map(id, each.parameters()))]
+    layouts = [parallelism_of(each, rank, ranks) for each in trained]
+    if len({layout[:2] for layout in layouts}) > 1:
+        raise UsageError("the models need different batches on the same rank; give them the same parallelism")
+    for each in models if ranks > 1 else ():
+        broadcast_unsharded(each)
+    arguments: dict[str, Any] = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
+    arguments |= {
+        "checkpoint_dir": checkpoint_dir,
+        "checkpoint_every": checkpoint_every,
+        "keep_checkpoints": keep_checkpoints,
+        "snapshot_every": snapshot_every,
+        "snapshot_buffers": snapshot_buffers,
+    }
+    if len(optimizers) > 1 and arguments.get("use_async_quorum"):
+        raise UsageError("several optimizers update weights before the commit; remove use_async_quorum=True")
+    group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
+    # Add a barrier at the end of each step, so that no replica updates its weights while another is still
+    # sending gradients.
+    group.confirms_steps = True
+    manager = join_for_trainer(device=device, replica_local_keys=["model.buffers"], **arguments)
+    try:
+        whole = models[0] if len(models) == 1 else nn.ModuleList(models)
+        saved_optimizer, covered = register_parts(manager, whole, optimizers)
+        elastic = None if loader is None else loader_for(manager, loader, layouts[0], **options)
+        sampler = None if elastic is None else elastic.sampler
+        duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
+        # With several models, gradients are reduced after the backward pass, so that all replicas reduce the
+        # models in the same order.
+        wrap = partial(PreparedModel, overlaps=len(trained) == 1, duplicates=duplicates)
+        wrapped = {
+            id(each): wrap(manager, each, layout.local_group, sampler)
+            for each, layout in zip(trained, layouts, strict=True)
+        }
+        committing, discovered = _wrap_optimizers(
+            manager, [*wrapped.values()], optimizers, schedulers, sampler, duplicates
+        )
+        manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
+        epoch = None if sampler is None else partial(getattr, sampler, "epoch")
+        manager.verify_heals(whole, optimizers, sorted(manager.own_parts), epoch)
+        if manager.has_checkpoints:
+            state = ModelState(whole, saved_optimizer, tuple(range(ranks)))
+            manager.start_checkpoints(saved := ManagerState(state, sampler, dict.fromkeys(covered)))
+            if (progress := saved.resumed_progress) is not None:
+                manager.resumed = ResumedState(
+                    whole,
+                    optimizers,
+                    manager.script_parts,
+                    saved.reload_model,
+                    is_mid_epoch="in_epoch" in progress,
+                )
+        manager.catch_up()
+        if manager.current_step():
+            discovered.resumed()
+        loop_of(manager).script_tracks_progress = False
+        results = [wrapped.get(id(each), each) for each in models]
+        return (
+            manager,
+            _match_container_type(model, results),
+            _match_container_type(optimizer, committing),
+            elastic,
+        )
+    except BaseException:
+        manager.shutdown(wait=False)
+        raise
+
+
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, (list, tuple)) else [value]
+
+
+def _match_container_type(given: Any, results: list[Any]) -> Any:
+    return results if isinstance(given, list) else tuple(results) if isinstance(given, tuple) else results[0]
+
+
+def _schedulers_for(
+    optimizers: list[Any], given: Any, interval: str, *, has_loader: bool
+) -> list[tuple[SchedulerLike | None, str]]:
+    if interval not in ("step", "epoch", "manual"):
+        raise UsageError(f"scheduler_interval is {interval!r}; use 'step', 'epoch' or 'manual'")
+    if interval == "epoch" and not has_loader:
+        raise UsageError(
+            "scheduler_interval='epoch' requires a loader; pass one, or step the scheduler yourself"
+        )
+    found: list[tuple[SchedulerLike | None, str]] = [(None, interval)] * len(optimizers)
+    for scheduler in [each for each in _as_list(given) if each is not None]:
+        own = [i for i, each in enumerate(optimizers) if each is getattr(scheduler, "optimizer", None)]
+        index = own[0] if own else 0 if len(optimizers) == 1 else None
+        if index is None or found[index][0] is not None:
+            raise UsageError(
+                f"the scheduler {type(scheduler).__name__} needs an optimizer of its own among those "
+                "passed to prepare(); do not pass it, and keep calling its step()"
+            )
+        found[index] = scheduler, "manual" if required_arguments(scheduler) else interval
+    return found
+
+
+def _wrap_optimizers(
+    manager: TrainingManager,
+    models: list[PreparedModel],
+    optimizers: list[Any],
+    schedulers: list[tuple[SchedulerLike | None, str]],
+    sampler: BatchSchedule | None,
+    duplicates: DuplicateData | None,
+) -> tuple[list[PreparedOptimizer], DiscoveredState]:
+    given = [each for each, interval in schedulers if each is not None and interval != "manual"]
+    discovered = DiscoveredState(manager, optimizers, given)
+    shared = PreparedStep(manager, models, optimizers, sampler, discovered, duplicates)
+    wrapped = []
+    for optimizer, (scheduler, interval) in zip(optimizers, schedulers, strict=True):
+        wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))
+        if scheduler is not None and interval == "manual" and not discovered.acts_on_optimizer(scheduler):
+            register_scheduler(manager, scheduler)
+    discovered.wrappers = wrapped
+    return wrapped, discovered
+
+
+def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
+    are_modules = models and all(isinstance(each, nn.Module) for each in models)
+    if not (
+        are_modules and optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
+    ):
+        kinds = [
+            ", ".join(type(each).__name__ for each in given) or "nothing" for given in (models, optimizers)
+        ]
+        raise UsageError(
+            f"prepare() expects a module and an optimizer, or lists of them, got {kinds[0]} and {kinds[1]}; "
+            "call prepare(model, optimizer, loader)"
+        )
+    if len(set(map(id, models + optimizers))) < len(models + optimizers):
+        raise UsageError("a model or optimizer was passed to prepare() twice; list each one once")
+    if any(hasattr(each, "consolidate_state_dict") for each in optimizers):
+        raise UsageError(
+            "ZeroRedundancyOptimizer is not supported; shard the optimizer state with fully_shard"
+        )
+    model = nn.ModuleList(models)
+    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+        raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard")
+    for module in fsdp_modules(model):
+        module.reshard()  # after a forward pass, parameters() would return the unsharded copies
+    is_wrapped = any(isinstance(each, Optimizer) for each in optimizers)
+    if is_wrapped or any(wrapper_of(each) is not None for each in model.parameters()):
+        raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")
+    known = {id(parameter) for parameter in model.parameters()}
+    for group in chain.from_iterable(each.param_groups for each in optimizers):
+        for parameter in group["params"]:
+            if id(parameter) not in known:
+                raise unknown_parameter_error(parameter)
+    devices = {local(parameter).device for parameter in model.parameters()}
+    if len(devices) != 1 or any(device.type not in ("cpu", "cuda") for device in devices):
+        raise UsageError(
+            f"the model's parameters are on {sorted(map(str, devices))}; move them to the CPU or to one CUDA "
+            "device before prepare()"
+        )
+    return devices.pop()
+
+
+def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, int]:
+    """Initialize ``torch.distributed`` if needed, and return the rank and world size within the replica."""
+    rank, ranks = arguments.get("rank"), arguments.get("world_size")
+    if not dist.is_initialized():
+        if str(ranks or os.environ.get("WORLD_SIZE") or 1) == "1":
+            return 0, 1
+        backend = "nccl" if device.type == "cuda" else "gloo"
+        store, rank, ranks = next(dist.rendezvous("env://", -1 if rank is None else rank, ranks or -1))
+        # torchrun's store survives restarts and still holds stale addresses, so prefix the keys with the
+        # restart count. Multi-node replicas cannot do this, because their nodes' restart counts may differ.
+        if os.environ.get("GROUP_WORLD_SIZE") == "1":
+            store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
+        timeout = 3 * DEFAULT_TIMEOUT  # the Manager must detect a hung peer before PyTorch's timeout expires
+        select_gloo_interface()
+        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
+    actual = dist.get_rank(), dist.get_world_size()
+    if rank not in (None, actual[0]) or ranks not in (None, actual[1]):
+        raise UsageError(
+            f"rank={rank} and world_size={ranks} differ from torch.distributed's {actual}; omit them, and "
+            "launch each replica as a separate torch.distributed world"
+        )
+    return actual
+
+
+def broadcast_unsharded(model: nn.Module) -> None:
+    """Broadcast the unsharded parameters from rank 0. If no parameter is sharded, broadcast buffers too."""
+    is_sharded = any(is_dtensor(each) for each in model.parameters())
+    for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
+        if not is_dtensor(tensor):
+            dense = tensor.detach().contiguous()
+            dist.broadcast(dense, 0)
+            if not tensor.is_contiguous() and not torch.equal(dense, tensor):
+                tensor.detach().copy_(dense)
+
+
+def loader_for(
+    manager: TrainingManager,
+    loader: DataLoader[Any],
+    ranks: Parallelism,
+    seed: int | None = None,
+    **options: Any,
+) -> ElasticLoader:
+    sampler: Any = getattr(loader, "sampler", None)
+    keeps_order = False
+    if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
+        keeps_order, seed = seed is None and sampler.shuffle, sampler.seed if seed is None else seed
+        copied = {name: getattr(loader, name) for name in (*COPIED_LOADER_OPTIONS, "persistent_workers")}
+        loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
+    if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
+        if generator_seed(loader) is not None:
+            _log.warning(
+                "With init_sync=False, replicas cannot share the loader's generator; pass seed instead"
+            )
+        seed = 0
+    elastic = ElasticLoader(
+        manager,
+        with_sigterm_safe_workers(loader) if manager.stops_on_sigterm else loader,
+        seed=seed,
+        group_rank=ranks.data_rank,
+        group_world_size=ranks.data_ranks,
+        **options,
+    )
+    if keeps_order and seed is not None and isinstance(elastic.sampler, ElasticSampler):
+        elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))
+    elif seed is None and manager.order_seed is not None and dist.is_initialized():
+        manager.order_seed = all_gather_values(manager.order_seed)[0]
+    return elastic

@@ -1,0 +1,3 @@
+"""Detects replicas that diverge or train on the same data."""
+
+from __future__ import annotations

@@ -1,0 +1,145 @@
+"""Checks that all replicas have the same weights at the end of training, in one small all-reduce.
+
+Each tensor is summarized by a *sketch*: its norm and its dot products with two fixed pseudorandom vectors.
+Nearly equal tensors have nearly equal sketches, so unlike a checksum, a sketch can distinguish rounding error
+from real divergence.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.verification.state_difference import tolerance
+from procguard.client.healing.shards import local
+
+SKETCH_BLOCK_NUMEL = 1 << 18
+SNAPSHOT_NUMEL = 8
+CALIBRATION_STEPS, LOAD_THRESHOLD_FACTOR = 3, 10.0
+"""Used to detect a replica that loads a checkpoint after training. Such a replica is not compared.
+
+A training loop may change the weights outside ``optimizer.step()``, for example by clamping. The first
+``CALIBRATION_STEPS`` steps measure this usual change. After the last step, a change of more than
+``LOAD_THRESHOLD_FACTOR`` times the usual change is treated as a checkpoint load.
+"""
+NONFINITE_SENTINEL = 1e30
+
+
+class FinalWeights:
+    """Compares the parameters of ``optimizers`` across replicas.
+
+    After training, a script may load its best checkpoint on one replica only. That replica is not compared.
+    To detect the load, a hook takes a snapshot of a few parameter values after each optimizer step.
+    """
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
+        self._names = {id(each): name for name, each in model.named_parameters()}
+        self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]
+        """The underlying PyTorch optimizers. Accelerate passes them in wrappers."""
+        self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
+        self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
+        self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]
+        self._usual_change, self._calibrations = (0, 0.0), 0
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def compare(
+        self,
+        allreduce_max: Callable[[torch.Tensor], torch.Tensor | None],
+        name_filter: Callable[[str], bool],
+        steps: int,
+    ) -> tuple[list[str], list[str]] | None:
+        """Return two lists of parameter names: those that diverged, and those that differ only by rounding.
+
+        Args:
+            allreduce_max: returns None if the collective fails, in which case this method returns None too.
+            steps: the number of optimizer steps over which rounding errors may have accumulated.
+        """
+        named = {
+            self._names.get(id(each), f"parameter {i}"): each for i, each in enumerate(self._parameters())
+        }
+        named = {name: each for name, each in named.items() if name_filter(name)}
+        sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
+        if named and self._is_unchanged_since_training():
+            index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
+            phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
+            basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
+            own = torch.stack([_sketch(each, basis) for each in named.values()])
+            sketches = torch.stack([own, -own])
+        if (extremes := allreduce_max(sketches)) is None:
+            return None
+        spreads, norms = extremes.sum(0).amax(1).tolist(), extremes[0, :, 2].tolist()
+        errors, rounding = list[str](), list[str]()
+        for (name, each), spread, norm in zip(named.items(), spreads, norms, strict=True):
+            if spread > 0:
+                (errors if spread > tolerance(each.dtype, steps) * norm else rounding).append(name)
+        return errors, rounding
+
+    def _parameters(self) -> list[torch.Tensor]:
+        return [p for each in self._optimizers for group in each.param_groups for p in group["params"]]
+
+    def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
+        """Return the sum of the parameters' version counters, and a copy of a few parameter values.
+
+        The counters reveal in-place changes. The values reveal writes to ``.data``, which the counters miss.
+        """
+        parameters = self._parameters()
+        trained = [each for each in parameters if each.requires_grad]
+        ends = [local(each).detach() for each in (*trained[:1], *trained[-1:])]
+        values = [each.as_strided((min(SNAPSHOT_NUMEL, each.numel()),), (1,)).clone() for each in ends]
+        return sum(internals.version_of(each) for each in parameters), values
+
+    def _record(self, *arguments: object) -> None:
+        self._last_snapshot = None if torch.compiler.is_compiling() else self._snapshot()
+
+    def _calibrate(self, *arguments: object) -> None:
+        if (
+            not torch.compiler.is_compiling()
+            and self._last_snapshot is not None
+            and self._calibrations < CALIBRATION_STEPS
+        ):
+            self._calibrations += 1
+            changes, distance = self._change_since_step()
+            self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
+
+    def _change_since_step(self) -> tuple[int, float]:
+        """Return (in-place writes, L1 change of the snapshot values) since the last optimizer step."""
+        assert self._last_snapshot is not None
+        (changes, before), (present, now) = self._last_snapshot, self._snapshot()
+        if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:
+            return present - changes, math.inf
+        moved = [(one - other).abs().nan_to_num(0.0).sum() for one, other in zip(before, now, strict=True)]
+        return present - changes, float(sum(moved))
+
+    def _is_unchanged_since_training(self) -> bool:
+        if self._last_snapshot is None:
+            return False
+        changes, distance = self._change_since_step()
+        return (
+            changes in (0, self._usual_change[0])
+            and distance <= LOAD_THRESHOLD_FACTOR * self._usual_change[1] < math.inf
+        )
+
+
+def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
+    values = local(parameter).detach()
+    values = (torch.view_as_real(values) if values.is_complex() else values).flatten()
+    basis = basis[:, : len(values)].to(values.device)
+    total = torch.zeros(3, dtype=torch.float64, device=values.device)
+    for number, narrow in enumerate(values.split(SKETCH_BLOCK_NUMEL)):
+        block = narrow.float()
+        # Avoid matmul, because autocast or TF32 would lower its precision.
+        total[:2] += (basis[:, : len(block)] * block).sum(1) * (-1) ** number.bit_count()
+        total[2] += block.square().sum()
+    total[2] = total[2].sqrt()
+    total = total.cpu()
+    return (
+        total if total.isfinite().all() else total.new_tensor([NONFINITE_SENTINEL, NONFINITE_SENTINEL, 0.0])
+    )

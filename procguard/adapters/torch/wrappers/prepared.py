@@ -1,0 +1,244 @@
+"""The model and optimizer wrappers that ``prepare`` returns.
+
+The optimizer updates the weights only in steps that *commit*, that is, complete without a failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import torch
+from torch import nn
+from torch.amp.grad_scaler import GradScaler
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule
+from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, WholeReplicaOptions, wrapper_of
+from procguard.adapters.torch.gradients.optimizer import Optimizer, SchedulerLike
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.verification.duplicate_data import DuplicateData
+from procguard.adapters.torch.wrappers.prepared_step import PreparedStep
+from procguard.client.healing.shards import is_dtensor, local
+from procguard.client.manager import Manager
+from procguard.errors import UsageError
+
+
+class PreparedModel(DistributedDataParallel):
+    """A model whose gradients are averaged over all ranks of all replicas.
+
+    The original model is ``module``, and its attributes are also available on this wrapper. A parameter that
+    no rank used in a step has no gradient, as in a single process. ``prepare`` creates this wrapper.
+
+    Args:
+        overlaps: whether to overlap the gradient all-reduce with the backward pass.
+        duplicates: a check that warns if all replicas train on the same batches.
+    """
+
+    _manager: Manager
+
+    def __init__(
+        self,
+        manager: Manager,
+        module: nn.Module,
+        local_group: Any,
+        sampler: BatchSchedule | None,
+        *,
+        overlaps: bool = True,
+        duplicates: DuplicateData | None = None,
+    ) -> None:
+        super().__init__(manager, module, whole_replica=WholeReplicaOptions(local_group, overlaps))
+        self.training = module.training
+        self._sampler, self._duplicates = sampler, duplicates
+        # Require all replicas to use ``PreparedModel``, so that their gradient buckets have the same sizes.
+        manager.require_alike("a model from prepare()")
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        output = super().forward(*args, **kwargs)
+        if not torch.compiler.is_compiling() and self._duplicates is not None and torch.is_grad_enabled():
+            self._duplicates.record_inputs((args, kwargs))
+        return output
+
+    def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
+        """Clip the norm of all gradients and return it. Call on all ranks, after the last ``backward``.
+
+        Unlike ``torch.nn.utils.clip_grad_norm_``, this accepts the mix of plain tensors and DTensors on
+        different meshes that tensor parallelism produces.
+        """
+        by_layout: dict[Any, list[torch.Tensor]] = {}
+        with torch.no_grad():
+            for each in self._averaged:
+                layout = (each.device_mesh, each.placements) if is_dtensor(each) else None
+                gradient = torch.zeros_like(each) if each.grad is None else each.grad
+                dtype = torch.promote_types(gradient.dtype, torch.float32)
+                by_layout.setdefault(layout, []).append(
+                    torch.linalg.vector_norm(gradient, norm_type, dtype=dtype)
+                )
+            stacks = [torch.stack(norms) for norms in by_layout.values()]
+            norms = torch.cat([each.full_tensor() if is_dtensor(each) else each for each in stacks])
+            total = torch.linalg.vector_norm(norms, norm_type)
+            factor = (max_norm / (total + 1e-6)).clamp(max=1.0)
+            for each in self._averaged:
+                if each.grad is not None:
+                    local(each.grad).mul_(factor)
+        return total
+
+    def __getattr__(self, name: str) -> Any:
+        return _getattr_or_forward(self, name)
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return ModelCopy, (self.module,)
+
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
+        if self._duplicates is not None:
+            self._duplicates.record_gradient(parameter.grad)
+        super()._on_gradient(parameter)
+
+    def _before_forward(self) -> None:
+        super()._before_forward()
+        is_training = self.module.training and torch.is_grad_enabled()
+        if is_training and self._sampler is None and not self._manager.is_in_step():
+            self._manager.start_quorum()
+
+    def _is_accumulating(self) -> bool:
+        if self._sampler is not None and not (self._manager.is_in_step() and self._sampler.has_all_batches):
+            return True
+        return super()._is_accumulating()
+
+
+class ModelCopy(nn.Module):
+    """The result of deep-copying or pickling a ``PreparedModel``: a local model that does no communication.
+
+    It has the same ``state_dict`` keys as the original.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__()
+        self.module, self.training = module, module.training
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        return self.module(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return _getattr_or_forward(self, name)
+
+
+def _getattr_or_forward(wrapper: nn.Module, name: str) -> Any:
+    try:
+        return nn.Module.__getattr__(wrapper, name)
+    except AttributeError:
+        if name == "module" or name.startswith("_"):
+            raise
+        return getattr(wrapper.module, name)
+
+
+class PreparedOptimizer(Optimizer):
+    """An ``Optimizer`` whose ``zero_grad`` may be called anywhere in the loop, any number of times."""
+
+    manager: TrainingManager
+
+    def __init__(
+        self,
+        manager: TrainingManager,
+        optim: torch.optim.Optimizer,
+        scheduler: SchedulerLike | None,
+        scheduler_interval: str,
+        shared: PreparedStep,
+    ) -> None:
+        super().__init__(manager, optim, None if scheduler_interval == "manual" else scheduler)
+        self.scheduler, self.scheduler_interval = scheduler, scheduler_interval
+        self._prepared_step = (
+            shared  # keeps the gradient hooks alive even if the script drops the model wrapper
+        )
+        self._last_scheduler_position = (-1, 0)
+        """Used to detect a training loop that calls ``scheduler.step()`` although this wrapper does so."""
+        shared.optimizers.append(self)
+
+    def step(self, closure: Any = None) -> bool:
+        """Update the weights if the step commits, and return whether it committed.
+
+        With several optimizers, the last one to call ``step`` in an iteration triggers the commit. The
+        earlier optimizers update their weights provisionally, and return True if they did so. These updates
+        are rolled back if the commit fails. The provisional updates are skipped if the step is already known
+        not to commit.
+        """
+        if "found_inf" in self.__dict__ and (scaler := internals.find_caller(GradScaler, "step")) is not None:
+            self._prepared_step.discovered.use_scaler(scaler)
+        if self.manager.is_in_step():
+            for model in self._optimized_models():
+                model.end_failed_step()
+        return super().step(closure)
+
+    def _optimized_models(self) -> Collection[Any]:
+        models = self._prepared_step.models
+        return models if len(models) == 1 else [each for each in models if each in self._ddp_wrappers()]
+
+    def _commit(self) -> bool:
+        return self._prepared_step.step(self, self._apply)
+
+    def advance_scheduler(self, steps: int, epochs: int) -> None:
+        if self.scheduler is not None and self.scheduler_interval != "manual":
+            for _ in range(steps if self.scheduler_interval == "step" else epochs):
+                self.scheduler.step()
+            self._last_scheduler_position = self._scheduler_position()
+
+    def _scheduler_position(self) -> tuple[int, int]:
+        return self.manager.current_step(), getattr(self.scheduler, "last_epoch", 0)
+
+    def _begin_step(self) -> None:
+        is_begun_elsewhere = self._prepared_step.sampler is not None or loop_of(self.manager).is_in_iteration
+        if not (is_begun_elsewhere or self.manager.is_in_step()):
+            self.manager.exit_if_stopped()  # exit now, before the training loop consumes another batch
+            super()._begin_step()
+
+    def _no_step_message(self) -> str:
+        return (
+            "no step is in progress; a batch of the loader starts one, or zero_grad() if there is no loader. "
+            "Pass all optimizers to prepare() in a list. The step ends once each of them has stepped, so an "
+            "optimizer that steps several times on one batch must come first"
+        )
+
+    def _misuse_message(self) -> str | None:
+        position, sampler, models = (
+            self._scheduler_position(),
+            self._prepared_step.sampler,
+            self._prepared_step.models,
+        )
+        if position[0] == self._last_scheduler_position[0] and position != self._last_scheduler_position:
+            return (
+                "scheduler.step() was called by the training loop, but optimizer.step() already advances the "
+                "scheduler passed to prepare(); remove that call, or keep it and do not pass the scheduler"
+            )
+        if sampler is not None and not sampler.has_all_batches:
+            return (
+                f"optimizer.step() was called before the step had its {sampler.batches_in_step} "
+                "batches; call it once after each loop over loader.micro_batches()"
+            )
+        if len(models) > 1:  # a step need not use every model
+            used = {wrapper_of(each) for each in self._parameters_with_grad()}
+            models = [each for each in models if each in used and each.has_reduced()]
+        if any(model.has_reduced() for model in models):
+            for each in self._parameters_with_grad():
+                if not any(model.averages(each) for model in self._prepared_step.models):
+                    return str(unknown_parameter_error(each))
+            return None
+        return super()._misuse_message()
+
+    def _parameters_with_grad(self) -> list[torch.Tensor]:
+        groups = self.param_groups
+        return [
+            each
+            for group in groups
+            for each in group["params"]
+            if each.grad is not None and each.requires_grad
+        ]
+
+
+def unknown_parameter_error(parameter: torch.Tensor) -> UsageError:
+    """Return the error for a parameter that is in the optimizer but not in any prepared model."""
+    return UsageError(
+        f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the model passed to "
+        "prepare(); pass all trained modules in a list, with single parameters in an nn.ParameterList, and "
+        "create the optimizer after fully_shard or parallelize_module"
+    )

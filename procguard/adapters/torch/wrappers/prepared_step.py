@@ -1,0 +1,145 @@
+"""Commits each training step atomically across all optimizers of one ``prepare`` call.
+
+A step *commits* if it completes without a failure. Otherwise it is discarded, and no weights change.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch.optim.lr_scheduler import ExponentialLR, StepLR
+
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule
+from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.verification.duplicate_data import DuplicateData
+from procguard.adapters.torch.wrappers.discovered_state import DiscoveredState
+from procguard.adapters.torch.wrappers.updates import Updates
+from procguard.errors import CollectiveMismatch, UsageError
+
+UPDATES_MAX = 1000
+"""The maximum number of ``step`` calls on one optimizer within a single training step."""
+DECAY_WARNING_FACTOR = 1e-3
+"""Warn if the learning rate falls below this fraction of its initial value within the first epoch.
+
+Such a fast decay suggests that a per-epoch scheduler is being stepped after every batch.
+"""
+
+_log = logging.getLogger(__name__)
+
+
+class PreparedStep:
+    """The commit logic that all optimizers of one ``prepare`` call share.
+
+    Args:
+        discovered: the learning rate schedulers and gradient scalers found to act on the optimizers.
+        duplicates: checks whether replicas train on identical batches. None disables the check.
+    """
+
+    def __init__(
+        self,
+        manager: TrainingManager,
+        models: Sequence[Any],
+        optimizers: Sequence[Any],
+        sampler: BatchSchedule | None,
+        discovered: DiscoveredState,
+        duplicates: DuplicateData | None,
+    ) -> None:
+        self._manager, self.models, self.sampler, self.discovered = manager, models, sampler, discovered
+        self.optimizers: list[Any] = []
+        self._updates = Updates(optimizers)
+        self._duplicates = duplicates
+        self._checks_lr_decay = sampler is not None
+        self._mismatches = 0
+        if len(optimizers) > 1:
+            loop_of(manager).prepared_step = weakref.ref(self)
+
+    @property
+    def has_updates(self) -> bool:
+        """Whether any optimizer has stepped in the current, still uncommitted training step."""
+        return bool(self._updates.counts)
+
+    def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
+        """Handle one optimizer's ``step`` call. ``update`` applies its weight update.
+
+        The last optimizer to step triggers the commit. The optimizers that step before it are backed up
+        first, so that their updates can be rolled back.
+        """
+        manager, index = self._manager, self.optimizers.index(optimizer)
+        if self._updates.record_step(index):
+            return self._commit(update)
+        if self._updates.counts[index] > UPDATES_MAX:
+            raise UsageError(
+                f"optimizer {index} has stepped {UPDATES_MAX} times while another has not, so the step never "
+                "ends; mark the iterations with: for step in manager.steps(n)"
+            )
+        if manager.errored() is not None or manager.is_rehearsing():
+            return False
+        manager.await_snapshot()
+        self._updates.back_up(index)
+        update()
+        return True
+
+    def end(self) -> None:
+        """At the end of an iteration, commit the step even if some optimizers have not stepped."""
+        if self.has_updates and self._manager.is_in_step():
+            self._commit(lambda: None)
+
+    def roll_back(self) -> None:
+        self._updates.end(committed=False)
+
+    def _commit(self, last_update: Callable[[], None]) -> bool:
+        manager, sampler, stepped = self._manager, self.sampler, list(self._updates.counts)
+        epoch, committed = 0 if sampler is None else sampler.epoch, False
+        try:
+            self.discovered.sync_plateau_schedulers()
+            if self._duplicates is not None:
+                self._duplicates.compare()
+            committed = manager.should_commit()
+        finally:
+            self._updates.end(committed=committed)
+        if not committed:
+            self._check_mismatch()
+            return False
+        loop_of(manager).notify_models_of_commit()
+        last_update()
+        epochs = 0 if sampler is None else sampler.epoch - epoch
+        for index, optimizer in enumerate(self.optimizers):
+            optimizer.advance_scheduler(steps=int(index in stepped), epochs=epochs)
+        if self._checks_lr_decay:
+            self._checks_lr_decay = not (epoch or epochs or self._warn_if_lr_decays_fast())
+        return True
+
+    def _check_mismatch(self) -> None:
+        """Raise if the replicas repeatedly disagree on which models a step updates.
+
+        Discarding those steps instead would silently skip an optimizer's updates.
+        """
+        if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
+            self._mismatches += 1
+            # Tolerate the first mismatch. It can also mean that a peer has finished training, and is running
+            # a different collective to verify the final weights.
+            if self._mismatches > 1:
+                raise UsageError(
+                    f"the replicas updated different models in step {self._manager.current_step()}. Choose "
+                    "the optimizers of an iteration by the index of loader.enumerate() or by "
+                    "manager.current_step(), not by enumerate(loader), a loss or a random number"
+                )
+
+    def _warn_if_lr_decays_fast(self) -> bool:
+        for each in self.optimizers:
+            scheduler = each.scheduler
+            if each.scheduler_interval == "step" and isinstance(scheduler, (StepLR, ExponentialLR)):
+                decays = scheduler.last_epoch // getattr(scheduler, "step_size", 1)
+                if scheduler.gamma < 1 and scheduler.gamma**decays < DECAY_WARNING_FACTOR:
+                    _log.warning(
+                        "%s has reduced the learning rate %g-fold within the first epoch, because prepare() "
+                        "advances it per step. For a per-epoch schedule, pass scheduler_interval='epoch'",
+                        type(scheduler).__name__,
+                        1 / DECAY_WARNING_FACTOR,
+                    )
+                    return True
+        return False

@@ -1,0 +1,111 @@
+"""Makes a training step with several optimizers atomic: either all updates are kept, or none.
+
+A step commits only at its last ``optimizer.step()``, but a GAN's generator needs the updated discriminator
+before that. Earlier updates are therefore applied tentatively, and rolled back if the step fails.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from procguard.adapters.torch import internals
+from procguard.client.healing.shards import local
+
+
+class Backup:
+    """A copy of one optimizer's parameters and state. Its memory is reused from step to step."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._tensors: list[torch.Tensor] = []
+        self._copies: list[torch.Tensor] = []
+        self._state: dict[Any, dict[str, Any]] = {}
+        self._groups: list[dict[str, Any]] = []
+
+    def take(self) -> None:
+        optimizer = self._optimizer
+        self._state = {key: dict(values) for key, values in optimizer.state.items()}
+        self._groups = [dict(group) for group in optimizer.param_groups]
+        values = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
+        values += [each for state in self._state.values() for each in state.values()]
+        self._tensors = [local(each).detach() for each in values if isinstance(each, torch.Tensor)]
+        if _layout(self._tensors) != _layout(self._copies):
+            self._copies = [torch.empty_like(each) for each in self._tensors]
+        _copy(self._copies, self._tensors)
+
+    def restore(self) -> None:
+        _copy(self._tensors, self._copies)
+        self._optimizer.state.clear()
+        self._optimizer.state.update(self._state)
+        for group, values in zip(self._optimizer.param_groups, self._groups, strict=False):
+            group.update(values)
+
+
+class Updates:
+    """Counts the ``step()`` calls of each optimizer since the last commit, and can roll them back."""
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self._backups = [Backup(each) for each in optimizers]
+        self.counts: Counter[int] = Counter()
+        self._applied: list[int] = []
+
+    def record_step(self, index: int) -> bool:
+        """Record an ``optimizer.step()`` call, and return whether every optimizer has now stepped."""
+        self.counts[index] += 1
+        return len(self.counts) == len(self._backups)
+
+    def back_up(self, index: int) -> None:
+        """Back up an optimizer before its first tentative update in this step."""
+        if index not in self._applied:
+            self._backups[index].take()
+            self._applied.append(index)
+
+    def end(self, *, committed: bool) -> None:
+        # Roll back in reverse order, because optimizers may share parameters.
+        for index in () if committed else reversed(self._applied):
+            self._backups[index].restore()
+        self.counts, self._applied = Counter(), []
+
+
+class OptimizerList:
+    """Makes several optimizers with disjoint parameters look like a single optimizer, for checkpointing."""
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self._optimizers = optimizers
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return [group for each in self._optimizers for group in each.param_groups]
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[int, Any] = {}
+        groups, first = [], 0
+        for each in self._optimizers:
+            own = each.state_dict()
+            state |= {first + index: values for index, values in own["state"].items()}
+            groups += [
+                group | {"params": [first + i for i in group["params"]]} for group in own["param_groups"]
+            ]
+            first += sum(len(group["params"]) for group in own["param_groups"])
+        return {"state": state, "param_groups": groups}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        remaining = iter(state_dict["param_groups"])
+        for each in self._optimizers:
+            groups = [next(remaining) for _ in each.param_groups]
+            indices = {index for group in groups for index in group["params"]}
+            state = {index: values for index, values in state_dict["state"].items() if index in indices}
+            each.load_state_dict({"state": state, "param_groups": groups})
+
+
+def _layout(tensors: list[torch.Tensor]) -> list[tuple[object, ...]]:
+    return [(each.shape, each.dtype, each.device) for each in tensors]
+
+
+def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+    if targets:
+        internals.copy_all(targets, sources)

@@ -1,0 +1,71 @@
+"""Splits the download of a peer's state among the ranks of one node.
+
+If several ranks need the same array, one of them downloads it and serves it to the others. Arrays are matched
+by digest rather than by name, because optimizer state and buffers with the same name may differ between
+ranks, even in an unsharded model.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from procguard.client.healing.state_checksum import state_sum
+from procguard.client.healing.stream import Encoded
+from procguard.errors import CheckpointError
+
+SHARED_BYTES_MIN = 4 << 10
+
+Manifest = list[tuple[str, int]]
+"""The content ID and size in bytes of each array in one rank's serialized state.
+
+Arrays with the same ID are identical. Small arrays and ``bytes`` objects are never shared; their ID is empty.
+"""
+
+
+def manifest_of(encoded: Encoded) -> Manifest:
+    """Build a manifest. The Nth array with a given digest gets the ID ``<digest>-<N>``.
+
+    The counter keeps equal arrays within one state distinct.
+    """
+    manifest: Manifest = []
+    seen: Counter[int] = Counter()
+    with encoded.use_cuda_stream():
+        for value, length in encoded.buffers():
+            name = ""
+            if length >= SHARED_BYTES_MIN and type(value) is not bytes:
+                digest = state_sum(value, (), _device_sums)
+                seen[digest] += 1
+                name = f"{digest:016x}-{seen[digest]}"
+            manifest.append((name, length))
+    return manifest
+
+
+def validate_manifest(received: Any) -> Manifest:
+    if type(received) is not list or not all(
+        type(each) is tuple and [*map(type, each)] == [str, int] for each in received
+    ):
+        raise CheckpointError("the peer sent a malformed manifest; do all replicas run the same version?")
+    return received
+
+
+def assign_downloads(manifests: Sequence[Manifest]) -> dict[str, int]:
+    """Choose the rank that downloads each shared array, balancing the number of bytes per rank."""
+    needed_by: dict[tuple[str, int], list[int]] = {}
+    for rank, manifest in enumerate(manifests):
+        for name, length in manifest:
+            if name:
+                needed_by.setdefault((name, length), []).append(rank)
+    loads, chosen = [0] * len(manifests), {}
+    for (name, length), ranks in sorted(needed_by.items(), key=lambda item: (-item[0][1], item[0][0])):
+        if len(ranks) > 1:
+            rank = chosen[name] = min(ranks, key=loads.__getitem__)
+            loads[rank] += length
+    return chosen
+
+
+def _device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
+    from procguard.client.healing.tensor_sums import device_sums  # imports torch
+
+    return device_sums(tensors, row_bytes)

@@ -1,0 +1,298 @@
+"""Checkpoint transports, through which a replica heals: it downloads the state of an up-to-date replica.
+
+``CheckpointTransport`` is torchft's interface of the same name, plus ``advertise`` and ``abort``.
+``HTTPTransport`` is the default implementation. In each *round* (one attempt at a training step), the Manager
+uses it as follows:
+1. ``metadata()`` creates a URL with a new secret token. Peers receive the URL with the quorum.
+2. The source replica calls ``send_checkpoint``, and the healing replica calls ``recv_checkpoint``.
+3. ``disallow_checkpoint`` is called before the optimizer step, because the source serves its live tensors.
+
+After a failure, another thread calls ``abort()``. The abort stays in effect until the next ``metadata()``, so
+a download that starts just afterward fails too, instead of waiting for a dead peer. A late ``abort()`` would
+fail the next round, so call it only while the failed round is still in progress.
+
+The token is the only protection for the weights, so it never appears in logs, errors or responses.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import cache, partial
+from typing import Any, Protocol
+
+from procguard.client.healing.fetch import CheckpointFetch
+from procguard.client.healing.server import (
+    MANIFEST_QUERY,
+    PATH_PREFIX,
+    CheckpointSource,
+    Publication,
+    format_omit_query,
+)
+from procguard.client.healing.sharing import Manifest, assign_downloads, manifest_of, validate_manifest
+from procguard.client.healing.state_tree import transform
+from procguard.client.healing.stream import Omitted, encode
+from procguard.env import HEAL_IFNAME
+from procguard.errors import CheckpointError, ConfigError, UsageError
+from procguard.system.network.interfaces import interface_of, local_interfaces, select_address
+from procguard.system.network.peer_ports import bind_address
+
+POLL_S = 0.25
+
+_log = logging.getLogger(__name__)
+
+
+class CheckpointTransport(Protocol):
+    """Transfers the state of an up-to-date replica to healing replicas."""
+
+    def metadata(self) -> str:
+        """Start a round, and return where peers can fetch this replica's state."""
+        ...
+
+    def advertise(self, host: str) -> None:
+        """Set the host that ``metadata`` returns, unless the transport was constructed with a host."""
+        ...
+
+    def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
+        """Let the replicas in ``dst_ranks`` fetch ``state_dict``, without waiting for them.
+
+        Raises ``UnsupportedState``, or ``CheckpointError`` if the round was aborted.
+        """
+        ...
+
+    def disallow_checkpoint(self) -> None:
+        """Block until no transfer is reading the state. Called before the state changes."""
+        ...
+
+    def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
+        """Fetch and verify the state of ``step``. Raises ``CheckpointError``."""
+        ...
+
+    def abort(self) -> None:
+        """Cancel this round's transfers in both directions. Thread-safe and nonblocking."""
+        ...
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Release the port. With ``wait``, running transfers finish first."""
+        ...
+
+
+class HTTPTransport:
+    """Serves and fetches state dicts over HTTP.
+
+    Args:
+        timeout: how long ``disallow_checkpoint`` and ``shutdown`` wait for transfers that make no progress.
+        host: the address at which peers reach this rank. Default: the address of the interface named in
+            ``PROCGUARD_HEAL_IFNAME``, ``NCCL_SOCKET_IFNAME`` or ``GLOO_SOCKET_IFNAME``, or else the address
+            that the Manager advertises.
+        port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
+    """
+
+    def __init__(self, timeout: timedelta, host: str | None = None, port: int = 0) -> None:
+        self._timeout_s = _seconds(timeout)
+        self._host_is_given = host is not None
+        self._host = host or socket.gethostname()
+        self._lock = threading.Lock()
+        self._fetches: set[CheckpointFetch] = set()
+        self._aborted = False
+        self._closed = False
+        self._port = port
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called periodically while a transfer makes progress."""
+        self._source = CheckpointSource(port, bind_address(host))
+        _transports.add(self)
+
+    def metadata(self) -> str:
+        with self._lock:
+            self._check_open()
+            self._aborted = False
+            host = f"[{self._host}]" if ":" in self._host else self._host
+            return f"http://{host}:{self._source.port}{PATH_PREFIX}{self._source.mint_token()}"
+
+    def advertise(self, host: str) -> None:
+        if not self._host_is_given:
+            host = self._host = healing_address(host)
+            if bind_address(host) != self._source.address and not self._closed:
+                self._source.close()
+                self._source = CheckpointSource(self._port, bind_address(host))
+
+    def check(self, state_dict: Any) -> None:
+        """Raise ``UnsupportedState`` if the state cannot be sent."""
+        encode(state_dict)
+
+    def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
+        """Publish a state for peers that hold the token. Transfers fail after stalling for ``timeout``."""
+        encoded = encode(state_dict)
+        self._publish(Publication(step, encoded, _seconds(timeout), cache(partial(manifest_of, encoded))))
+
+    def _publish(self, publication: Publication) -> None:
+        with self._lock:
+            self._check_open()
+            if self._aborted:
+                raise CheckpointError(f"aborted: sending step {publication.step}")
+            self._source.publish(publication)
+
+    def await_transfers(self, count: int, timeout: timedelta) -> None:
+        """Wait until ``count`` transfers have succeeded or failed, or all transfers stall for ``timeout``."""
+        active_at = time.monotonic()
+        while not self._source.wait_for_transfers(count, POLL_S):
+            if self._source.last_progress_at > active_at:
+                active_at = self._source.last_progress_at
+                self.on_progress()
+            elif time.monotonic() - active_at > _seconds(timeout):
+                return
+
+    def disallow_checkpoint(self) -> None:
+        self._source.withdraw(self._timeout_s)
+
+    def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
+        """Fetch a state into contiguous host memory. Fails if the source stalls for ``timeout``."""
+        fetch = CheckpointFetch(src_rank, metadata, step, _seconds(timeout), self.on_progress)
+        state = self._run(fetch)
+        if _log.isEnabledFor(logging.INFO):
+            megabytes = fetch.received_bytes / 1e6
+            _log.info(
+                "Received %.1f MB of state in %.2f s (%.1f MB/s) on interface %s (%s)",
+                megabytes,
+                fetch.transfer_time_s,
+                megabytes / max(fetch.transfer_time_s, 1e-9),
+                interface_of(fetch.local_address, local_interfaces()) or "unknown",
+                fetch.local_address,
+            )
+        return state
+
+    def recv_shared(
+        self, src_rank: int, metadata: str, step: int, timeout: timedelta, neighbors: Sequence[str], own: int
+    ) -> Any:
+        """Like ``recv_checkpoint``, but split the download among the ranks of one node.
+
+        If several ranks need the same array, one of them fetches it from the source and serves it to the
+        others. This is a collective call: all of the ranks must make it, and they fail together.
+
+        Args:
+            neighbors: the ``metadata()`` URLs of all participating ranks, including this one.
+            own: this rank's index in ``neighbors``.
+        """
+
+        def get(url: str) -> Any:
+            return self._run(CheckpointFetch(src_rank, url, step, _seconds(timeout), self.on_progress))
+
+        def offer(part: dict[str, Any] | None, manifest: Manifest) -> None:
+            encoded = None if part is None else encode(part)
+            self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest))
+
+        try:
+            manifest = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
+            offer(None, manifest)
+            manifests = [validate_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
+            fetcher, names = assign_downloads(manifests), [name for name, _ in manifest]
+            omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
+            state = self.recv_checkpoint(src_rank, f"{metadata}?{format_omit_query(omitted)}", step, timeout)
+            arrays = zip(names, encode(state).buffers(), strict=False)
+            offer({name: array for name, (array, _) in arrays if fetcher.get(name) == own}, manifest)
+            shared: dict[str, Any] = {}
+            for each in (*neighbors[own + 1 :], *neighbors[:own]):
+                shared |= get(each)
+            self.await_transfers(len(neighbors) - 1, timeout)
+            if not all(names[index] in shared for index in omitted):
+                raise CheckpointError("another rank of this replica did not pass on its part of the state")
+        except BaseException:
+            self._source.abort()  # so that the other ranks do not wait for this rank's arrays
+            raise
+        self.disallow_checkpoint()
+        return transform(state, lambda _, each: shared[names[each.buffer]] if type(each) is Omitted else each)
+
+    def _run(self, fetch: CheckpointFetch) -> Any:
+        with self._lock:
+            self._check_open()
+            if self._aborted:
+                fetch.abort()
+            self._fetches.add(fetch)
+        try:
+            return fetch.run()
+        finally:
+            with self._lock:
+                self._fetches.discard(fetch)
+
+    def abort(self) -> None:
+        with self._lock:
+            self._aborted = True
+            for fetch in self._fetches:
+                fetch.abort()
+            self._source.abort()
+
+    def shutdown(self, wait: bool = True) -> None:
+        with self._lock:
+            was_closed, self._closed = self._closed, True
+        if was_closed:
+            return
+        if wait:
+            self._source.withdraw(self._timeout_s)
+        self.abort()
+        self._source.close()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise CheckpointError("this checkpoint transport is shut down, or was inherited by a fork")
+
+    def _after_fork_in_child(self) -> None:
+        # The lock is replaced, because another thread may have held it during the fork. Inherited sockets are
+        # closed, because they would keep peers from detecting the parent's exit.
+        self._lock = threading.Lock()
+        self._closed = True
+        self._source.close_inherited()
+        for fetch in self._fetches:
+            fetch.close_inherited()
+        self._fetches = set()
+
+
+def healing_address(default: str) -> str:
+    """Return the address on which to serve checkpoints. Raises ``ConfigError`` for an unknown interface.
+
+    ``default`` is the local address of the lighthouse connection, which is often on a slow network. In order
+    of preference, the result is:
+
+    1. The address of the interface in ``PROCGUARD_HEAL_IFNAME``.
+    2. The address of the interface that NCCL or Gloo uses.
+    3. ``default``.
+
+    Option 2 applies only if ``default`` is the IP address of a local, non-loopback interface. In other
+    setups, such as NAT, peers may be able to reach only ``default``.
+    """
+    if isinstance(names := HEAL_IFNAME.read(os.environ), str):
+        if (address := select_address(names, interfaces := local_interfaces(), default)) is None:
+            raise ConfigError(
+                f"{HEAL_IFNAME.name}={names!r} matches no interface that is up and has an address; use one "
+                f"of {', '.join(interfaces)}"
+            )
+        return address
+    for variable, syntax in (("NCCL_SOCKET_IFNAME", ""), ("GLOO_SOCKET_IFNAME", "=")):
+        if (names := os.environ.get(variable, "").strip()) and not bind_address(default):
+            address = select_address(syntax + names, interfaces := local_interfaces(), default)
+            if address is not None and not bind_address(address) and interface_of(default, interfaces):
+                return address
+    return default
+
+
+def _seconds(timeout: timedelta) -> float:
+    seconds = timeout.total_seconds()
+    if seconds <= 0:
+        raise UsageError(f"a checkpoint timeout of {seconds:g} s; use a value above 0")
+    return seconds
+
+
+_transports: weakref.WeakSet[HTTPTransport] = weakref.WeakSet()
+
+
+def _close_inherited_transports() -> None:
+    for transport in list(_transports):
+        transport._after_fork_in_child()
+
+
+os.register_at_fork(after_in_child=_close_inherited_transports)

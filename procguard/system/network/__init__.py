@@ -1,0 +1,3 @@
+"""Addresses, ports and HTTP. Read ``addresses`` first."""
+
+from __future__ import annotations
