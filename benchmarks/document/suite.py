@@ -19,7 +19,7 @@ class Benchmark(NamedTuple):
 
 SUITE = (
     Benchmark("failure_cost", 5),
-    Benchmark("node_loss", 9, ("--trials 3",)),
+    Benchmark("node_loss", 13, ("--trials 3",)),
     Benchmark("end_to_end", 8),
     Benchmark("vs_torchft", 7, ("--settings default --settings tuned",)),
     Benchmark("gray", 4),
