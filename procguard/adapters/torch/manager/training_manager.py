@@ -13,7 +13,6 @@ import logging
 import signal
 import socket
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -21,19 +20,17 @@ from functools import partial
 from ipaddress import ip_address
 from itertools import takewhile
 from statistics import fmean
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
-from procguard.adapters.torch.checkpointing.resumed_state import ResumedState
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.adapters.torch.loop.state import begin_step_for_batch, loop_of
+from procguard.adapters.torch.loop.driver import LoopDriver
 from procguard.adapters.torch.manager.lone_membership import LoneMembership, is_alone
 from procguard.adapters.torch.verification.verifying_manager import VerifyingManager
 from procguard.client.departure import leave_reason
-from procguard.client.healing.state_tree import by_path
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
@@ -42,7 +39,7 @@ from procguard.client.step.machine import Round
 from procguard.client.step.train_state import StateFns
 from procguard.client.uncaught import install_exit_hook
 from procguard.env import TrainerSettings
-from procguard.errors import ProcGuardError, UsageError
+from procguard.errors import ProcGuardError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
 from procguard.snapshots.keeper import announce_directory
@@ -53,26 +50,9 @@ BLOCKED_POLLS = 3
 """A replica saves if it commits nothing for this many polls, while it lacks the lighthouse or a quorum."""
 MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100
 """The default ``max_retries`` without a lighthouse. Keeps a failing step from being retried forever."""
-MAX_STEP_REPEATS = 1000
-"""``steps()`` raises ``UsageError`` after this many consecutive iterations without ``optimizer.step()``."""
-BREAK_HINT = "To stop early, test a value that all replicas share, such as manager.average(loss)"
 FINAL_WEIGHTS_CHECK_TIMEOUT = timedelta(seconds=30)
 
 _log = logging.getLogger(__name__)
-
-
-class LoopState(Protocol):
-    """Hooks that roll back objects such as LR schedulers when a step is discarded instead of committed."""
-
-    def before_step(self) -> None: ...
-
-    def step_began(self) -> None: ...
-
-    def step_ended(self, *, committed: bool) -> None: ...
-
-    def undo(self) -> None: ...  # reverts uncommitted changes; called when training ends
-
-    def state_replaced(self) -> None: ...  # called by ``load_state_dict``
 
 
 class TrainingManager(VerifyingManager):
@@ -98,14 +78,10 @@ class TrainingManager(VerifyingManager):
         self._has_lost_peer = False
         """Whether a peer has failed or left since the last commit."""
         self._blocked_at, self._blocked_polls = 0, 0
-        self._loop = loop_of(self)
-        self.loop_state: LoopState | None = None
-        self.resumed: ResumedState | None = None
+        self._driver = LoopDriver(self, self._committed_step)
         self.own_parts: set[str] = set()
-        self._was_main = self._has_reported_end = False
+        self._was_main = False
         self._last_committed: Round | None = None
-        self._peer_finished_at: int | None = None
-        self._peer_finished = threading.Condition()
         if self._checkpoint_options is not None:
             announce_directory(self._checkpoint_options.checkpoint_dir)
             arguments.setdefault("stop_signals", STOP_SIGNALS)
@@ -138,9 +114,25 @@ class TrainingManager(VerifyingManager):
 
     # --- the loop's position ------------------------------------------------------------------------
 
+    @property
+    def loop_state(self) -> Any:
+        return self._driver.loop_state
+
+    @loop_state.setter
+    def loop_state(self, hooks: Any) -> None:
+        self._driver.loop_state = hooks
+
+    @property
+    def resumed(self) -> Any:
+        return self._driver.resumed
+
+    @resumed.setter
+    def resumed(self, state: Any) -> None:
+        self._driver.resumed = state
+
     def current_step(self) -> int:
         """See ``Manager.current_step``."""
-        self._loop.script_tracks_progress = True
+        self._driver.on_step_read()
         return super().current_step()
 
     def steps(self, count: int) -> Iterator[int]:
@@ -149,46 +141,16 @@ class TrainingManager(VerifyingManager):
         Healing and checkpointing happen at the top of each iteration. A graceful stop ends the loop early.
         After the loop, the replicas verify that their weights match.
         """
-        repeats, self._loop.uses_managed_counter = 0, True
-        while not self._has_reached(count):
-            repeats = repeats + 1 if self.is_in_step() else 0
-            if repeats > MAX_STEP_REPEATS:
-                raise UsageError(
-                    f"step {self.current_step()} has not ended after {MAX_STEP_REPEATS} iterations, so "
-                    "manager.steps() would repeat it indefinitely; call optimizer.step() in each iteration, "
-                    "and do any warm-up before the loop"
-                )
-            if not self.is_in_step():
-                begin_step_for_batch(self)
-            if (step := self.current_step()) < count:  # healing may have advanced the step to count or beyond
-                self._loop.is_in_iteration = True
-                try:
-                    yield step
-                finally:
-                    self._loop.is_in_iteration = False
-                self._loop.end_updates()
-        self.verify_final_weights()
-
-    def _has_reached(self, step: int) -> bool:
-        self.exit_if_stopped()
-        return self.current_step() >= step or self.loop_must_end()
+        return self._driver.steps(count)
 
     @property
     def ends_with_peer(self) -> bool:
         """Whether a peer has finished training, so that ``loader.epochs()`` or ``steps()`` must end too."""
-        return self._loop.uses_managed_counter and self._peer_finished_at == self._committed_step()
+        return self._driver.ends_with_peer
 
     def loop_must_end(self) -> bool:
         """Return whether to end the training loop early. May exit the process (see ``exit_if_stopped``)."""
-        self.exit_if_stopped()
-        if self.ends_with_peer and not self._has_reported_end:
-            self._has_reported_end = True
-            _log.warning(
-                "Another replica has finished at step %d, so this one ends too. %s",
-                self._committed_step(),
-                BREAK_HINT,
-            )
-        return self.ends_with_peer or self.should_stop()
+        return self._driver.must_end()
 
     def average(self, value: float) -> float:
         """Return the mean of a metric over all ranks of all replicas, for decisions such as early stopping.
@@ -242,26 +204,18 @@ class TrainingManager(VerifyingManager):
 
     def may_have_counter(self, epoch: int) -> bool:
         """Guess whether the script saves an epoch counter, by looking for an int within 1 of ``epoch``."""
-        values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
-        return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
+        return self._driver.may_have_counter(epoch)
 
     def peer_has_finished(self, wait_s: float = 0.0) -> bool:
         """Return whether a peer has finished training at the current step. Blocks for up to ``wait_s``."""
-        with self._peer_finished:
-            return self._peer_finished.wait_for(
-                lambda: self._peer_finished_at == self._committed_step(), wait_s
-            )
+        return self._driver.peer_has_finished(wait_s)
 
     def _on_peer_exit(self, notice: Notice) -> None:
         self._has_lost_peer = True
         quorum = self._round.quorum if self._round else None
         stopping = [each.replica_id for each in quorum.participants if each.stops] if quorum else []
         if notice.left_in_good_order and not notice.cause.text and notice.replica_id not in stopping:
-            with self._peer_finished:
-                self._peer_finished_at = notice.step
-                self._peer_finished.notify_all()
-            if self.ends_with_peer:  # stop waiting for a quorum that can no longer form
-                self.request_stop(reason="another replica has finished")
+            self._driver.on_peer_finished(notice.step)
 
     # --- checkpoints and steps ----------------------------------------------------------------------
 
@@ -356,10 +310,7 @@ class TrainingManager(VerifyingManager):
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""
         super().load_state_dict(state_dict)
-        self.resumed = None
-        self._loop.script_tracks_progress = True
-        if self.loop_state is not None:
-            self.loop_state.state_replaced()
+        self._driver.on_progress_loaded()
 
     def await_snapshot(self) -> None:
         """Wait until the background snapshot copy is done, so that the weights are safe to modify."""
@@ -371,44 +322,25 @@ class TrainingManager(VerifyingManager):
     ) -> None:
         """See ``Manager.start_quorum``. With ``checkpoint_dir``, a requested stop exits the process here."""
         self._check_owner()
-        self._roll_back()
-        if self.resumed is not None:
-            self.resumed.restore()
-        if self.loop_state is not None:
-            self.loop_state.before_step()
+        self._driver.before_step()
         if self._snapshots is not None and self._checkpoint_state is not None:
             self.exit_if_stopped()
             if not self.steps_begun():
                 self._checkpoint_state.training_begins()
             self._snapshots.step_ended(self._committed_step())
         super().start_quorum(allow_heal, shrink_only, timeout)
-        if self.loop_state is not None:
-            self.loop_state.step_began()
-
-    def _roll_back(self) -> None:
-        if (step := self._loop.prepared_step()) is not None:
-            step.roll_back()
+        self._driver.on_step_began()
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
-        self.resumed = None
         if not self.has_voted() and self._snapshots is not None and self._checkpoint_state is not None:
             self._checkpoint_state.first_step_ended()
             self._snapshots.files.close()
-        if self.ends_with_peer:
-            self.abandon_step()
+        self._driver.before_commit()
         commits = super().should_commit(timeout)
         if commits:
-            self._loop.commits, self._last_committed = self._loop.commits + 1, self._round
-        if self.loop_state is not None:
-            self.loop_state.step_ended(committed=commits)
-        if commits and self._peer_finished_at == self._committed_step() - 1:
-            _log.warning(
-                "Another replica finished at step %d, but this one continues. Count with loader.epochs(n) "
-                "or manager.steps(n), because range(n) begins again after a restart. %s",
-                self._peer_finished_at,
-                BREAK_HINT,
-            )
+            self._last_committed = self._round
+        self._driver.on_step_ended(committed=commits)
         if self._snapshots is None or self._checkpoint_state is None:
             return commits
         if commits:
@@ -465,11 +397,9 @@ class TrainingManager(VerifyingManager):
 
     def _end_training(self, *, is_complete: bool) -> None:
         if is_complete:
-            self._loop.end_updates()
+            self._driver.on_training_complete()
             self.verify_final_weights(min(FINAL_WEIGHTS_CHECK_TIMEOUT, self._options.timeout))
-        self._roll_back()
-        if self.loop_state is not None:
-            self.loop_state.undo()
+        self._driver.on_training_ended()
         self._stop_verifying()
         with suppress(ProcGuardError):
             self._was_main = (self._round is None or self._round.formed.done()) and self.is_main_process
@@ -505,7 +435,8 @@ class TrainingManager(VerifyingManager):
         super()._load(current)
 
     def _load_early(self, state: dict[str, Any]) -> None:
-        self._can_save_live_state, self.resumed = False, None
+        self._can_save_live_state = False
+        self._driver.on_caught_up()
         super()._load_early(state)
 
 

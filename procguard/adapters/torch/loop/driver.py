@@ -1,0 +1,168 @@
+"""Keeps a script's training loop at the job's position, on behalf of ``TrainingManager``."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+from procguard.adapters.torch.loop.state import begin_step_for_batch, loop_of
+from procguard.client.healing.state_tree import by_path
+from procguard.errors import UsageError
+
+MAX_STEP_REPEATS = 1000
+"""``steps()`` raises ``UsageError`` after this many consecutive iterations without ``optimizer.step()``."""
+BREAK_HINT = "To stop early, test a value that all replicas share, such as manager.average(loss)"
+
+_log = logging.getLogger(__name__)
+
+
+class LoopState(Protocol):
+    """Hooks that roll back objects such as LR schedulers when a step is discarded instead of committed."""
+
+    def before_step(self) -> None: ...
+
+    def step_began(self) -> None: ...
+
+    def step_ended(self, *, committed: bool) -> None: ...
+
+    def undo(self) -> None: ...  # reverts uncommitted changes; called when training ends
+
+    def state_replaced(self) -> None: ...  # called by ``load_state_dict``
+
+
+class LoopDriver:
+    """Receives the Manager's events. It is created before the Manager joins the job.
+
+    Attributes:
+        resumed: the ``ResumedState`` between a resume and the end of the first step, or None.
+    """
+
+    def __init__(self, manager: Any, committed_step: Callable[[], int]) -> None:
+        self._manager, self._committed_step = manager, committed_step
+        self._loop = loop_of(manager)
+        self.loop_state: LoopState | None = None
+        self.resumed: Any = None
+        self._has_reported_end = False
+        self._peer_finished_at: int | None = None
+        self._peer_finished = threading.Condition()
+
+    # --- what the script calls ----------------------------------------------------------------------
+
+    def steps(self, count: int) -> Iterator[int]:
+        manager = self._manager
+        repeats, self._loop.uses_managed_counter = 0, True
+        while not self._has_reached(count):
+            repeats = repeats + 1 if manager.is_in_step() else 0
+            if repeats > MAX_STEP_REPEATS:
+                raise UsageError(
+                    f"step {manager.current_step()} has not ended after {MAX_STEP_REPEATS} iterations, so "
+                    "manager.steps() would repeat it indefinitely; call optimizer.step() in each iteration, "
+                    "and do any warm-up before the loop"
+                )
+            if not manager.is_in_step():
+                begin_step_for_batch(manager)
+            if (step := manager.current_step()) < count:  # healing may have advanced the step past count
+                self._loop.is_in_iteration = True
+                try:
+                    yield step
+                finally:
+                    self._loop.is_in_iteration = False
+                self._loop.end_updates()
+        manager.verify_final_weights()
+
+    def _has_reached(self, step: int) -> bool:
+        self._manager.exit_if_stopped()
+        return bool(self._manager.current_step() >= step or self._manager.loop_must_end())
+
+    @property
+    def ends_with_peer(self) -> bool:
+        return self._loop.uses_managed_counter and self._peer_finished_at == self._committed_step()
+
+    def must_end(self) -> bool:
+        self._manager.exit_if_stopped()
+        if self.ends_with_peer and not self._has_reported_end:
+            self._has_reported_end = True
+            _log.warning(
+                "Another replica has finished at step %d, so this one ends too. %s",
+                self._committed_step(),
+                BREAK_HINT,
+            )
+        return bool(self.ends_with_peer or self._manager.should_stop())
+
+    def may_have_counter(self, epoch: int) -> bool:
+        values = by_path([each.save() for each in self._manager.script_parts().values() if epoch]).values()
+        return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
+
+    def peer_has_finished(self, wait_s: float) -> bool:
+        with self._peer_finished:
+            return self._peer_finished.wait_for(
+                lambda: self._peer_finished_at == self._committed_step(), wait_s
+            )
+
+    # --- the Manager's events -----------------------------------------------------------------------
+
+    def on_step_read(self) -> None:
+        self._loop.script_tracks_progress = True
+
+    def on_progress_loaded(self) -> None:
+        """The script has called ``load_state_dict``."""
+        self.resumed = None
+        self._loop.script_tracks_progress = True
+        if self.loop_state is not None:
+            self.loop_state.state_replaced()
+
+    def on_caught_up(self) -> None:
+        """``catch_up`` is about to load a peer's state."""
+        self.resumed = None
+
+    def on_peer_finished(self, step: int) -> None:
+        """Runs on the failure-handling thread."""
+        with self._peer_finished:
+            self._peer_finished_at = step
+            self._peer_finished.notify_all()
+        if self.ends_with_peer:  # stop waiting for a quorum that can no longer form
+            self._manager.request_stop(reason="another replica has finished")
+
+    def before_step(self) -> None:
+        self._roll_back()
+        if self.resumed is not None:
+            self.resumed.restore()
+        if self.loop_state is not None:
+            self.loop_state.before_step()
+
+    def on_step_began(self) -> None:
+        if self.loop_state is not None:
+            self.loop_state.step_began()
+
+    def before_commit(self) -> None:
+        self.resumed = None
+        if self.ends_with_peer:
+            self._manager.abandon_step()
+
+    def on_step_ended(self, *, committed: bool) -> None:
+        self._loop.commits += committed
+        if self.loop_state is not None:
+            self.loop_state.step_ended(committed=committed)
+        if committed and self._peer_finished_at == self._committed_step() - 1:
+            _log.warning(
+                "Another replica finished at step %d, but this one continues. Count with loader.epochs(n) "
+                "or manager.steps(n), because range(n) begins again after a restart. %s",
+                self._peer_finished_at,
+                BREAK_HINT,
+            )
+
+    def on_training_complete(self) -> None:
+        """Called before the final weights are compared, unless training failed or was stopped."""
+        self._loop.end_updates()
+
+    def on_training_ended(self) -> None:
+        """Called before the final checkpoint."""
+        self._roll_back()
+        if self.loop_state is not None:
+            self.loop_state.undo()
+
+    def _roll_back(self) -> None:
+        if (step := self._loop.prepared_step()) is not None:
+            step.roll_back()
