@@ -19,6 +19,7 @@ INTEGRATIONS = (
     # Lightning, Transformers and Accelerate
     "tests/adapters/accelerate/*",
     "tests/adapters/lightning/*",
+    "tests/adapters/table/test_frameworks.py*",
     "tests/adapters/transformers/*",
     "tests/adapters/test_framework_*",
     "tests/benchmarks/test_frameworks.py*",

@@ -1,0 +1,134 @@
+"""The restart points of the table, and the comparison of a cell with plain PyTorch."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from contextlib import closing
+from enum import Enum
+from functools import partial
+from typing import NamedTuple
+from unittest.mock import patch
+
+import pytest
+
+from procguard.snapshots import keeper
+from tests.adapters.table.runs import Record, Run
+from tests.adapters.table.task import STEPS, STEPS_PER_EPOCH, Recipe, reference
+
+EXPLICIT_FORM = re.compile(r"loader\.epochs\(|manager\.steps\(")
+EARLY, BOUNDARY, MIDDLE = 2, 2 * STEPS_PER_EPOCH, 2 * STEPS_PER_EPOCH + 1
+"""Step counts: in the first epoch, after the second epoch, and in the third epoch."""
+
+
+class Promise(Enum):
+    EXPLICIT = "right, and no run warns about the loop"
+    RIGHT = "right, with or without a warning"
+    AMBIGUOUS = "right, or the first run warns and names the explicit form"
+
+
+class Script(NamedTuple):
+    name: str
+    train: Callable[[Run], None]
+    promise: Promise
+    recipe: Recipe
+
+    def __call__(self, run):
+        self.train(run)
+
+
+class Slice(NamedTuple):
+    """A run, and the steps of the job that it must have trained."""
+
+    record: Record
+    start: int
+    stop: int
+    end: str = "finished"
+
+
+def uninterrupted(script, directory, job):
+    return [Slice(Run(checkpoint_dir=directory).execute(script), 0, STEPS)]
+
+
+def discard(at, script, directory, job):
+    return [Slice(Run(fault="discard", at=at).execute(script), 0, STEPS)]
+
+
+def resume(stops, script, directory, job):
+    """Stop gracefully after each of ``stops`` steps, and run the script again."""
+    slices, start = [], 0
+    for stop in stops:
+        run = Run(seed=start, fault="stop", at=stop - start, checkpoint_dir=directory)
+        slices.append(Slice(run.execute(script), start, stop, "stopped"))
+        start = stop
+    return [*slices, Slice(Run(seed=1, checkpoint_dir=directory).execute(script), start, STEPS)]
+
+
+def rerun(script, directory, job):
+    again = Run(seed=1, checkpoint_dir=directory)
+    return [*uninterrupted(script, directory, job), Slice(again.execute(script), STEPS, STEPS)]
+
+
+def snapshot(at, script, directory, job):
+    """Crash in the step after ``at``, and resume from the launcher's snapshot."""
+    options = {"checkpoint_dir": directory, "snapshot_every": 1}
+    with closing(keeper.SnapshotKeeper()) as node, patch.dict(os.environ, node.environment):
+        first = Run(fault="crash", at=at, **options).execute(script)
+        second = Run(seed=1, **options).execute(script)
+    # The crash may come before the newest snapshot is complete.
+    start = at - 1 if len(second.steps) == STEPS - at + 1 else at
+    return [Slice(first, 0, at, "crashed"), Slice(second, start, STEPS)]
+
+
+def heal(at, script, directory, job):
+    """Crash one of two replicas in the step after ``at``, and restart it while the other one waits."""
+    with closing(job()) as replicas:
+        start = partial(replicas.start, script, replicas=2, min_replica_size=2)
+        survivor, crashed = start(0), start(1, fault="crash", at=at)()
+        restarted = start(1, seed=1)
+        return [Slice(crashed, 0, at, "crashed"), Slice(survivor(), 0, STEPS), Slice(restarted(), at, STEPS)]
+
+
+RESTARTS = {
+    "uninterrupted": uninterrupted,
+    "discard_last_step_of_epoch": partial(discard, BOUNDARY - 1),
+    "resume_in_first_epoch": partial(resume, [EARLY]),
+    "resume_mid_epoch": partial(resume, [MIDDLE]),
+    "resume_at_boundary": partial(resume, [BOUNDARY]),
+    "resume_twice": partial(resume, [STEPS_PER_EPOCH + 1, STEPS - 1]),
+    "rerun_finished_job": rerun,
+    "snapshot_at_boundary": partial(snapshot, BOUNDARY),
+    "heal_mid_epoch": partial(heal, MIDDLE),
+    "heal_at_boundary": partial(heal, BOUNDARY),
+    "heal_in_last_step": partial(heal, STEPS - 1),
+}
+
+
+def difference(slices, recipe):
+    """Return how the runs differ from plain PyTorch, or None."""
+    steps, weights = reference(recipe)
+    for number, (record, start, stop, end) in enumerate(slices, 1):
+        if record.end != end:
+            return f"run {number} should have {end}, but after {len(record.steps)} steps: {record.end}"
+        if len(record.steps) != stop - start:
+            return f"run {number} trained {len(record.steps)} steps instead of {stop - start}"
+        if record.steps != steps[start:stop]:
+            return f"run {number} trained on {record.steps} instead of {steps[start:stop]}"
+        if end == "finished" and record.weights != pytest.approx(weights, abs=1e-5):
+            return f"run {number} trained on the right samples, but its weights differ"
+    return None
+
+
+def check(script, restart, directory, job):
+    """Run one cell. ``job()`` returns the ``Threads`` or ``Processes`` for a job with several replicas."""
+    slices = RESTARTS[restart](script, directory / "checkpoints", job)
+    problem = difference(slices, script.recipe)
+    hints = [[text for text in each.record.warnings if EXPLICIT_FORM.search(text)] for each in slices]
+    if script.promise is Promise.AMBIGUOUS and hints[0]:
+        assert len(set(hints[0])) == len(hints[0]), f"the first run repeated a warning: {hints[0]}"
+    elif problem is not None:
+        pytest.fail(f"{problem}\nExpected: {script.promise.value}\nWarnings: {hints}", pytrace=False)
+    if script.promise is Promise.EXPLICIT:
+        assert not any(hints)
+        assert restart != "uninterrupted" or not slices[0].record.warnings

@@ -1,0 +1,225 @@
+"""The ways in which scripts write their loop. Each trains ``EPOCHS`` epochs, which are ``STEPS`` steps.
+
+A loop gets a *body*: an object with the script's ``manager`` and ``loader``, and with these methods.
+
+- ``train(batch, epoch)`` trains on a batch, and returns whether that committed a step.
+- ``end_epoch()`` is the code between epochs.
+- ``register(values)`` makes a dict part of the training state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from tests.adapters.table.cells import Promise, Script
+from tests.adapters.table.task import EPOCHS, STEPS, STEPS_PER_EPOCH, Recipe
+
+
+class Loop(NamedTuple):
+    run: Callable
+    promise: Promise
+    has_epoch: bool
+
+
+LOOPS: dict[str, Loop] = {}
+
+
+def loop(promise, *, has_epoch=True):
+    return lambda function: LOOPS.setdefault(function.__name__, Loop(function, promise, has_epoch))
+
+
+def script(front_end, loop_name, body_class):
+    """Combine a loop and a body."""
+    run_loop, promise, has_epoch = LOOPS[loop_name]
+
+    def train(run):
+        body = body_class(run)
+        run_loop(body)
+        body.finish()
+
+    name = f"{front_end}-{loop_name}-{body_class.__name__}"
+    return Script(name, train, promise, Recipe(body_class.decay, has_epoch))
+
+
+def one_epoch(body, epoch):
+    for batch in body.loader:
+        body.train(batch, epoch)
+    body.end_epoch()
+
+
+@loop(Promise.EXPLICIT)
+def epochs(body):
+    for epoch in body.loader.epochs(EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.EXPLICIT)
+def epochs_with_logging_and_an_int(body):
+    body.register({"bad_epochs": 1})
+    print("starting at", body.manager.current_step(), body.loader.epoch)
+    for epoch in body.loader.epochs(EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.EXPLICIT)
+def epochs_with_next(body):
+    for epoch in body.loader.epochs(EPOCHS):
+        batches = iter(body.loader)
+        while (batch := next(batches, None)) is not None:
+            body.train(batch, epoch)
+        body.end_epoch()
+
+
+@loop(Promise.EXPLICIT)
+def epochs_with_peeks(body):
+    next(iter(body.loader))
+    for epoch in body.loader.epochs(EPOCHS):
+        next(iter(body.loader))
+        one_epoch(body, epoch)
+
+
+@loop(Promise.EXPLICIT)
+def epochs_with_enumerate(body):
+    for epoch in body.loader.epochs(EPOCHS):
+        for index, batch in body.loader.enumerate():
+            assert epoch * STEPS_PER_EPOCH + index == body.manager.current_step()
+            body.train(batch, epoch)
+        body.end_epoch()
+
+
+@loop(Promise.EXPLICIT)
+def steps_with_take(body):
+    for step in body.manager.steps(STEPS):
+        body.train(body.loader.take(), step // STEPS_PER_EPOCH)
+
+
+@loop(Promise.EXPLICIT)
+def steps_with_endless_generator(body):
+    def endless():
+        while True:
+            yield from body.loader
+
+    batches = endless()
+    for step in body.manager.steps(STEPS):
+        body.train(next(batches), step // STEPS_PER_EPOCH)
+
+
+@loop(Promise.EXPLICIT)
+def steps_with_stop_iteration(body):
+    batches = iter(body.loader)
+    for step in body.manager.steps(STEPS):
+        try:
+            batch = next(batches)
+        except StopIteration:
+            batches = iter(body.loader)
+            batch = next(batches)
+        body.train(batch, step // STEPS_PER_EPOCH)
+
+
+@loop(Promise.RIGHT)
+def range_from_zero(body):
+    for epoch in range(EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.RIGHT)
+def range_with_next(body):
+    for epoch in range(EPOCHS):
+        batches = iter(body.loader)
+        while (batch := next(batches, None)) is not None:
+            body.train(batch, epoch)
+        body.end_epoch()
+
+
+@loop(Promise.RIGHT)
+def range_after_a_peek(body):
+    next(iter(body.loader))
+    for epoch in range(EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.RIGHT)
+def range_with_set_epoch(body):
+    print("starting at", body.manager.current_step())
+    for epoch in range(EPOCHS):
+        body.loader.set_epoch(epoch)
+        one_epoch(body, epoch)
+
+
+@loop(Promise.AMBIGUOUS)
+def range_after_logging_the_step(body):
+    print("starting at", body.manager.current_step())
+    for epoch in range(EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.AMBIGUOUS)
+def range_with_an_unrelated_int(body):
+    body.register({"bad_epochs": 1})
+    for epoch in range(EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.RIGHT)
+def range_from_a_registered_epoch(body):
+    saved = {"epoch": 0}
+    body.register(saved)
+    for epoch in range(saved["epoch"], EPOCHS):
+        one_epoch(body, epoch)
+        saved["epoch"] = epoch + 1
+
+
+@loop(Promise.RIGHT)
+def range_from_the_step(body):
+    for epoch in range(body.manager.current_step() // STEPS_PER_EPOCH, EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.RIGHT)
+def range_from_loader_epoch(body):
+    for epoch in range(body.loader.epoch, EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.RIGHT)
+def while_checks_epoch_first(body):
+    while body.loader.epoch < EPOCHS:
+        one_epoch(body, body.loader.epoch)
+
+
+@loop(Promise.RIGHT, has_epoch=False)
+def while_checks_epoch_last(body):
+    while True:
+        results = [body.train(batch, None) for batch in body.loader]
+        print("committed", sum(results) / len(results))
+        if body.loader.epoch >= EPOCHS:
+            break
+
+
+@loop(Promise.RIGHT, has_epoch=False)
+def while_checks_the_step(body):
+    while body.manager.current_step() < STEPS:
+        for batch in body.loader:
+            body.train(batch, None)
+            if body.manager.current_step() == STEPS:
+                break
+
+
+@loop(Promise.RIGHT, has_epoch=False)
+def while_checks_a_registered_step(body):
+    saved = {"step": 0}
+    body.register(saved)
+    while saved["step"] < STEPS:
+        for batch in body.loader:
+            saved["step"] += body.train(batch, None)
+
+
+@loop(Promise.AMBIGUOUS, has_epoch=False)
+def while_checks_a_local_step(body):
+    done = 0
+    while done < STEPS:
+        for batch in body.loader:
+            done += body.train(batch, None)
+            if done == STEPS:
+                break

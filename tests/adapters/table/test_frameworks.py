@@ -1,0 +1,41 @@
+"""Loop styles by restart points with Accelerate, Lightning and Transformers, compared with plain PyTorch."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+pytest.importorskip("accelerate")
+pytest.importorskip("lightning")
+pytest.importorskip("transformers")
+
+from accelerate.state import AcceleratorState, GradientState
+
+from tests.adapters.table import with_frameworks
+from tests.adapters.table.cells import RESTARTS, check
+from tests.adapters.table.runs import Processes
+from tests.forkserver import ForkServer
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+
+
+@pytest.fixture(scope="module")
+def forkserver():
+    with closing(ForkServer(with_frameworks.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+        yield forkserver
+
+
+@pytest.fixture(autouse=True)
+def reset_accelerate():
+    AcceleratorState._reset_state(reset_partial_state=True)
+    yield
+    AcceleratorState._reset_state(reset_partial_state=True)
+    GradientState._reset_state()
+
+
+@pytest.mark.parametrize("restart", RESTARTS)
+@pytest.mark.parametrize("script", with_frameworks.SCRIPTS, ids=lambda script: script.name)
+def test_cell(script, restart, tmp_path, forkserver, lighthouse):
+    check(script, restart, tmp_path, partial(Processes, forkserver, lighthouse, tmp_path))
