@@ -11,6 +11,7 @@ INTEGRATIONS_READY := $(VENV)/.integrations-ready
 COMPILED := $(VENV)/.compiled
 # The pip arguments that install PyTorch, for example with the --index-url of a CPU-only build.
 TORCH ?= torch==2.13.0
+TORCH_VERSIONS ?= 2.6 2.7 2.8 2.9 2.10 2.11 2.12 2.13 2.14
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 PEERS := .venv-peers
 OLDEST := .venv-oldest
@@ -49,6 +50,17 @@ test-integrations: $(INTEGRATIONS_READY)
 test-environments: $(READY)
 	$(PYTHON) -m tests.environments
 	$(BIN)/python -m tests.environments.transformers_versions
+
+# PyTorch's private API, on each supported minor release. Downloads about 3 GB for each, and keeps none.
+.PHONY: test-torch-versions
+test-torch-versions:
+	set -e; directory=$$(mktemp -d); trap 'rm -rf "$$directory"' EXIT; \
+		$(PYTHON) -m venv "$$directory"; "$$directory/bin/python" $(PIP_INSTALL) uv; \
+		for version in $(TORCH_VERSIONS); do \
+			echo "PyTorch $$version"; \
+			"$$directory/bin/uv" pip install --quiet --no-cache --python "$$directory" "torch==$$version.*" '.[torch,test]'; \
+			"$$directory/bin/python" -m pytest -q tests/adapters/torch/test_internals.py; \
+		done
 
 # Installs the package as a user would, and runs it outside the clone.
 test-without-torch:
@@ -114,6 +126,7 @@ release-check: $(INTEGRATIONS_READY)
 .PHONY: test-cuda
 test-cuda: $(CUDA)/.ready
 	$(CUDA)/bin/python -m tests.cuda -q -n 2 --dist loadfile
+	$(CUDA)/bin/python -m pytest -q tests/adapters/torch/test_internals.py
 
 $(CUDA)/.ready: pyproject.toml
 	@$(CHECK_PYTHON)

@@ -11,7 +11,9 @@ import json
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from graphlib import TopologicalSorter
 from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
@@ -395,3 +397,24 @@ def test_ruff_rejects_torch_distributed_collectives_that_unpickle_objects(name):
     command = [ruff, "check", "--no-cache", "--stdin-filename=procguard/example.py"]
     ran = subprocess.run(command, input=source, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert "TID251" in ran.stdout
+
+
+# --- Layout ---
+
+
+def test_no_directory_has_more_than_25_modules():
+    counts = Counter(path.parent for path in MODULES.values())
+    assert [directory for directory, count in counts.items() if count > 25] == []
+
+
+@pytest.mark.parametrize("package", ["procguard", "sim"])
+def test_no_modules_import_each_other_in_a_cycle_even_for_type_checking(package):
+    graph = {}
+    for path in (REPOSITORY / package).rglob("*.py"):
+        imports = re.findall(r"(?m)^ *from ([\w.]+) import (\([^)]*\)|.*)", path.read_text(encoding="utf-8"))
+        graph[".".join(path.relative_to(REPOSITORY).with_suffix("").parts)] = [
+            name
+            for module, names in imports
+            for name in (module, *re.sub(r"\W+", f" {module}.", f" {names}").split())
+        ]
+    TopologicalSorter(graph).prepare()

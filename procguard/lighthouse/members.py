@@ -18,12 +18,13 @@ from collections import deque
 from enum import Enum, auto
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from procguard.lighthouse.health.progress import Progress
 from procguard.lighthouse.health.records import JobHealth, MemberHealth
 from procguard.lighthouse.incidents.log import IncidentLog
 from procguard.lighthouse.notices import NoticeLog
+from procguard.lighthouse.outcome.launch import Launch
 from procguard.lighthouse.quorum.rules import Waiting
 from procguard.lighthouse.quorum.standing import StandingQuorum
 from procguard.system.progress import Watchdog
@@ -43,9 +44,6 @@ from procguard.wire.messages import (
     StopScope,
 )
 from procguard.wire.snapshot_messages import MemberState
-
-if TYPE_CHECKING:
-    from procguard.lighthouse.outcome.launch import Launch
 
 LISTENERS_KEPT_MAX = 8
 OVERDUE_FACTOR = 10
@@ -285,7 +283,7 @@ class Member:
         self.prior_requests = 0
         """The number of earlier quorum requests by a process that is rejoining. 0 on its first join."""
         self.provenance: Provenance | None = None
-        self.launch: Launch | None = None
+        self.launch: Launch[Member] | None = None
         self.has_exited = False
         """Whether a rank is known to have exited or left. Eviction alone does not imply this."""
         self.is_restarting = False
@@ -319,6 +317,26 @@ class Member:
     def complete(self) -> bool:
         """Whether all ranks have joined."""
         return len(self.slots) == self.group_world_size
+
+    @property
+    def is_healthy(self) -> bool:
+        if self.state is not MemberState.ALIVE or self.is_restarting or not self.complete:
+            return False
+        return not any(slot.stopped for slot in self.slots.values())
+
+    @property
+    def is_requesting(self) -> bool:
+        return self.request is not None
+
+    @property
+    def is_mirrored(self) -> bool:
+        reports = [slot.saved[0] for slot in self.slots.values() if slot.saved]
+        return bool(reports) and all(each.mirror_age_s is not None for each in reports)
+
+    @property
+    def newest_step(self) -> int:
+        """The newest step of any rank. ``step`` is that of rank 0, which may be missing."""
+        return max([self.step, *[slot.step for slot in self.slots.values()]])
 
     def transition(self, trigger: Trigger, now: float) -> None:
         state = TRANSITIONS.get((self.state, trigger))
@@ -372,7 +390,7 @@ class Job:
         self.notices = NoticeLog()
         self.incidents = IncidentLog()
         self.health = JobHealth(Progress(stall_timeout_s))
-        self.launch: Launch | None = None
+        self.launch: Launch[Member] | None = None
         """The latest launch. A launch is one run of the job, including all replica restarts."""
         self.last_quorum: QuorumClaim | None = None
         self.is_quorum_restored = False

@@ -10,7 +10,7 @@ import signal
 from contextlib import nullcontext
 from math import inf
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from procguard.agent import core
 from procguard.agent.core import AgentCore, Outcome, OutcomeKind
@@ -35,14 +35,11 @@ from procguard.wire.progress_messages import Report
 from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
 from sim.clock import Alarm
 from sim.jobs.rank import Rank
+from sim.jobs.stage import Node, Stage
 from sim.jobs.system import Queue, Socket
 from sim.listening import BOOT_LAST_S, SimListener, Status
 from sim.member import TrainerProcess
 from sim.tasks import OsProcess, Task
-
-if TYPE_CHECKING:
-    from sim.jobs.cluster import Cluster
-    from sim.jobs.launcher import Launcher
 
 KEEP_ALIVE_S = 15.0
 SHUTDOWN_TIMEOUT_S = 20.0
@@ -96,13 +93,13 @@ class _NodeMembership:
 class Agent:
     """One agent process, from its start to its exit."""
 
-    cluster: Cluster
-    launcher: Launcher
+    cluster: Stage
+    launcher: Node
     os_process: OsProcess
     name: str
     run_id: str
 
-    def __init__(self, launcher: Launcher, placement: GroupPlacement) -> None:
+    def __init__(self, launcher: Node, placement: GroupPlacement) -> None:
         cluster = self.cluster = launcher.cluster
         self.launcher, self.group, self._placement = launcher, str(placement.replica), placement
         self.name = f"agent{self.group}.{placement.node_rank}#{cluster.world.numbers()}"

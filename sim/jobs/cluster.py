@@ -18,9 +18,10 @@ from sim.groups import GroupNetworks
 from sim.invariants import OWN_ERRORS, Findings
 from sim.jobs.agent import Agent
 from sim.jobs.invariants import JobInvariants
-from sim.jobs.launcher import Launcher
+from sim.jobs.launcher import Launcher, Process
 from sim.jobs.plan import QUORUM_TIMEOUT_S, Fault, JobPlan, Kind
-from sim.jobs.rank import Checkpoint, Rank
+from sim.jobs.rank import Rank
+from sim.jobs.stage import Checkpoint
 from sim.lighthouse import Lighthouse, WatchedCore
 from sim.listening import numbering
 from sim.member import Checker, World
@@ -29,7 +30,6 @@ from sim.tasks import OsProcess
 
 EXIT_S = 8 * QUORUM_TIMEOUT_S
 """The deadline for launchers to exit after the last fault. Without a lighthouse, each restart times out."""
-Process = Launcher | Agent | Rank
 
 
 class Cluster:
@@ -41,7 +41,9 @@ class Cluster:
         self.plan, self.clock, self.random = plan, VirtualClock(), Random(f"cluster {plan.seed}")
         self.findings = Findings(self.clock, trace)
         self.line = self.findings.line
-        self.invariants = self.invariants_class(self)
+        self.launchers: list[Launcher] = []
+        """All launchers that were started, including those that have exited."""
+        self.invariants = self.invariants_class(self, self.launchers)
         self.network = Network(self.clock, Random(f"network {plan.seed}"))
         fabrics = [Fabric(self.clock, self.random) for _ in range(plan.ranks)]
         group_networks = GroupNetworks(self.clock, self.random, self._path)
@@ -50,8 +52,6 @@ class Cluster:
         )
         self.lighthouse = Lighthouse(self.clock, self.network, plan.settings, 1, self._stepped, self._turned)
         self.checkpoint: Checkpoint | None = None
-        self.launchers: list[Launcher] = []
-        """All launchers that were started, including those that have exited."""
         self._paths = [self._path() for _ in range(plan.nodes + plan.spares)]
         self._faults = list(plan.faults)
         self._launches = self._pending_starts = 0
@@ -94,6 +94,11 @@ class Cluster:
             self.line("the lighthouse exits")
             self.invariants.lighthouse_exits()
         lighthouse.kill()
+
+    def switch_to(self, lighthouse: Lighthouse) -> None:
+        if lighthouse is not self.lighthouse:
+            self.lighthouse = lighthouse
+            self.invariants.lighthouse_exits()
 
     def _launch(self) -> None:
         self._launches += 1
@@ -168,7 +173,7 @@ class Cluster:
         victims: dict[Kind, Sequence[Process]] = {
             Kind.KILL_RANK: rank,
             Kind.KILL_ALL_RANKS: ranks,
-            Kind.KILL_AGENT: [each.agent for each in rank],
+            Kind.KILL_AGENT: [cast("Agent", each.agent) for each in rank],
             Kind.KILL_LAUNCHER: [node],
             Kind.KILL_NODE: [node],
             Kind.PAUSE_SOME: random.sample(everything, random.randint(1, len(everything))),

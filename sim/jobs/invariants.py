@@ -21,17 +21,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from traceback import format_exception
-from typing import TYPE_CHECKING
 
 from procguard.errors import ProcGuardError
 from procguard.exit_codes import DONE, STOPPED
 from procguard.wire.messages import Cause, StopScope
+from sim.jobs.agent import Agent
+from sim.jobs.launcher import Launcher, Process
 from sim.jobs.rank import Rank
-
-if TYPE_CHECKING:
-    from sim.jobs.agent import Agent
-    from sim.jobs.cluster import Cluster, Process
-    from sim.jobs.launcher import Launcher
+from sim.jobs.stage import Node, Stage
 
 TURN_S = 0.6
 """One iteration of a launcher's loop. Its reports and the answers that it reads may each be this old."""
@@ -69,8 +66,8 @@ class Attempt:
 class JobInvariants:
     """Tracks the ground truth of the current launch, and reports violations of the invariants."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._clock = cluster, cluster.clock
+    def __init__(self, cluster: Stage, launchers: Sequence[Launcher]) -> None:
+        self._cluster, self._clock, self._started = cluster, cluster.clock, launchers
         self.line, self._report = cluster.line, cluster.findings.report
         self.commit_count = 0
         self._lighthouse_knew_at: float = inf
@@ -93,9 +90,9 @@ class JobInvariants:
         self._is_ending = self._has_job_stopped = self._was_stop_requested = False
         self._unreported = ""
         self._warned: set[str] = set()
-        self._witnesses: set[Launcher] = set()
+        self._witnesses: set[Node] = set()
         """The launchers whose replicas committed the newest step."""
-        self._informed: dict[Launcher, float] = {}
+        self._informed: dict[Node, float] = {}
         self._was_delivered = self._has_forked = False
         self.lighthouse_exits()
 
@@ -112,7 +109,9 @@ class JobInvariants:
     def pauses(self, victims: Sequence[Process], length_s: float) -> None:
         for attempt in self._attempts.values():
             paused = [rank in victims for rank in attempt.ranks]
-            if any(paused) != all(paused) or any(rank.agent in victims for rank in attempt.ranks):
+            if any(paused) != all(paused) or any(
+                rank.agent is each for rank in attempt.ranks for each in victims
+            ):
                 attempt.absent_s += length_s
 
     def disconnects(self, launchers: Sequence[Launcher], length_s: float, *, is_outage: bool) -> None:
@@ -263,7 +262,7 @@ class JobInvariants:
             self._report("true-exit", f"{text}, but no stop was requested")
         elif code != DONE and self._must_finish:
             self._report("true-exit", f"{text} in the second launch, at step {self._step}")
-        if self._unreported and sum(each.is_alive for each in self._cluster.launchers) == 1:
+        if self._unreported and sum(each.is_alive for each in self._started) == 1:
             self._report("last-copy", f"{self._unreported}, and no launcher reported it")
 
     def _can_know(self, launcher: Launcher) -> bool:
@@ -275,7 +274,7 @@ class JobInvariants:
 
     def _others_depend_on(self, launcher: Launcher) -> bool:
         cluster = self._cluster
-        others = [each for each in cluster.launchers if each.is_alive and each is not launcher]
+        others = [each for each in self._started if each.is_alive and each is not launcher]
         return bool(others) and (cluster.lighthouse.is_serving or not cluster.plan.is_embedded)
 
     def launchers_hang(self, launchers: Sequence[Launcher]) -> None:

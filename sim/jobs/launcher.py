@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from procguard.agent.embedded_lighthouse import RESTART_DELAY_S
 from procguard.agent.replicas import core, link
@@ -13,51 +13,36 @@ from procguard.agent.replicas.supervisor import AGENT_EXIT_GRACE_S, LINGER_S
 from procguard.client.departure import read_departure
 from procguard.exit_codes import LOST_PEERS
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S, Agent
-from sim.jobs.system import File, Queue, Socket
+from sim.jobs.rank import Rank
+from sim.jobs.stage import Node, Stage
+from sim.jobs.system import Socket
 from sim.lighthouse import Disk, Lighthouse
 from sim.network import Path
-from sim.tasks import OsProcess, Task
-
-if TYPE_CHECKING:
-    from sim.jobs.cluster import Cluster
+from sim.tasks import Task
 
 POLL_INTERVAL_S = 0.5
 """The polling interval. It is longer than the real launcher's, to speed up the simulation."""
 
 
-class Launcher:
+class Launcher(Node):
     """One launcher process, from its start to its exit."""
 
-    def __init__(self, cluster: Cluster, node: int, path: Path, launch_id: str) -> None:
-        self.cluster, self.node, self.path, self.launch_id = cluster, node, path, launch_id
-        self.node_rank = node
-        self.name = f"launcher{node}#{cluster.world.numbers()}"
-        self.os_process, self.inbox = OsProcess(cluster.clock), Queue()
+    def __init__(self, cluster: Stage, node: int, path: Path, launch_id: str) -> None:
+        super().__init__(cluster, node, path, launch_id)
         self.was_signaled = False
         self.agents: dict[str, Agent] = {}
         self.lighthouse: Lighthouse | None = None
         """The lighthouse that is a child of this process."""
         self._placements: dict[str, GroupPlacement] = {}
-        self._directory: dict[str, bytes] = {}
         self._socket: Socket | None = None
         if cluster.plan.is_embedded and node == 0 and cluster.plan.start is None:
             self.lighthouse = cluster.lighthouse
             self.lighthouse.start(Disk.NONE)
         self._task = Task(self.os_process, self._run, cluster.invariants.bug)
 
-    @property
-    def is_alive(self) -> bool:
-        return not self.os_process.dead
-
-    def file(self, name: str) -> File:
-        return File(self._directory, name)
-
     def receive_signal(self, number: int) -> None:
         self.was_signaled = True
         self.inbox.put(number)
-
-    def await_lighthouse(self, worker: Task) -> None:
-        """Block a worker until it may use this node's lighthouse address."""
 
     def restart_lighthouse(self) -> None:
         def restart() -> None:
@@ -155,3 +140,6 @@ class Launcher:
             self.cluster.clock.after(0.0, self.agents[effect.group].die)
         else:
             self.agents[effect.group].receive_signal(signal.SIGHUP)
+
+
+Process = Launcher | Agent | Rank

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import signal
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, Protocol, cast
 
 from procguard.client.departure import DepartureFile
 from procguard.client.step.replica import Replica
 from procguard.exit_codes import code_for
 from procguard.wire.messages import Cause, CauseKind, Provenance
+from sim.jobs.stage import Checkpoint, Node
+from sim.jobs.system import File
 from sim.member import Machine, TrainerProcess
 
-if TYPE_CHECKING:
-    from sim.jobs.agent import Agent
 
+class Parent(Protocol):
+    """The agent that started a rank."""
 
-class Checkpoint(NamedTuple):
-    step: int
-    weights: int
-    progress: dict[str, int]
+    launcher: Node
+    departure_file: File
+
+    def stepped(self, worker: Rank, step: int) -> None: ...
+
+    def worker_ended(self, worker: TrainerProcess) -> None: ...
 
 
 class Rank(TrainerProcess):
@@ -32,8 +36,8 @@ class Rank(TrainerProcess):
         exit_cause: how it exited.
     """
 
-    def __init__(self, agent: Agent, local_rank: int, group_rank: int, provenance: Provenance) -> None:
-        self.agent, self.cluster, self.local_rank = agent, agent.cluster, local_rank
+    def __init__(self, agent: Parent, local_rank: int, group_rank: int, provenance: Provenance) -> None:
+        self.agent, self.cluster, self.local_rank = agent, agent.launcher.cluster, local_rank
         cluster = self.cluster
         self.attempt, self._provenance = provenance.attempt, provenance
         self.started_at = self.step_began_at = cluster.clock.now

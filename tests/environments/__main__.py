@@ -24,7 +24,11 @@ TEST_TOOLS = ["pytest", "pytest-xdist", "hypothesis", "msgpack"]
 CONDA_PYTHON = {"oldest": "python=3.10", "newest": "python"}
 EXTRAS = {"oldest": ["demo", "web", "torch", "lightning", "transformers", "accelerate"], "newest": ["demo"]}
 TESTS = {
-    "oldest": ["tests/environments/training.py", "tests/environments/core.py"],
+    "oldest": [
+        "tests/environments/training.py",
+        "tests/environments/core.py",
+        "tests/adapters/torch/test_internals.py",
+    ],
     "newest": ["tests/environments/core.py", "tests/wire", "tests/config"],
 }
 

@@ -36,7 +36,7 @@ queue_backward_callback = torch.autograd.Variable._execution_engine.queue_callba
 
 def version_of(tensor: torch.Tensor) -> int:
     """Return a counter that in-place operations on ``tensor`` increment."""
-    return tensor._version
+    return int(tensor._version)
 
 
 def shard_and_spec(dtensor: Any) -> tuple[torch.Tensor, Any]:

@@ -1,19 +1,13 @@
-"""The lighthouse's view of one *launch*: one run of a job, including all replica restarts. Does no I/O.
-
-A *member* is a replica group that has joined the lighthouse (the quorum server). A *launcher* is the
-``procguard-run --replicas`` process that starts and restarts the replica groups of one node.
-"""
+"""The lighthouse's view of one *launch*: one run of a job, including all replica restarts. Does no I/O."""
 
 from __future__ import annotations
 
 from math import inf
-from typing import NamedTuple
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from procguard.lighthouse.members import Member
 from procguard.lighthouse.outcome.record import JobRecord
 from procguard.wire.messages import LeaveReason
 from procguard.wire.outcome_messages import OutcomeView
-from procguard.wire.snapshot_messages import MemberState
 
 LAUNCHER_SILENCE_S = 15.0
 """If a launcher sends no report for this long, its replica groups no longer count as running."""
@@ -29,7 +23,37 @@ class Node(NamedTuple):
     """The node's replica groups that are running or may be restarted."""
 
 
-class Launch:
+class Replica(Protocol):
+    """What a launch reads from a ``members.Member``, which in turn refers to its launch."""
+
+    replica_id: str
+    state_since: float
+    has_exited: bool
+    is_restarting: bool
+
+    @property
+    def step(self) -> int: ...
+
+    @property
+    def newest_step(self) -> int: ...
+
+    @property
+    def live(self) -> bool: ...
+
+    @property
+    def is_healthy(self) -> bool: ...
+
+    @property
+    def is_requesting(self) -> bool: ...
+
+    @property
+    def is_mirrored(self) -> bool: ...
+
+
+M = TypeVar("M", bound=Replica)
+
+
+class Launch(Generic[M]):
     """The progress of one launch, and which replicas have its newest training state.
 
     Attributes:
@@ -50,12 +74,12 @@ class Launch:
         waiting_since: when the lighthouse began to wait for absent replicas, or ``inf`` if it is not waiting.
     """
 
-    def __init__(self, previous: Launch | None = None) -> None:
+    def __init__(self, previous: Launch[M] | None = None) -> None:
         self.record = JobRecord()
-        self.members: dict[str, Member] = {}
-        self.holders: dict[str, Member] = {}
-        self.synced: set[Member] = set()
-        self.synced_at_finish: set[Member] = set()
+        self.members: dict[str, M] = {}
+        self.holders: dict[str, M] = {}
+        self.synced: set[M] = set()
+        self.synced_at_finish: set[M] = set()
         self.nodes: dict[int, Node] = {}
         self.notified_groups: set[tuple[int, str]] = set()
         self.has_trained = False
@@ -83,27 +107,27 @@ class Launch:
         last = self.previous_phase.departures.get(group) if self.previous_phase else None
         return last is not None and last.reason is LeaveReason.FINISHED and last.attempt == attempt
 
-    def is_holder(self, member: Member) -> bool:
+    def is_holder(self, member: M) -> bool:
         """Return whether this replica was in the last quorum and may still hold the training state."""
         return self.holders.get(member.replica_id) is member and not member.has_exited
 
-    def peer_step(self, member: Member) -> int:
+    def peer_step(self, member: M) -> int:
         """Return the newest step that a healthy peer of ``member`` has reached."""
         return max(
-            [peer.step for peer in self.holders.values() if peer is not member and _is_healthy(peer)],
+            [peer.step for peer in self.holders.values() if peer is not member and peer.is_healthy],
             default=0,
         )
 
-    def recovery_threshold(self, member: Member) -> int:
+    def recovery_threshold(self, member: M) -> int:
         """Return a step number. Restarting ``member`` is safe if its own step is less than this number.
 
         A restart is safe if a healthy peer is ahead of ``member``. It is also safe if a peer is at the same
         step and is requesting a quorum, because the request proves that the peer is not hung.
         """
-        peers = [peer for peer in self.holders.values() if peer is not member and _is_healthy(peer)]
-        return max([peer.step + (peer.request is not None) for peer in peers], default=0)
+        peers = [peer for peer in self.holders.values() if peer is not member and peer.is_healthy]
+        return max([peer.step + peer.is_requesting for peer in peers], default=0)
 
-    def may_lose_state_without(self, member: Member) -> bool:
+    def may_lose_state_without(self, member: M) -> bool:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.
 
         Replicas commit each step together but report it at different times, so a peer that appears to be one
@@ -112,11 +136,9 @@ class Launch:
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
-        reports = [slot.saved[0] for slot in member.slots.values() if slot.saved]
-        if reports and all(each.mirror_age_s is not None for each in reports):
+        if member.is_mirrored:
             return False  # its launchers keep a snapshot that outlives any one node
-        # Consider the step of every rank, because rank 0 may be missing.
-        step = max([member.step, *[slot.step for slot in member.slots.values()]])
+        step = member.newest_step
         return self.peer_step(member) < max(step - 1, min(step, 1))
 
     def awaits_exit_code(self, now: float, exclude_node: int) -> bool:
@@ -143,9 +165,3 @@ class Launch:
 
     def view(self, now: float) -> OutcomeView:
         return self.current_record().view(is_running=self.is_running(now))
-
-
-def _is_healthy(member: Member) -> bool:
-    if member.state is not MemberState.ALIVE or member.is_restarting or not member.complete:
-        return False
-    return not any(slot.stopped for slot in member.slots.values())

@@ -13,6 +13,7 @@ from procguard.exit_codes import DONE
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.members import Member
 from procguard.lighthouse.outcome.launch import UNRESPONSIVE_GRACE_S, Launch, Node
 from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus, OutcomeView
@@ -79,7 +80,7 @@ class Launchers:
             peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), other_groups_running)
         )
 
-    def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
+    def _launch_of(self, report: LaunchReport, now: float) -> Launch[Member] | None:
         """Return the launch that a launcher belongs to, or None if that cannot be decided yet.
 
         A launcher that first reports after the job has finished is ambiguous. Its node may have started late,
@@ -107,7 +108,7 @@ class Launchers:
             launches.register_id(report.job_id, report.launch_id, latest)
         return launches.get_or_create(report.job_id, report.launch_id)
 
-    def _is_obsolete(self, launch: Launch, view: OutcomeView, group: GroupReport, now: float) -> bool:
+    def _is_obsolete(self, launch: Launch[Member], view: OutcomeView, group: GroupReport, now: float) -> bool:
         """Return whether a group can be stopped, because the job has ended and needs nothing more from it."""
         if not is_concluded(view) or _has_left(launch.record, group):
             return False
@@ -167,7 +168,7 @@ def _is_exiting_after_job_end(view: OutcomeView, report: LaunchReport, other_gro
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
 
 
-def _is_requeued(launch: Launch, now: float) -> bool:
+def _is_requeued(launch: Launch[Member], now: float) -> bool:
     """Return whether a new launcher that reuses the ID of ``launch`` is resuming a stopped job.
 
     The launch ID stays the same when a scheduler requeues a job.
@@ -176,7 +177,7 @@ def _is_requeued(launch: Launch, now: float) -> bool:
     return is_stopped and not launch.is_running(now)
 
 
-def _node_missed_job_end(launch: Launch, report: LaunchReport) -> bool:
+def _node_missed_job_end(launch: Launch[Member], report: LaunchReport) -> bool:
     record = launch.current_record()
     is_informed = any((report.node_rank, group.group) in launch.notified_groups for group in report.groups)
     return record.is_final and bool(record.finishers) and record.replicas > 0 and not is_informed

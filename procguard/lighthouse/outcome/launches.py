@@ -72,20 +72,20 @@ class Launches:
     def __init__(self, join_timeout_s: float, outbox: Outbox) -> None:
         self._join_timeout_s = join_timeout_s
         self._outbox = outbox
-        self.latest: dict[str, Launch] = {}
+        self.latest: dict[str, Launch[Member]] = {}
         """The latest launch by job ID."""
-        self._by_id: dict[tuple[str, str], Launch] = {}
+        self._by_id: dict[tuple[str, str], Launch[Member]] = {}
 
-    def find(self, job_id: str, launch_id: str) -> Launch | None:
+    def find(self, job_id: str, launch_id: str) -> Launch[Member] | None:
         return self._by_id.get((job_id, launch_id))
 
-    def register_id(self, job_id: str, launch_id: str, launch: Launch) -> None:
+    def register_id(self, job_id: str, launch_id: str, launch: Launch[Member]) -> None:
         _insert_bounded(self._by_id, (job_id, launch_id), launch, IDS_KEPT_MAX)
 
     def forget(self, job_id: str, launch_id: str) -> None:
         del self._by_id[job_id, launch_id]
 
-    def get_or_create(self, job_id: str, launch_id: str) -> Launch:
+    def get_or_create(self, job_id: str, launch_id: str) -> Launch[Member]:
         launch = self.find(job_id, launch_id)
         if launch is None:
             launch = self.latest.get(job_id)
@@ -95,7 +95,7 @@ class Launches:
             self.register_id(job_id, launch_id, launch)
         return launch
 
-    def _begin(self, job_id: str, previous: Launch | None) -> Launch:
+    def _begin(self, job_id: str, previous: Launch[Member] | None) -> Launch[Member]:
         launch = Launch(previous)
         _insert_bounded(self.latest, job_id, launch, JOBS_KEPT_MAX)
         return launch
@@ -127,7 +127,7 @@ class Launches:
         self._assign(member, launch)
         job.launch = self.latest.get(job.job_id, launch)
 
-    def _launch_of(self, job_id: str, member: Member, *, is_new: bool) -> Launch:
+    def _launch_of(self, job_id: str, member: Member, *, is_new: bool) -> Launch[Member]:
         origin = member.provenance or _NO_PROVENANCE
         launch = self.latest.get(job_id)
         if origin.launch_id:
@@ -146,7 +146,7 @@ class Launches:
             self._by_id |= {key: following for key, each in self._by_id.items() if each is launch}
         return following
 
-    def _assign(self, member: Member, launch: Launch) -> None:
+    def _assign(self, member: Member, launch: Launch[Member]) -> None:
         member.launch, launch.record.has_members = launch, True
         _insert_bounded(launch.members, member.group, member, GROUPS_KEPT_MAX)
 
@@ -200,10 +200,10 @@ class Launches:
             return waiting
         return self._start(job, launch, members, step, lost)
 
-    def _launch_for(self, job: Job, members: Sequence[Member]) -> Launch:
+    def _launch_for(self, job: Job, members: Sequence[Member]) -> Launch[Member]:
         """Return the launch of the most advanced member, preferring launches that have not ended."""
         latest = self.latest.get(job.job_id) or self._begin(job.job_id, None)
-        steps: dict[Launch, int] = {}
+        steps: dict[Launch[Member], int] = {}
         for member in members:
             is_tied = (member.provenance or _NO_PROVENANCE).launch_id or (
                 member.request and member.request.round > 1
@@ -213,14 +213,14 @@ class Launches:
         if len(steps) == 1:
             return next(iter(steps))
 
-        def rank(launch: Launch) -> tuple[bool, int, bool]:
+        def rank(launch: Launch[Member]) -> tuple[bool, int, bool]:
             record = launch.current_record()
             return not record.is_final or steps[launch] >= record.step, steps[launch], launch is latest
 
         return max(steps, key=rank)
 
     def _reject_late(
-        self, job: Job, launch: Launch, members: Sequence[Member], now: float
+        self, job: Job, launch: Launch[Member], members: Sequence[Member], now: float
     ) -> QuorumStart | Waiting:
         record = launch.record
         if all(map(_is_ambiguous_arrival, members)) and _may_wait(launch, members, self._join_timeout_s, now):
@@ -234,7 +234,7 @@ class Launches:
         return QuorumStart(record.step, is_late=True, description=text)
 
     def _wait_for_newer_state(
-        self, job: Job, launch: Launch, members: Sequence[Member], step: int, now: float
+        self, job: Job, launch: Launch[Member], members: Sequence[Member], step: int, now: float
     ) -> Waiting | None:
         """Delay the quorum if an absent replica may return with a newer state. Return None to form it now.
 
@@ -248,7 +248,7 @@ class Launches:
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, len(members), len(members) + 1, missing)
 
     def _start(
-        self, job: Job, launch: Launch, members: Sequence[Member], step: int, lost: int
+        self, job: Job, launch: Launch[Member], members: Sequence[Member], step: int, lost: int
     ) -> QuorumStart:
         record, start = launch.record, QuorumStart()
         record.resumed(step, lost, _why_lost(launch, members, step) if lost else "")
@@ -279,7 +279,7 @@ class Launches:
         return start
 
 
-def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
+def _begins_next_launch(launch: Launch[Member], group: str, origin: Provenance) -> bool:
     record = launch.current_record()
     outcome = record.outcome(is_running=True)
     if outcome is not JobOutcome.FINISHED:
@@ -293,7 +293,7 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
     return not (origin.launch_id or origin.is_restart) and (has_finished or is_unknown)
 
 
-def _is_phase_behind(launch: Launch, last: Departure) -> bool:
+def _is_phase_behind(launch: Launch[Member], last: Departure) -> bool:
     """Return whether a restarted script is entering a training phase that the job has already finished.
 
     A *phase* is one of a script's training loops, such as pretraining or fine-tuning. If a replica crashes in
@@ -331,7 +331,7 @@ def _may_return(member: Member, now: float) -> bool:
     return not (member.has_exited or is_gone or member.health.quarantine)
 
 
-def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: float) -> bool:
+def _may_wait(launch: Launch[Member], members: Sequence[Member], limit_s: float, now: float) -> bool:
     """Return whether to keep delaying a quorum for absent replicas.
 
     The delay is limited to ``limit_s``, and to about half the timeout of the members' quorum requests.
@@ -342,7 +342,7 @@ def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: fl
     return now - launch.waiting_since < min(limit_s, left_s)
 
 
-def _why_lost(launch: Launch, members: Sequence[Member], step: int) -> str:
+def _why_lost(launch: Launch[Member], members: Sequence[Member], step: int) -> str:
     ahead = [each for each in launch.holders.values() if each.step > step]
     if not ahead and any(map(launch.is_holder, members)):
         return "its replicas loaded an earlier state"

@@ -33,7 +33,7 @@ class HostedCluster(Cluster):
         super().__init__(plan, trace)
         self.site = Site(plan.nodes + plan.spares, self.clock, self.network.random, self._path)
 
-    def start_lighthouse(self, owner: HostedLauncher, after_epoch: int) -> None:
+    def _start_lighthouse(self, owner: HostedLauncher, after_epoch: int) -> None:
         host, settings = owner.host, owner.settings
         network, watch = self.site.networks[host.node], partial(self._watch, owner)
         lighthouse = Lighthouse(host.clock, network, self.plan.settings, 1, watch, self._turned)
@@ -46,13 +46,8 @@ class HostedCluster(Cluster):
         lighthouse.start()
         self.invariants.lighthouse_starts(owner, after_epoch)
 
-    def switch_to(self, lighthouse: Lighthouse) -> None:
-        if lighthouse is not self.lighthouse:
-            self.lighthouse = lighthouse
-            self.invariants.lighthouse_exits()
-
     def _new_launcher(self, node: int, launch_id: str) -> Launcher:
-        return HostedLauncher(self, node, self._path(), launch_id)
+        return HostedLauncher(self, node, self._path(), launch_id, self.site, self._start_lighthouse)
 
     def _watch(
         self, owner: HostedLauncher, core: WatchedCore, event: Event, effects: tuple[Effect, ...], now: float

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,12 +18,24 @@ from procguard.env import Address
 from procguard.wire.codec import try_decode
 from procguard.wire.roster_messages import Presence, RosterAnswer
 from sim.clock import Alarm
+from sim.jobs.hosted.site import Host, Site
 from sim.jobs.hosted.storage import SharedPath
+from sim.jobs.stage import Node
 from sim.jobs.system import Condition, JobThread, current_task
 from sim.network import MemberEnd
 
-if TYPE_CHECKING:
-    from sim.jobs.hosted.launcher import HostedLauncher
+
+class HostingNode(Node, ABC):
+    """A launcher that can run a lighthouse."""
+
+    host: Host
+    site: Site
+
+    @abstractmethod
+    def start_lighthouse(self, after_epoch: int) -> None: ...
+
+    @abstractmethod
+    def stop_lighthouse(self) -> None: ...
 
 
 class HostingLoop:
@@ -33,7 +46,7 @@ class HostingLoop:
         reported_directory: the checkpoint directory that the workers have reported.
     """
 
-    def __init__(self, launcher: HostedLauncher, settings: core.Settings, directory: str) -> None:
+    def __init__(self, launcher: HostingNode, settings: core.Settings, directory: str) -> None:
         self._launcher, self._host, self._site = launcher, launcher.host, launcher.site
         self._clock = launcher.host.clock
         self.state = core.Hosting(settings, directory, self._clock.now)

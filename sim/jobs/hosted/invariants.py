@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import msgspec
 
@@ -43,14 +43,11 @@ from procguard.wire.messages import Incarnation, Quorum, QuorumFormed
 from procguard.wire.roster_messages import RosterAnswer, RosterRequest
 from sim.jobs.hosted.launcher import HostedLauncher
 from sim.jobs.invariants import JobInvariants
+from sim.jobs.launcher import Launcher, Process
 from sim.jobs.plan import STORAGE_KINDS, Fault, HostKind, Start
 from sim.jobs.rank import Rank
-
-if TYPE_CHECKING:
-    from sim.jobs.cluster import Process
-    from sim.jobs.hosted.cluster import HostedCluster
-    from sim.jobs.launcher import Launcher
-    from sim.lighthouse import Lighthouse, WatchedCore
+from sim.jobs.stage import Node
+from sim.lighthouse import Lighthouse, WatchedCore
 
 KILLS = (HostKind.REPLACE, HostKind.RESTART)
 SEAT_S = 3.0
@@ -58,8 +55,6 @@ SEAT_S = 3.0
 
 
 class HostedInvariants(JobInvariants):
-    _cluster: HostedCluster
-
     def begin_launch(self, *, must_finish: bool) -> None:
         super().begin_launch(must_finish=must_finish)
         self._has_only_storage_faults = self._is_survivable = True
@@ -77,10 +72,10 @@ class HostedInvariants(JobInvariants):
         self._could_succeed_at: dict[str, float] = {}
         self._reached: set[Launcher] = set()
         """The launchers whose reports the current lighthouse has answered."""
-        self._owed_reports: dict[Launcher, str] = {}
+        self._owed_reports: dict[Node, str] = {}
 
     def _launchers(self) -> list[HostedLauncher]:
-        return [cast("HostedLauncher", each) for each in self._cluster.launchers if each.is_alive]
+        return [cast("HostedLauncher", each) for each in self._started if each.is_alive]
 
     # --- faults
 
@@ -252,8 +247,7 @@ class HostedInvariants(JobInvariants):
         return hosting is not None and hosting.state.address is not None and super()._can_know(launcher)
 
     def _is_success_in_lease(self) -> bool:
-        records = [
-            msgspec.json.decode(each, type=LeaseRecord) for each in self._cluster.site.files.values() if each
-        ]
+        site = cast("HostedLauncher", self._started[0]).site
+        records = [msgspec.json.decode(each, type=LeaseRecord) for each in site.files.values() if each]
         departures = [each for record in records if record.outcome for each in record.outcome.departures]
         return any(each.exit_code == DONE for each in departures)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from procguard.agent.hosting.core import Settings
 from procguard.agent.replicas.core import Supervision
@@ -15,33 +16,37 @@ from procguard.exit_codes import SIGNAL_BASE, code_for
 from procguard.wire.roster_messages import Presence
 from sim.clock import Alarm
 from sim.jobs.agent import SHUTDOWN_TIMEOUT_S
-from sim.jobs.hosted.hosting import HostingLoop
-from sim.jobs.hosted.site import address_of
+from sim.jobs.hosted.hosting import HostingLoop, HostingNode
+from sim.jobs.hosted.site import Site, address_of
 from sim.jobs.launcher import POLL_INTERVAL_S, Launcher
 from sim.jobs.plan import Start
+from sim.jobs.stage import Stage
 from sim.jobs.system import Queue
 from sim.network import Path
 from sim.tasks import Task
-
-if TYPE_CHECKING:
-    from sim.jobs.hosted.cluster import HostedCluster
 
 DIRECTORY = "/shared"
 LIGHTHOUSE_START_S = (0.2, 0.5, 3.0)
 
 
-class HostedLauncher(Launcher):
+class HostedLauncher(Launcher, HostingNode):
     """One launcher process, from its start to its exit.
 
     Attributes:
         is_seated: whether it is running the replica groups of ``node_rank``.
     """
 
-    cluster: HostedCluster
-
-    def __init__(self, cluster: HostedCluster, node: int, path: Path, launch_id: str) -> None:
+    def __init__(
+        self,
+        cluster: Stage,
+        node: int,
+        path: Path,
+        launch_id: str,
+        site: Site,
+        spawn_lighthouse: Callable[[HostedLauncher, int], None],
+    ) -> None:
         super().__init__(cluster, node, path, launch_id)
-        self.site, self.host = cluster.site, cluster.site.boot(node)
+        self.site, self.host, self._spawn_lighthouse = site, site.boot(node), spawn_lighthouse
         self.hosting: HostingLoop | None = None
         self.is_seated = False
         plan = cluster.plan
@@ -65,7 +70,7 @@ class HostedLauncher(Launcher):
 
         def start() -> None:
             if self._starting is alarm:
-                self.cluster.start_lighthouse(self, after_epoch)
+                self._spawn_lighthouse(self, after_epoch)
                 self._task.wake()
 
         clock, random = self.cluster.clock, self.cluster.random

@@ -1,8 +1,7 @@
 """Averages the gradients of one backward pass across replicas, for ProcGuard's DDP wrapper.
 
 All replicas all-reduce their buckets in the same order, regardless of when the gradients become ready. Errors
-caused by a peer are not raised into autograd. They are reported to the Manager, which then discards the step
-instead of committing it.
+caused by a peer are not raised into autograd. They are reported to the Manager, which then discards the step.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """``ProcessGroupGloo`` and ``ProcessGroupNCCL``: abortable process groups for all-reducing PyTorch tensors.
 
-A group is reconfigured for each quorum (the set of replicas that train together). Any thread may call
-``abort``, which immediately unblocks ``configure`` and ``TorchWork.wait``. An aborted all-reduce never writes
-to the caller's tensors, unless it was started with ``in_place=True``.
+Any thread may call ``abort``, which immediately unblocks ``configure`` and ``TorchWork.wait``. An aborted
+all-reduce never writes to the caller's tensors, unless it was started with ``in_place=True``.
 """
 
 from __future__ import annotations

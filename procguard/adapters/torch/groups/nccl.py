@@ -1,7 +1,7 @@
 """The NCCL backend of ProcGuard's process group. It is tested against an emulator, never on a GPU.
 
-Each quorum (the current set of live replicas) gets its own communicator. Any NCCL call can hang on a dead
-peer, so all calls run on background threads that can be abandoned.
+Each quorum gets its own communicator. Any NCCL call can hang on a dead peer, so all calls run on background
+threads that can be abandoned.
 """
 
 from __future__ import annotations

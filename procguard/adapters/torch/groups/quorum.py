@@ -1,7 +1,7 @@
 """Runs the collectives of one quorum on a Gloo or NCCL backend.
 
-A *quorum* is the set of replicas that currently train together. It *ends* on an abort, a timeout, a peer
-failure or a reconfiguration. A *task* is one pending collective, with a future for its result.
+A quorum *ends* on an abort, a timeout, a peer failure or a reconfiguration. A *task* is one pending
+collective, with a future for its result.
 
 One thread may try to complete a task while another thread ends the quorum. Both threads try to claim the
 task, and one wins. Only the winner may set the future and write to the caller's tensors. Unless

@@ -6,9 +6,6 @@ each peer, which would add seconds to every recovery if a DNS server is down. In
 
 While PyTorch connects, it waits for peers in C++ and cannot be interrupted if one fails. The ranks therefore
 first pass an interruptible barrier, ``await_ranks``.
-
-A ``QuorumConfig`` argument holds this process's rank, the quorum ID, and the addresses of all ranks in the
-quorum.
 """
 
 from __future__ import annotations

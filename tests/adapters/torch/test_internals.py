@@ -1,0 +1,131 @@
+"""The private PyTorch API behaves as ``internals`` assumes, and no other module of the adapter uses any.
+
+CI runs this file on the oldest, the pinned and the newest supported PyTorch, and
+``make test-torch-versions`` on each minor release.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import torch.distributed as dist  # noqa: E402
+from torch import nn  # noqa: E402
+
+from procguard.adapters.torch import internals  # noqa: E402
+
+PACKAGE = Path(internals.__file__).parent
+
+
+def private_names(source, own):
+    """Yield the private names in ``source`` that are not in ``own``, and the means to inspect a caller."""
+    for node in ast.walk(ast.parse(source)):
+        names = []
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) not in ("self", "super()"):
+            names = [node.attr]
+        elif isinstance(node, (ast.Import, ast.ImportFrom)):
+            paths = [getattr(node, "module", None) or "", *(each.name for each in node.names)]
+            names = ".".join(paths).split(".")
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and "_" in node.value:
+            names = [node.value]
+        for name in names:
+            is_private = re.fullmatch(r"_[A-Za-z]\w*", name) and name not in own
+            if is_private or name in ("gc", "dis", "currentframe", "f_back"):
+                yield name
+
+
+def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_collector():
+    own = {"_replace", "_asdict", "_fields", "_exit"}
+    for path in [*PACKAGE.rglob("*.py"), *PACKAGE.parents[1].glob("client/**/*.py")]:
+        own |= set(
+            re.findall(r'(?:def |self\.|vars\(\w+\)\.setdefault\("|vars\(self\)\[")(_\w+)', path.read_text())
+        )
+    own -= {"_version", "_schedulers"}  # PyTorch has these too
+    found = {path.name: set(private_names(path.read_text(), own)) for path in PACKAGE.rglob("*.py")}
+    assert {"gc", "_getframe", "_version", "_pytree", "_schedulers"} <= found.pop("internals.py")
+    assert {name: names for name, names in found.items() if names} == {}
+
+
+def test_in_place_copies_increment_the_version():
+    targets = [torch.zeros(2), torch.zeros(3)]
+    before = internals.version_of(targets[1])
+    internals.copy_all(targets, [torch.ones(2), torch.ones(3)], non_blocking=True)
+    assert torch.cat(targets).tolist() == [1] * 5 and internals.version_of(targets[1]) > before
+
+
+def test_a_callback_queued_in_a_backward_pass_runs_at_its_end():
+    seen, leaf = [], torch.ones(1, requires_grad=True)
+
+    def hook(gradient):
+        seen.append((internals.current_backward() >= 0, internals.current_autograd_node().name()))
+        internals.queue_backward_callback(lambda: seen.append(leaf.grad.item()))
+
+    doubled = 2 * leaf
+    doubled.register_hook(hook)
+    doubled.sum().backward()
+    assert seen == [(True, "MulBackward0"), 2.0] and internals.current_backward() == -1
+
+
+def test_optimizers_schedulers_and_scalers():
+    parameters = [nn.Parameter(torch.ones(1))]
+    optimizer, schedulers = torch.optim.SGD(parameters, lr=1), torch.optim.lr_scheduler
+    assert internals.unscales_gradients_itself(torch.optim.Adam(parameters, fused=True))
+    assert not internals.unscales_gradients_itself(optimizer)
+
+    inner = [schedulers.ConstantLR(optimizer), schedulers.ExponentialLR(optimizer, 0.5)]
+    assert internals.nested_schedulers(schedulers.ChainedScheduler(inner)) == inner
+    assert internals.nested_schedulers(schedulers.SequentialLR(optimizer, inner, [1])) == inner
+    internals.set_last_lr(plateau := schedulers.ReduceLROnPlateau(optimizer), [0.25])
+    assert plateau.get_last_lr() == [0.25]
+
+    scaler, callers = torch.amp.GradScaler("cpu"), []
+    optimizer.register_step_pre_hook(lambda *_: callers.append(internals.find_caller(type(scaler), "step")))
+    scaler.scale(parameters[0].sum()).backward()
+    scaler.step(optimizer)
+    optimizer.step()
+    assert callers == [scaler, None]
+
+
+@pytest.mark.filterwarnings("ignore")  # raised while the compiler is imported
+def test_wrappers_and_norms():
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+    wrapped = torch.compile(checkpoint_wrapper(nn.Linear(1, 1)), backend="eager")
+    assert list(wrapped.named_modules())[-1][0] == ".".join(internals.WRAPPER_ATTRS)
+    assert all(issubclass(each, internals.NormBase) for each in (nn.BatchNorm2d, nn.InstanceNorm1d))
+    assert internals.tree_leaves({"a": [1, (2,)]}) == [1, 2] and internals.pin_memory(["text"]) == ["text"]
+
+
+def test_fsdp_and_process_groups():
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.Linear(2, 2)
+        assert not internals.is_fsdp_module(model)
+        fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
+        (group,) = internals.fsdp_parameter_groups(model)
+        assert internals.is_fsdp_module(model) and group.mesh_info.mesh.mesh.tolist() == [0]
+        assert list(map(id, internals.fsdp_parameters(group))) == list(map(id, model.parameters()))
+        shard, spec = internals.shard_and_spec(model.weight)
+        assert torch.equal(shard, model.weight.to_local()) and spec.placements == model.weight.placements
+    finally:
+        dist.destroy_process_group()
+    options = internals.gloo_options(timedelta(seconds=7), [dist.ProcessGroupGloo.create_device("127.0.0.1")])
+    assert dist.ProcessGroupGloo(dist.HashStore(), 0, 1, options).options._timeout == timedelta(seconds=7)
+
+
+def test_a_generator_can_tell_a_call_from_a_for_loop():
+    def generator():
+        yield internals.is_advanced_by_call()
+
+    assert next(generator()) is True
+    for is_call in generator():
+        assert is_call is False
