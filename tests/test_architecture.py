@@ -29,6 +29,7 @@ PACKAGE = REPOSITORY / "procguard"
 
 PURE = {
     "adapters.torch.data.batch_order",
+    "adapters.torch.loop.position",
     "adapters.torchelastic.parameters",
     "agent.core",
     "agent.hosting.core",

@@ -5,12 +5,20 @@
 
 from __future__ import annotations
 
+import ast
 import ctypes
 import dis
 import gc
+import linecache
 import sys
-from collections.abc import Callable
+import traceback
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import timedelta
+from functools import lru_cache
+from itertools import dropwhile, filterfalse
+from types import FrameType
 from typing import Any, TypeVar
 
 import torch
@@ -20,6 +28,7 @@ from torch.utils import _pytree
 from torch.utils.data import _utils
 
 T = TypeVar("T")
+STATEMENT_CACHE_SIZE = 256
 WRAPPER_ATTRS = ("_orig_mod", "_checkpoint_wrapped_module")
 """The attributes in which ``torch.compile`` and ``checkpoint_wrapper`` hold the module that they wrap."""
 
@@ -108,3 +117,50 @@ def is_advanced_by_call() -> bool:
     """In a generator, return whether a call such as ``next()`` is advancing it, and not a ``for`` loop."""
     frame = sys._getframe(1).f_back
     return frame is not None and "CALL" in dis.opname[frame.f_code.co_code[frame.f_lasti]]
+
+
+def is_saved_for_backward(parameter: torch.Tensor) -> bool:
+    """Return whether a graph may have saved ``parameter``, besides Python and its gradient accumulator."""
+    return bool(parameter._use_count() > 2)
+
+
+def autograd_nodes_created() -> int:
+    """Return a counter that each differentiable operation on this thread increments."""
+    return int(torch.autograd._get_sequence_nr())
+
+
+def is_called_by_script(function: str) -> bool:
+    """Return whether the running ``function``, and any namesake that forwards to it, has an outside caller."""
+    frames = dropwhile(lambda each: each.f_code.co_name != function, _frames())
+    return not _is_own(next(dropwhile(lambda each: each.f_code.co_name == function, frames), None))
+
+
+def script_statements() -> Iterator[tuple[list[ast.stmt], Mapping[str, Any]]]:
+    """For each outside caller, yield its running statements and its variables, both innermost first.
+
+    There are no statements if the source is unavailable.
+    """
+    for frame in filterfalse(_is_own, _frames()):
+        statements = _statements_at(frame.f_code.co_filename, frame.f_lineno or 0)
+        yield statements, ChainMap(dict(frame.f_locals), frame.f_globals)
+
+
+def _frames() -> Iterator[FrameType]:
+    return (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+
+
+def _is_own(frame: FrameType | None) -> bool:
+    return frame is None or str(frame.f_globals.get("__name__")).startswith("procguard.")
+
+
+@lru_cache(maxsize=STATEMENT_CACHE_SIZE)
+def _statements_at(file: str, line: int) -> list[ast.stmt]:
+    found: list[ast.stmt] = []
+    with suppress(SyntaxError):  # the file may have been edited since it was loaded
+        for node in ast.walk(ast.parse("".join(linecache.getlines(file)))):
+            if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or 0):
+                if isinstance(node, ast.FunctionDef):
+                    found.clear()
+                elif not found or found[0].lineno != line:
+                    found.insert(0, node)
+    return found

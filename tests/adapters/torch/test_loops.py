@@ -220,3 +220,53 @@ def test_a_step_is_discarded_if_a_replica_computed_its_gradients_before_healing(
     with replicas(init_sync=True, use_async_quorum=False) as world:
         world.gather()
         assert world.run_on_all(step) == [False, False]
+
+
+@pytest.mark.parametrize("has_committed", [False, True])
+@pytest.mark.parametrize("through", ["wrapper", "module", "functional"])
+def test_a_heal_waits_for_backward_if_the_forward_pass_precedes_zero_grad(through, has_committed):
+    """The step in which replica 1 heals is discarded, and the result is that of plain PyTorch."""
+
+    def loss(model, net, rank):
+        inputs = torch.full((1, 7), rank + 1.0, requires_grad=True)
+        if through == "functional":
+            return (inputs @ net.head.weight.T).square().sum()
+        return loss_of(model if through == "wrapper" else net, [rank])
+
+    def step(rank, replica):
+        model, optimizer = wrapped[rank]
+        value = loss(model, nets[rank], rank)
+        optimizer.zero_grad()
+        assert not replica.is_in_step()
+        value.backward()
+        return optimizer.step()
+
+    nets, expected = [Net(0), Net(0 if has_committed else 1)], Net(0)
+    with replicas(init_sync=not has_committed, use_async_quorum=False) as world:
+        wrapped, outcomes = [*map(wrap, world.replicas, nets)], []
+        for number in range(2 + has_committed):
+            if number == 1 and has_committed:
+                world.replicas[1].distrust_state()
+            world.gather()
+            outcomes.append(world.run_on_all(step))
+    assert outcomes == [[True] * 2] * has_committed + [[False] * 2, [True] * 2]
+    sgd = torch.optim.SGD(expected.parameters(), lr=0.03, momentum=0.9)
+    for _ in range(1 + has_committed):
+        sgd.zero_grad()
+        (sum(loss(expected, expected, rank) for rank in range(2)) / 2).backward()
+        sgd.step()
+    for net in nets:
+        torch.testing.assert_close(net.state_dict(), expected.state_dict())
+
+
+def test_summing_losses_between_steps_does_not_keep_zero_grad_from_starting_the_step():
+    total = 0
+    with replicas(1, use_async_quorum=False) as world:
+        model, optimizer = wrap(world.replicas[0], Net())
+        world.gather(steps=3)
+        for _ in range(3):
+            optimizer.zero_grad()
+            assert world.replicas[0].is_in_step()
+            (loss := loss_of(model, [0])).backward()
+            assert optimizer.step()
+            total += loss

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -19,11 +18,11 @@ from procguard.adapters.torch.data.generator_order import GeneratorOrder, genera
 from procguard.adapters.torch.data.indexed_source import IndexedSource
 from procguard.adapters.torch.data.micro_batches import MicroBatches
 from procguard.adapters.torch.data.stream_source import StreamSource
+from procguard.adapters.torch.loop.guesses import next_call_is_loop
+from procguard.adapters.torch.loop.position import Counting
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.seeding import batch_seed, seed_all
 from procguard.errors import UsageError
-
-_log = logging.getLogger(__name__)
 
 
 class ElasticLoader:
@@ -106,7 +105,6 @@ class ElasticLoader:
         self._passes = EpochPasses(self.sampler)
         self._loop = loop_of(manager)
         self._iterator: Callable[[], Any] = lambda: None
-        self._has_checked_for_enumerate = False
         self._seeds_batches = seed_micro_batches
         self._peeked: dict[BatchPosition, Any] = {}
         """Cache of the current step's batches, for ``peek()`` and for loops with several optimizers."""
@@ -125,7 +123,7 @@ class ElasticLoader:
     @property
     def epoch(self) -> int:
         """The number of epochs whose samples have all been committed."""
-        self._loop.script_tracks_progress = True
+        self._loop.guesses.on_read("epoch")
         return self.sampler.epoch
 
     def epochs(self, count: int) -> Iterator[int]:
@@ -206,36 +204,21 @@ class ElasticLoader:
             into_epoch // (order.share_size * self._nominal_replicas) * order.batches_per_step + position.part
         )
 
-    def _warn_if_enumerated(self) -> None:
-        self._has_checked_for_enumerate = True
-        iterator = self._iterator()
-        if iterator is not None and any(type(each) is enumerate for each in internals.referrers(iterator)):
-            _log.warning(
-                "The index of enumerate(loader) begins again after a restart and counts discarded steps. If "
-                "it decides anything but logging, write: for i, batch in loader.enumerate()"
-            )
-
     def _batches(self, start: int | None) -> Iterator[Any]:
-        passes, is_next_call = self._passes, internals.is_advanced_by_call()
-        if not (self._has_checked_for_enumerate or is_next_call) and getattr(
-            self.sampler.manager, "has_peers", False
-        ):
-            self._warn_if_enumerated()
-        is_peek = is_next_call and passes.uses_epochs_iterator and passes.has_looped
-        if is_peek or getattr(self.sampler.manager, "is_shut_down", False):
+        manager, position, by_next = self.sampler.manager, self._loop.position, internals.is_advanced_by_call()
+        is_loop = not by_next or next_call_is_loop()
+        if not by_next and getattr(manager, "has_peers", False):
+            self._loop.guesses.check_for_enumerate(self._iterator())
+        is_peek = not is_loop and position.counting is Counting.MANAGED and position.has_looped
+        if is_peek or getattr(manager, "is_shut_down", False):
             yield from self.original if start is None else enumerate(self.original, start)
             return
-        has_asked = self._loop.script_tracks_progress
-        with closing(passes.run_pass(is_next_call=is_next_call)) as places:
-            for number, position in enumerate(places):
-                if not (number or is_next_call):
+        with closing(self._passes.run_pass(is_loop=is_loop, by_next=by_next)) as places:
+            for number, place in enumerate(places):
+                if is_loop and not number:
                     self._source.begin_pass()
-                batch = self._deliver(position)
-                # Fetching a batch calls ``manager.current_step()``, which sets ``script_tracks_progress``. A
-                # peek should not have this side effect, so restore the flag.
-                if is_next_call and not number:
-                    self._loop.script_tracks_progress = has_asked
-                yield batch if start is None else (start + self._index(position), batch)
+                batch = self._deliver(place)
+                yield batch if start is None else (start + self._index(place), batch)
 
     def take(self) -> Any:
         """Return this rank's next batch, continuing into the next epoch if necessary."""

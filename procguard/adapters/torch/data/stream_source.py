@@ -123,9 +123,7 @@ class StreamSource:
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples for the step: maps an index in the global batch to ``(sample ID, sample)``."""
         self._last_read_attempt = self._epoch = 0
-        loop = loop_of(manager)
-        loop.num_streams += 1
-        manager.register_state_dict_fn(f"stream {loop.num_streams}", self.load_state_dict, self.state_dict)
+        loop_of(manager).register(manager, "stream", self)
 
     def read(self, place: BatchPosition) -> Any:
         """Return a batch of the current step. The first call in a step is a collective."""

@@ -121,7 +121,7 @@ class DistributedDataParallel(nn.Module):
         that history and must build the same buckets as its peers.
         """
         self._register_as_owner()
-        loop_of(manager).device = compute_device(self._averaged[0])
+        loop_of(manager).models.device = compute_device(self._averaged[0])
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
         self._bucket_slots: dict[int, tuple[int, int]] = {}
@@ -163,7 +163,7 @@ class DistributedDataParallel(nn.Module):
         ready = weakref.WeakMethod(self._on_gradient)  # the hooks must not keep this wrapper alive
         for parameter in parameters:
             _register_grad_hook(parameter, partial(_call_if_alive, ready))
-        loop_of(manager).add_model(manager, self)
+        loop_of(manager).models.add(manager, self)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped module."""
@@ -256,6 +256,11 @@ class DistributedDataParallel(nn.Module):
     def averages(self, parameter: torch.Tensor) -> bool:
         """Return whether the last reduction included this parameter."""
         return id(parameter) in self._bucket_slots
+
+    @property
+    def _is_retired(self) -> bool:
+        """Whether the Manager has shut down. The module is then local again, and may be wrapped again."""
+        return getattr(self._manager, "is_shut_down", False)
 
     def _before_forward(self) -> None:
         self._abandon_reduction()
@@ -374,7 +379,7 @@ class DistributedDataParallel(nn.Module):
         layout = layout_of(self._averaged)
         if layout != self._layout:
             self._layout = layout
-            loop_of(self._manager).device = compute_device(self._averaged[0])
+            loop_of(self._manager).models.device = compute_device(self._averaged[0])
             self._buckets = self._new_buckets()
             self._bucket_slots = {
                 id(parameter): (number, index)
@@ -458,7 +463,7 @@ def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
     """Return the wrapper that averages this parameter's gradient, if any."""
     found = _owners.get(parameter)
     wrapper: DistributedDataParallel | None = found and found()
-    return wrapper
+    return None if wrapper is None or wrapper._is_retired else wrapper
 
 
 def _register_grad_hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
@@ -474,5 +479,5 @@ def _register_grad_hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], 
 
 
 def _call_if_alive(ready: weakref.WeakMethod[Any], parameter: torch.Tensor) -> None:
-    if (present := ready()) is not None:
+    if (present := ready()) is not None and not present.__self__._is_retired:
         present(parameter)

@@ -80,7 +80,6 @@ class Optimizer(torch.optim.Optimizer):
         self.optim = optim
         self.scheduler = scheduler
         self._is_initializing = False
-        loop_of(manager).has_optimizer = True
         loop_of(manager).turns.add(self)
         if scheduler is not None:
             _check_schedule(scheduler)
@@ -116,6 +115,7 @@ class Optimizer(torch.optim.Optimizer):
         if (problem := self._misuse_message()) and self.manager.errored() is None:
             self.manager.report_error(UsageError(problem))
             raise UsageError(problem)
+        loop_of(self.manager).models.on_step_ended()
         return self._commit()
 
     def _no_step_message(self) -> str:
@@ -129,7 +129,7 @@ class Optimizer(torch.optim.Optimizer):
         loop.turns.check(self.manager, self, loop.device)
         commits = self.manager.should_commit()
         if commits:
-            loop.notify_models_of_commit()
+            loop.models.on_commit()
             self._apply()
             if self.scheduler is not None:
                 self.scheduler.step()
@@ -248,5 +248,4 @@ def _is_required(parameter: inspect.Parameter) -> bool:
 
 def register_scheduler(manager: Any, scheduler: SchedulerLike) -> None:
     """Register a scheduler's state with the Manager, so that recovering replicas load it from a peer."""
-    number = loop_of(manager).num_schedulers = loop_of(manager).num_schedulers + 1
-    manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)
+    loop_of(manager).register(manager, "schedule", scheduler)

@@ -16,7 +16,7 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, WholeReplicaOptions, wrapper_of
 from procguard.adapters.torch.gradients.optimizer import Optimizer, SchedulerLike
-from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.loop.state import begin_step, loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.adapters.torch.verification.duplicate_data import DuplicateData
 from procguard.adapters.torch.wrappers.prepared_step import PreparedStep
@@ -98,8 +98,8 @@ class PreparedModel(DistributedDataParallel):
     def _before_forward(self) -> None:
         super()._before_forward()
         is_training = self.module.training and torch.is_grad_enabled()
-        if is_training and self._sampler is None and not self._manager.is_in_step():
-            self._manager.start_quorum()
+        if is_training and self._sampler is None and not (self._manager.is_in_step() or self._is_retired):
+            begin_step(self._manager)
 
     def _is_accumulating(self) -> bool:
         if self._sampler is not None and not (self._manager.is_in_step() and self._sampler.has_all_batches):
@@ -187,7 +187,7 @@ class PreparedOptimizer(Optimizer):
         return self.manager.current_step(), getattr(self.scheduler, "last_epoch", 0)
 
     def _begin_step(self) -> None:
-        is_begun_elsewhere = self._prepared_step.sampler is not None or loop_of(self.manager).is_in_iteration
+        is_begun_elsewhere = self._prepared_step.sampler is not None or loop_of(self.manager).position.is_in_iteration
         if not (is_begun_elsewhere or self.manager.is_in_step()):
             self.manager.exit_if_stopped()  # exit now, before the training loop consumes another batch
             super()._begin_step()

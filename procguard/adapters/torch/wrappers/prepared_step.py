@@ -104,7 +104,7 @@ class PreparedStep:
         if not committed:
             self._check_mismatch()
             return False
-        loop_of(manager).notify_models_of_commit()
+        loop_of(manager).models.on_commit()
         last_update()
         epochs = 0 if sampler is None else sampler.epoch - epoch
         for index, optimizer in enumerate(self.optimizers):

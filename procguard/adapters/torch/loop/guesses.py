@@ -1,0 +1,166 @@
+"""Every guess about what a script's loop means.
+
+Scripts that use ``loader.epochs()`` or ``manager.steps()`` need none. The guesses keep scripts working that
+count for themselves. If a wrong guess would change training after a restart, the first run warns once.
+"""
+
+from __future__ import annotations
+
+import ast
+import logging
+from collections.abc import Callable, Mapping
+from functools import reduce
+from typing import Any
+
+from procguard.adapters.torch import internals
+from procguard.adapters.torch.loop.position import Counting
+from procguard.client.healing.state_tree import by_path
+
+ASSUMPTIONS = {
+    Counting.FROM_JOB: "the loop continues at the job's epoch on its own, and skips no epoch for it",
+    Counting.FROM_ZERO: (
+        "the loop counts epochs from 0, and gives it an empty pass for each completed epoch. A step counter "
+        "begins again unless it is registered"
+    ),
+}
+HAS_COUNTER = "The registered state contains an integer that may be the script's epoch"
+EXPLICIT_FORMS = "To make this explicit, count with loader.epochs(n) or manager.steps(n)"
+
+_log = logging.getLogger(__name__)
+
+
+class Guesses:
+    """The evidence about one script.
+
+    Attributes:
+        reads: the names of the methods by which the script has read or set the job's position.
+    """
+
+    def __init__(self) -> None:
+        self.reads: set[str] = set()
+        self._has_warned = self._has_checked_for_enumerate = False
+
+    def on_read(self, getter: str) -> None:
+        """Nothing else distinguishes ``range(loader.epoch, n)`` from ``range(n)``."""
+        if getter not in self.reads and internals.is_called_by_script(getter):
+            self.reads.add(getter)
+
+    def on_load(self) -> None:
+        self.reads.add("load_state_dict")
+
+    def warn(self, text: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s", text)
+
+    def counting(self, has_counter: Callable[[], bool], *, is_told: bool) -> Counting:
+        """Before the first pass, guess how the script counts epochs.
+
+        Args:
+            has_counter: returns whether the registered state may contain the script's epoch.
+            is_told: whether ``set_epoch`` makes the guess irrelevant.
+        """
+        loop, names = _epoch_loop()
+        if _is_bounded_by_job(loop, names):
+            return Counting.FROM_JOB
+        counting, reason = Counting.FROM_JOB, ""
+        if self.reads:
+            reason = f"The script has used {' and '.join(sorted(self.reads))} before its loop"
+        elif loop is not None and _exits_at_position(loop, names):
+            reason = "The script's loop ends at an epoch or step of the job"
+        elif has_counter():
+            reason = HAS_COUNTER
+        else:
+            counting = Counting.FROM_ZERO
+            reason = "The script loops with while, on its own count" if isinstance(loop, ast.While) else ""
+        if reason and not is_told:
+            self._assume(reason, ASSUMPTIONS[counting])
+        return counting
+
+    def review(self, has_counter: Callable[[], bool]) -> None:
+        """Before a later pass of a script that counts from 0, warn if a restart would guess differently."""
+        if not self._has_warned and has_counter():
+            self._assume(HAS_COUNTER, ASSUMPTIONS[Counting.FROM_JOB])
+
+    def on_irregular_passes(self) -> None:
+        if not (self._has_warned or _is_bounded_by_job(*_epoch_loop())):
+            self._assume(
+                "The script leaves the loader before the end of an epoch, or takes batches with next()",
+                "the script keeps track of the steps that it has already trained",
+            )
+
+    def check_for_enumerate(self, iterator: object) -> None:
+        if iterator is not None and not self._has_checked_for_enumerate:
+            self._has_checked_for_enumerate = True
+            if any(type(each) is enumerate for each in internals.referrers(iterator)):
+                _log.warning(
+                    "The index of enumerate(loader) begins again after a restart and counts discarded steps. "
+                    "If it decides anything but logging, write: for i, batch in loader.enumerate()"
+                )
+
+    def _assume(self, reason: str, assumption: str) -> None:
+        self.warn(f"{reason}. After a restart, ProcGuard assumes that {assumption}. {EXPLICIT_FORMS}")
+
+
+def may_be_epoch_counter(state: Any, epoch: int) -> bool:
+    return any(type(each) is int and abs(each - epoch) <= 1 for each in by_path(state).values())
+
+
+def next_call_is_loop() -> bool:
+    """Return whether the running ``next()`` is in a loop that expects the iterator to end, as ``for`` does.
+
+    Any other call, such as ``next(iter(loader))``, must get a batch.
+    """
+    statements, _ = next(internals.script_statements(), ([], {}))
+    if not any(isinstance(each, (ast.For, ast.While)) for each in statements):
+        return False
+    own = statements[0]
+    nodes = ast.walk(getattr(own, "test", own))
+    calls = [each for each in nodes if isinstance(each, ast.Call) and ast.unparse(each.func) == "next"]
+    if any(each.args and isinstance(each.args[0], ast.Call) for each in calls):
+        return False
+    guarded = [each for each in statements if isinstance(each, ast.Try) and own in each.body]
+    caught = [ast.unparse(handler.type) for each in guarded for handler in each.handlers if handler.type]
+    return any(len(each.args) == 2 for each in calls) or any("StopIteration" in each for each in caught)
+
+
+def _epoch_loop() -> tuple[ast.For | ast.While | None, Mapping[str, Any]]:
+    """Return the innermost running loop that does not just take batches, and the variables in its scope."""
+    for statements, names in internals.script_statements():
+        loops = [each for each in statements if isinstance(each, (ast.For, ast.While))]
+        if loops and not _is_bounded_by_job(loops[0], names):
+            running = statements[0]
+            takes_batches = loops[0] is running or "next(" in ast.unparse(getattr(running, "test", running))
+            del loops[:takes_batches]
+        if loops:
+            return loops[0], names
+    return None, {}
+
+
+def _is_bounded_by_job(loop: ast.stmt | None, names: Mapping[str, Any]) -> bool:
+    return isinstance(loop, ast.While) and _compares_position(loop.test, names)
+
+
+def _exits_at_position(loop: ast.For | ast.While, names: Mapping[str, Any]) -> bool:
+    """Return whether ``loop`` has no bound of its own, and its body tests the job's position to end it."""
+    header = loop.test if isinstance(loop, ast.While) else loop.iter
+    if isinstance(header, (ast.Compare, ast.BoolOp)) or (
+        isinstance(loop, ast.For) and "count(" not in ast.unparse(header)
+    ):
+        return False
+    tests = [each.value for each in ast.walk(loop) if isinstance(each, ast.Assign)]
+    for each in ast.walk(loop):
+        if isinstance(each, ast.If) and any(isinstance(end, (ast.Break, ast.Return)) for end in each.body):
+            tests += each.test.values if isinstance(each.test, ast.BoolOp) else [each.test]
+    return any(_compares_position(each, names) for each in tests)
+
+
+def _compares_position(test: ast.expr, names: Mapping[str, Any]) -> bool:
+    for operand in [test.left, *test.comparators] if isinstance(test, ast.Compare) else ():
+        first, *path = ast.unparse(operand).split(".")
+        owner = reduce(
+            lambda each, name: getattr(each, "__dict__", {}).get(name), path[:-1], names.get(first)
+        )
+        if path[-1:] == ["current_step()"] or (path[-1:] == ["epoch"] and hasattr(owner, "micro_batches")):
+            return True
+    return False

@@ -1,0 +1,59 @@
+"""The DDP wrappers of one Manager."""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import WeakValueDictionary
+
+from procguard.adapters.torch import internals
+
+
+class Models:
+    """Forwards the step's events to each live wrapper, in order of creation.
+
+    Attributes:
+        device: the device for tensors that are passed to collectives.
+    """
+
+    def __init__(self) -> None:
+        self._wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self.device: Any = "cpu"
+        self._is_registered = self.last_step_committed = False
+        self._nodes_after_step = 0
+
+    def add(self, manager: Any, model: Any) -> None:
+        """Register a wrapper. A replica that heals also loads the wrapper's ``requires_grad`` flags."""
+        if not self._is_registered:
+            self._is_registered = True
+            manager.register_state_dict_fn("trained parameters", self._load_flags, self._flags)
+            if hasattr(manager, "check_before_commit"):
+                manager.check_before_commit(self._check)
+        self._wrappers[id(model)] = model
+        self.on_step_ended()
+
+    def on_step_ended(self) -> None:
+        self._nodes_after_step, self.last_step_committed = internals.autograd_nodes_created(), False
+
+    def on_commit(self) -> None:
+        self.last_step_committed = True
+        for model in self._wrappers.values():
+            model.on_commit()
+
+    def may_have_run_forward(self) -> bool:
+        """Return whether autograd has recorded anything since the last step, through any method or hook."""
+        return bool(self._wrappers) and internals.autograd_nodes_created() != self._nodes_after_step
+
+    def are_saved_for_backward(self) -> bool:
+        parameters = (each for model in self._wrappers.values() for each in model.parameters())
+        return any(map(internals.is_saved_for_backward, parameters))
+
+    def _check(self) -> None:
+        for model in self._wrappers.values():
+            model.check_before_commit()
+
+    def _flags(self) -> list[bytes]:
+        return [model.requires_grad_flags() for model in self._wrappers.values()]
+
+    def _load_flags(self, flags_per_model: list[bytes]) -> None:
+        for model, flags in zip(self._wrappers.values(), flags_per_model, strict=False):
+            model.set_requires_grad_flags(flags)

@@ -1,0 +1,230 @@
+"""The loop state machine: keeps a script's loops at the job's position, also after a restart or a heal.
+
+It does no I/O. Its callers report events and carry out the returned effects. A *pass* is one iteration over
+the loader, and has these events::
+
+    assume -> skip_pass -> begin_pass -> (on_batch -> on_commit -> after_batch)* -> end_pass
+
+A script that counts epochs from 0 after a restart gets an empty pass for each epoch that it has missed.
+A *peek* is a batch that the script fetched only to inspect it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+
+class Counting(Enum):
+    """How the script counts its epochs."""
+
+    UNKNOWN = auto()
+    FROM_ZERO = auto()
+    FROM_JOB = auto()
+    """The script starts at the job's epoch on its own."""
+    MANAGED = auto()
+    """The script uses ``loader.epochs()``."""
+
+
+class Role(Enum):
+    """This replica's part in a step."""
+
+    PARTICIPANT = auto()
+    SPARE = auto()
+    REHEARSAL = auto()
+    UNMANAGED = auto()
+    """The Manager is not a ``TrainingManager``, so the script handles epoch changes itself."""
+
+
+class Effect(Enum):
+    ABSTAIN = auto()
+    CONTRIBUTE = auto()
+    HEAL_AGAIN = auto()
+    """Discard this step, and heal in the next one."""
+    DISTRUST_STATE = auto()
+    """Heal in the next step."""
+    REWIND = auto()
+    """Serve the step's batches again."""
+    ABANDON = auto()
+    """Discard the step without a failure. The next fetch starts another one."""
+
+
+Effects = tuple[Effect, ...]
+
+
+@dataclass(eq=False)
+class Pass:
+    epoch: int
+    """The epoch that the script believes it is in."""
+    is_loop: bool
+    """False if the script may want only one batch, as in ``next(iter(loader))``."""
+    commits_at_start: int
+    commits_at_last_batch: int = -1
+    abstains: bool = False
+    is_overtaken: bool = False
+    """Whether a heal had moved the job past ``epoch`` when the last batch was fetched."""
+
+
+class Position:
+    """The position of one script's loops. Only its own methods change it.
+
+    ``step`` arguments count committed steps, and ``attempt`` arguments are ``manager.steps_begun()``.
+
+    Attributes:
+        commits: the number of steps that this process has committed.
+        is_in_iteration: whether the body of a loop over ``manager.steps()`` is running.
+    """
+
+    def __init__(self) -> None:
+        self.counting = Counting.UNKNOWN
+        self.commits = 0
+        self.uses_steps = self.is_in_iteration = self.has_looped = False
+        self._missed_epochs = self._open_loops = 0
+        self._peer_finished_at: int | None = None
+        self._attempt_of_batch: int | None = None
+        self._peek: tuple[int, Pass, bool] | None = None
+        """The attempt and the pass of a possible peek, and whether ``next()`` fetched it."""
+        self._serving: Pass | None = None
+        self._trained: Pass | None = None
+
+    # --- queries ------------------------------------------------------------------------------------
+
+    @property
+    def is_in_epoch(self) -> bool:
+        """Whether the code at the top of the script's epoch has run, and the code at its end has not."""
+        return self._open_loops > 0
+
+    @property
+    def is_managed(self) -> bool:
+        """Whether ProcGuard counts for the script, and can therefore end its loop."""
+        return self.uses_steps or self.counting is Counting.MANAGED
+
+    def peer_has_finished(self, step: int) -> bool:
+        return self._peer_finished_at == step
+
+    def may_continue(self, current: Pass, epoch: int) -> bool:
+        """Return whether a pass may start another step. After a rehearsal, it lasts until a commit."""
+        return epoch == current.epoch or current.abstains
+
+    def may_be_surplus(self, current: Pass) -> bool:
+        """Return whether the peers may have finished without running this pass."""
+        return self._is_behind and self.commits == current.commits_at_start
+
+    @property
+    def _is_behind(self) -> bool:
+        return self._missed_epochs > 0 and self.counting is not Counting.MANAGED
+
+    # --- steps --------------------------------------------------------------------------------------
+
+    def begin_steps(self) -> None:
+        self.uses_steps = True
+
+    def begin_iteration(self) -> None:
+        self.is_in_iteration = True
+
+    def end_iteration(self) -> None:
+        self.is_in_iteration = False
+
+    def on_step_for_batch(self, attempt: int) -> None:
+        self._attempt_of_batch = attempt
+
+    def on_zero_grad(self) -> int | None:
+        """Return the attempt that a fetch has started since the last call. ``zero_grad`` belongs to it."""
+        attempt, self._attempt_of_batch = self._attempt_of_batch, None
+        return attempt
+
+    def on_commit(self) -> bool:
+        """Return whether this commit shows that empty passes could not bring the script back to this step."""
+        self.commits += 1
+        last, self._trained = self._trained, self._serving
+        if last is None or self._serving is None or last is self._serving:
+            return False
+        needs_empty_passes = not self.is_managed and self.counting is not Counting.FROM_JOB
+        return needs_empty_passes and (not last.is_loop or last.epoch == self._serving.epoch)
+
+    def on_peer_finished(self, step: int) -> None:
+        """Runs on the failure-handling thread."""
+        self._peer_finished_at = step
+
+    # --- epochs -------------------------------------------------------------------------------------
+
+    def assume(self, counting: Counting, epoch: int) -> None:
+        """Record how the script counts. ``epoch`` is the job's, as in the methods below."""
+        self.counting, self._missed_epochs = counting, epoch
+
+    def begin_epoch(self) -> None:
+        self._open_loops += 1
+
+    def end_epoch(self) -> None:
+        self._open_loops -= 1
+
+    def skip_pass(self, epoch: int, step: int, requested: int | None) -> bool:
+        """Return whether the next pass is empty. ``requested`` is the argument of ``set_epoch``."""
+        is_past = self.counting is Counting.FROM_ZERO or (requested is not None and requested < epoch)
+        skips = self._is_behind and (is_past or self.peer_has_finished(step))
+        self._missed_epochs -= skips
+        return skips
+
+    def begin_pass(self, epoch: int, *, is_loop: bool) -> Pass:
+        self.has_looped |= is_loop
+        self._open_loops += 1
+        return Pass(epoch, is_loop, self.commits)
+
+    def on_batch(self, current: Pass, epoch: int, step: int, role: Role) -> Effects:
+        """Handle a fetch, which may have healed into a later epoch. ``ABANDON`` also ends the pass."""
+        self._serving, self._peek = current, None
+        if role is Role.UNMANAGED:
+            current.epoch = epoch
+            return ()
+        current.commits_at_last_batch, current.is_overtaken = self.commits, epoch != current.epoch
+        if role is Role.REHEARSAL:
+            # The peers may reach a later epoch during the rehearsal, and the loss may depend on the epoch.
+            current.abstains = True
+            return (Effect.ABSTAIN,)
+        if current.is_overtaken and role is Role.PARTICIPANT:
+            current.abstains = False
+            can_catch_up = self.counting in (Counting.MANAGED, Counting.FROM_ZERO)
+            if can_catch_up or self.commits > current.commits_at_start:
+                return Effect.CONTRIBUTE, Effect.HEAL_AGAIN
+            # This script need not tolerate an epoch without training, so the pass moves to the job's epoch.
+            self._missed_epochs += epoch - current.epoch
+            current.epoch, current.is_overtaken = epoch, False
+            return (Effect.CONTRIBUTE,)
+        if self.may_be_surplus(current) and self.peer_has_finished(step):
+            return (Effect.ABANDON,)
+        return ()
+
+    def after_batch(self, current: Pass) -> Effects:
+        if not (current.abstains and self.commits > current.commits_at_last_batch):
+            return ()
+        current.abstains = False
+        # The script's code at the end of an epoch that the peers have left could make the state diverge.
+        return (Effect.CONTRIBUTE, Effect.DISTRUST_STATE) if current.is_overtaken else (Effect.CONTRIBUTE,)
+
+    def end_pass(self, current: Pass, epoch: int | None) -> Effects:
+        """``epoch`` is None if the script left the pass early."""
+        self._open_loops -= 1
+        if epoch is not None and (current.is_overtaken or self.commits == current.commits_at_last_batch):
+            self._missed_epochs += max(0, epoch - current.epoch - 1)
+        return self.after_batch(current) or ((Effect.CONTRIBUTE,) if current.abstains else ())
+
+    # --- peeks --------------------------------------------------------------------------------------
+
+    def on_possible_peek(self, current: Pass, attempt: int, *, by_next: bool) -> None:
+        """Handle a batch that ``next()`` fetched, or after which the script left its loop."""
+        self._peek = attempt, current, by_next
+
+    def undo_peek(
+        self, attempt: int | None, *, is_loop: bool, has_all_batches: bool, current: Pass | None = None
+    ) -> bool:
+        """Before a fetch, return whether the step's batches so far were peeks and must be served again.
+
+        Args:
+            attempt: None unless a step has served a batch, and no optimizer has stepped in it.
+            is_loop: whether the fetch is part of a loop. Otherwise it may just continue an accumulation.
+            current: the pass that is resuming, whose own batches are not peeks.
+        """
+        if self._peek is None or self._peek[1] is current:
+            return False
+        (peeked_in, _, by_next), self._peek = self._peek, None
+        return peeked_in == attempt and (has_all_batches or (is_loop and by_next))
