@@ -1,11 +1,8 @@
 """Assigns batches to a rank in each training step. Used by the elastic data loaders.
 
-The job's samples are cut into equal, consecutively numbered *shares*. In each step, a replica normally takes
-one share and splits it into batches for its ranks. With a fixed global batch size, a replica may get several
-shares or none.
-
-The assignment depends on the quorum (the replicas that take part in the step), so fetching the first batch
-starts the step. A step ends when it commits (its update is applied) or is discarded.
+A replica normally takes one share per step (see ``batch_order``), and splits it into batches for its ranks.
+With a fixed global batch size, it may get several shares or none. The assignment depends on the quorum, so
+fetching the first batch starts the step.
 """
 
 from __future__ import annotations
@@ -13,12 +10,12 @@ from __future__ import annotations
 import logging
 import os
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Protocol
+from collections.abc import Iterator
 
 from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
 from procguard.adapters.torch.data.global_batch import GlobalBatch
 from procguard.adapters.torch.loop.state import Contribution, begin_step_for_batch, loop_of
+from procguard.client.step.replica import Replica
 from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
@@ -32,38 +29,10 @@ batch, whose gradients are ignored. The placeholder could be bad too, so each re
 _log = logging.getLogger(__name__)
 
 
-class Steps(Protocol):
-    """The Manager methods that data loading uses.
-
-    ``require_alike`` makes the Manager check that all replicas pass the same ``description`` of their setup.
-    """
-
-    def start_quorum(self) -> None: ...
-
-    def is_in_step(self) -> bool: ...
-
-    def steps_begun(self) -> int: ...
-
-    def current_step(self) -> int: ...
-
-    def batches_committed(self) -> int: ...
-
-    def batch_number(self) -> int | None: ...
-
-    def num_participants(self) -> int: ...
-
-    def is_participating(self) -> bool: ...
-
-    def report_error(self, error: Exception) -> None: ...
-
-    def require_alike(self, description: str) -> Callable[[], None]: ...
-
-
 class BatchSchedule:
     """Tracks this rank's batches in the current step. Between steps, it describes the previous step.
 
-    A batch is identified by its position in the job's data, a ``BatchPosition``. In the names of attributes,
-    methods and arguments, ``place`` means such a position.
+    In names, ``place`` means a ``BatchPosition``.
 
     Args:
         data_description: extra text that identifies the data. It must be identical on all replicas.
@@ -81,7 +50,7 @@ class BatchSchedule:
     """
 
     def __init__(
-        self, manager: Steps, order: BatchOrder, global_batch_size: int | None, data_description: str
+        self, manager: Replica, order: BatchOrder, global_batch_size: int | None, data_description: str
     ) -> None:
         _check(order)
         self.order = order
@@ -141,8 +110,7 @@ class BatchSchedule:
     def places(self) -> Iterator[BatchPosition]:
         """Yield the position of each of this rank's batches, until the end of the epoch.
 
-        A replica that heals (loads a peer's state) jumps to that peer's epoch. The iterator may then stop
-        early, in which case the next iterator yields the rest of that epoch.
+        A heal may end the iterator early. The next one then yields the rest of the job's epoch.
         """
         epoch = self.epoch
         while self.is_serving_step() or self.epoch == epoch:
@@ -155,11 +123,7 @@ class BatchSchedule:
         self.requested_epoch = epoch
 
     def end_updates(self) -> None:
-        """Commit a step that is still open after its last batch.
-
-        With several optimizers, a step normally commits once all of them have stepped. If the training loop
-        skips an optimizer, the step stays open until this method commits it.
-        """
+        """Commit a step that is still open after its last batch, because the loop skipped an optimizer."""
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 

@@ -12,7 +12,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.data.batch_order import BatchPosition
-from procguard.adapters.torch.data.batch_schedule import Steps
 from procguard.adapters.torch.data.epoch_passes import EpochPasses
 from procguard.adapters.torch.data.generator_order import GeneratorOrder, generator_seed
 from procguard.adapters.torch.data.indexed_source import IndexedSource
@@ -22,6 +21,7 @@ from procguard.adapters.torch.loop.guesses import next_call_is_loop
 from procguard.adapters.torch.loop.position import Counting
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.model.seeding import batch_seed, seed_all
+from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 
 
@@ -62,7 +62,7 @@ class ElasticLoader:
 
     def __init__(
         self,
-        manager: Steps,
+        manager: Replica,
         loader: DataLoader[Any],
         *,
         seed: int | None = 0,
@@ -205,7 +205,11 @@ class ElasticLoader:
         )
 
     def _batches(self, start: int | None) -> Iterator[Any]:
-        manager, position, by_next = self.sampler.manager, self._loop.position, internals.is_advanced_by_call()
+        manager, position, by_next = (
+            self.sampler.manager,
+            self._loop.position,
+            internals.is_advanced_by_call(),
+        )
         is_loop = not by_next or next_call_is_loop()
         if not by_next and getattr(manager, "has_peers", False):
             self._loop.guesses.check_for_enumerate(self._iterator())

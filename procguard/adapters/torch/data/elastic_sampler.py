@@ -8,9 +8,10 @@ from typing import Any
 from torch.utils.data import Sampler
 
 from procguard.adapters.torch.data.batch_order import BatchPosition
-from procguard.adapters.torch.data.batch_schedule import BatchSchedule, Steps, batch_order
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule, batch_order
 from procguard.adapters.torch.data.custom_order import CustomOrder
 from procguard.adapters.torch.data.generator_order import EpochPermutations
+from procguard.client.step.replica import Replica
 
 
 class ElasticSampler(BatchSchedule, Sampler[list[int]]):
@@ -40,7 +41,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
     def __init__(
         self,
-        manager: Steps,
+        manager: Replica,
         dataset: Sized,
         batch_size: int,
         *,

@@ -1,8 +1,7 @@
 """Reads the batches of a map-style dataset for ``ElasticLoader``.
 
 ``DataLoader`` workers prefetch on the assumption that the set of replicas stays the same. If it changes, the
-prefetched batches that this rank may still need are kept. A ``BatchPosition`` is a batch's position in the
-job's sample order.
+prefetched batches that this rank may still need are kept.
 """
 
 from __future__ import annotations
@@ -14,10 +13,10 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
 from procguard.adapters.torch.data.batch_order import BatchPosition, ReadAhead
-from procguard.adapters.torch.data.batch_schedule import Steps
 from procguard.adapters.torch.data.custom_order import CustomOrder
 from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.model.seeding import derived_seed, seed_host
+from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 
 COPIED_LOADER_OPTIONS = (
@@ -31,7 +30,7 @@ TORCHDATA_SAMPLERS = "torchdata.stateful_dataloader.sampler"
 class IndexedSource:
     """Loads the batches that an ``ElasticSampler`` assigns to this rank. ``options`` go to the sampler."""
 
-    def __init__(self, manager: Steps, loader: DataLoader[Any], seed_batches: bool, **options: Any) -> None:
+    def __init__(self, manager: Replica, loader: DataLoader[Any], seed_batches: bool, **options: Any) -> None:
         self.sampler = _sampler_for(manager, loader, **options)
         self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
         self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
@@ -127,7 +126,7 @@ class _SeededDataset:
         setattr(self._dataset, name, value)
 
 
-def _sampler_for(manager: Steps, loader: DataLoader[Any], **options: Any) -> ElasticSampler:
+def _sampler_for(manager: Replica, loader: DataLoader[Any], **options: Any) -> ElasticSampler:
     batches: Any = loader.batch_sampler
     dataset: Any = loader.dataset
     if batches is None:

@@ -25,7 +25,7 @@ class MicroBatches:
         self, schedule: BatchSchedule, take: Callable[[], Any], peek: Callable[[], list[Any]]
     ) -> None:
         self._schedule, self._take, self._peek = schedule, take, peek
-        self._manager: Any = schedule.manager
+        self._manager = schedule.manager
         self._step = self._manager.steps_begun()
 
     def __len__(self) -> int:

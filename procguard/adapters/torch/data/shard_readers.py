@@ -1,7 +1,4 @@
-"""Keeps the dataset shards of one rank open, and prefetches their samples in worker processes.
-
-A shard is read in *blocks* of consecutive samples. A *cursor* points to the first unread sample of a shard.
-"""
+"""Keeps the dataset shards of one rank open, and prefetches their samples in worker processes."""
 
 from __future__ import annotations
 

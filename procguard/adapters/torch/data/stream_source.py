@@ -46,10 +46,8 @@ class StreamSchedule(BatchSchedule):
 
     def committed(self) -> tuple[int | None, Position]:
         """Return the number of the next step and the stream position at which it starts."""
-        manager: Any = self.manager
-        pending = self._pending
-        if pending is not None and pending[0] == manager.state_dict()["step"]:
-            self._committed = pending
+        if self._pending is not None and self._pending[0] == self.manager.state_dict()["step"]:
+            self._committed = self._pending
         return self._committed
 
     def propose(self, position: Position) -> None:
@@ -72,8 +70,7 @@ class StreamSchedule(BatchSchedule):
         return None
 
     def _enter_step(self) -> None:
-        manager: Any = self.manager
-        manager.finish_healing()  # the position must be current before any sample is read
+        self.manager.finish_healing()  # the position must be current before any sample is read
         self.restore(*self.committed())
         super()._enter_step()
 
@@ -82,7 +79,7 @@ class StreamSource:
     """Reads and collates this rank's batches.
 
     ``seed_collate_fn`` seeds the random number generators for each call of ``collate_fn``. See
-    ``ElasticLoader`` for the other arguments. A ``BatchPosition`` identifies one micro-batch of the job.
+    ``ElasticLoader`` for the other arguments.
     """
 
     def __init__(
@@ -104,12 +101,8 @@ class StreamSource:
                 raise UsageError(f"{name} is {value!r}; use an integer of at least {least}")
         if loader.batch_size is None and global_batch_size is not None:
             raise UsageError("global_batch_size counts samples, so it requires the DataLoader's batch_size")
-        self._manager, self._loader, self._seed_collate_fn, self._open_shards = (
-            manager,
-            loader,
-            seed_collate_fn,
-            open_shards,
-        )
+        self._manager, self._loader = manager, loader
+        self._seed_collate_fn, self._open_shards = seed_collate_fn, open_shards
         self._shards = Shards(loader.dataset, seed, shuffle_buffer)
         self._layout = f"{self._shards.count} shards, shuffle_buffer={shuffle_buffer}, seed={seed}"
         order = batch_order(

@@ -1,8 +1,5 @@
 """A fault-tolerant ``DistributedDataParallel`` that averages gradients across replicas during ``backward``.
 
-A *replica* is a group of ranks that holds one copy of the model. A restarted replica *heals* by loading a
-peer's state. The Manager *commits* a step if it succeeded, and discards it otherwise.
-
 PyTorch's DDP with a communication hook would not work here. Its constructor needs a working process group. It
 also rebuilds its buckets after the first step, so a restarted replica would not match its peers. Here, the
 buckets depend only on the parameters, and all replicas reduce them in the same order.

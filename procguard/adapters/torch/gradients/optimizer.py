@@ -1,6 +1,5 @@
 """The fault-tolerant ``Optimizer`` wrapper, which starts a step in ``zero_grad`` and commits it in ``step``.
 
-A step *commits* if the Manager confirms that it ran without errors. Otherwise its gradients are discarded.
 The wrapper subclasses ``torch.optim.Optimizer`` so that learning rate schedulers accept it.
 """
 
@@ -15,23 +14,8 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, wrapper_of
 from procguard.adapters.torch.loop.state import begin_step, loop_of
 from procguard.client.healing.shards import local
+from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
-
-
-class ManagerLike(Protocol):
-    """The Manager methods that the optimizer uses."""
-
-    def start_quorum(self) -> None: ...
-
-    def is_in_step(self) -> bool: ...
-
-    def should_stop(self) -> bool: ...
-
-    def should_commit(self) -> bool: ...
-
-    def errored(self) -> Exception | None: ...
-
-    def report_error(self, error: Exception) -> None: ...
 
 
 class SchedulerLike(Protocol):
@@ -74,7 +58,7 @@ class Optimizer(torch.optim.Optimizer):
     """
 
     def __init__(
-        self, manager: ManagerLike, optim: torch.optim.Optimizer, scheduler: SchedulerLike | None = None
+        self, manager: Replica, optim: torch.optim.Optimizer, scheduler: SchedulerLike | None = None
     ) -> None:
         self.manager = manager
         self.optim = optim
@@ -99,12 +83,12 @@ class Optimizer(torch.optim.Optimizer):
         """
         if closure is not None:
             raise UsageError("optimizer closures are not supported; call step() without one")
-        if "found_inf" in self.__dict__ and getattr(self.manager, "use_async_quorum", False):
-            raise UsageError(
-                "with a GradScaler, a healing replica needs its peers' scale before its backward pass; "
-                "create the Manager with use_async_quorum=False"
-            )
         if "found_inf" in self.__dict__:
+            if getattr(self.manager, "use_async_quorum", False):
+                raise UsageError(
+                    "with a GradScaler, a healing replica needs its peers' scale before its backward pass; "
+                    "create the Manager with use_async_quorum=False"
+                )
             loop_of(self.manager).has_scaler = True
         if self._is_state_initialization():
             self._is_initializing = True
@@ -234,16 +218,10 @@ def _check_schedule(scheduler: Any) -> None:
 def required_arguments(scheduler: Any) -> list[str]:
     """Return the names of the arguments that a scheduler's ``step`` needs, such as a metric."""
     step = getattr(scheduler, "step", None)
-    return (
-        [p.name for p in inspect.signature(step).parameters.values() if _is_required(p)]
-        if callable(step)
-        else []
-    )
-
-
-def _is_required(parameter: inspect.Parameter) -> bool:
-    catches_all = parameter.kind in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    return parameter.default is parameter.empty and not catches_all
+    parameters = inspect.signature(step).parameters.values() if callable(step) else ()
+    return [
+        p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
+    ]
 
 
 def register_scheduler(manager: Any, scheduler: SchedulerLike) -> None:

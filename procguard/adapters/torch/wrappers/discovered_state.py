@@ -2,7 +2,7 @@
 
 An optimizer holds no reference to its schedulers, so they are discovered with ``gc.get_referrers``. The
 training loop keeps stepping them as usual. If a step is discarded rather than committed, this module rolls
-back their updates. When a replica heals (loads a peer's state), their state is transferred too.
+back their updates. A heal transfers their state too.
 """
 
 from __future__ import annotations
@@ -143,10 +143,8 @@ class DiscoveredState:
     def sync_plateau_schedulers(self) -> None:
         """Keep learning rates equal by broadcasting the first replica's ``ReduceLROnPlateau`` state."""
         for name, each in sorted(self._schedulers.items()):
-            if (
-                not isinstance(each, ReduceLROnPlateau)
-                or self._synced_last_epochs.get(name, 0) == each.last_epoch
-            ):
+            synced = self._synced_last_epochs.get(name, 0)
+            if not isinstance(each, ReduceLROnPlateau) or synced == each.last_epoch:
                 continue
             self._synced_last_epochs[name] = each.last_epoch
             groups = each.optimizer.param_groups
@@ -228,9 +226,7 @@ class DiscoveredState:
 
     def _search(self) -> None:
         objects = _referrers([*self._optimizers, *self.wrappers])
-        for name, each in self._named(
-            [each for each in objects if self._optimizer_index(each) is not None]
-        ).items():
+        for name, each in self._named([*filter(self.acts_on_optimizer, objects)]).items():
             if self._schedulers.get(name) is not each and self._can_send(each):
                 self._schedulers[name] = each
                 self._unexplained_lr_changes, self._search_threshold = 0, 1

@@ -1,7 +1,4 @@
-"""The model and optimizer wrappers that ``prepare`` returns.
-
-The optimizer updates the weights only in steps that *commit*, that is, complete without a failure.
-"""
+"""The model and optimizer wrappers that ``prepare`` returns."""
 
 from __future__ import annotations
 
@@ -148,9 +145,7 @@ class PreparedOptimizer(Optimizer):
     ) -> None:
         super().__init__(manager, optim, None if scheduler_interval == "manual" else scheduler)
         self.scheduler, self.scheduler_interval = scheduler, scheduler_interval
-        self._prepared_step = (
-            shared  # keeps the gradient hooks alive even if the script drops the model wrapper
-        )
+        self._prepared_step = shared  # keeps the gradient hooks alive if the script drops the model wrapper
         self._last_scheduler_position = (-1, 0)
         """Used to detect a training loop that calls ``scheduler.step()`` although this wrapper does so."""
         shared.optimizers.append(self)
@@ -187,7 +182,9 @@ class PreparedOptimizer(Optimizer):
         return self.manager.current_step(), getattr(self.scheduler, "last_epoch", 0)
 
     def _begin_step(self) -> None:
-        is_begun_elsewhere = self._prepared_step.sampler is not None or loop_of(self.manager).position.is_in_iteration
+        is_begun_elsewhere = (
+            self._prepared_step.sampler is not None or loop_of(self.manager).position.is_in_iteration
+        )
         if not (is_begun_elsewhere or self.manager.is_in_step()):
             self.manager.exit_if_stopped()  # exit now, before the training loop consumes another batch
             super()._begin_step()
@@ -200,11 +197,8 @@ class PreparedOptimizer(Optimizer):
         )
 
     def _misuse_message(self) -> str | None:
-        position, sampler, models = (
-            self._scheduler_position(),
-            self._prepared_step.sampler,
-            self._prepared_step.models,
-        )
+        position = self._scheduler_position()
+        sampler, models = self._prepared_step.sampler, self._prepared_step.models
         if position[0] == self._last_scheduler_position[0] and position != self._last_scheduler_position:
             return (
                 "scheduler.step() was called by the training loop, but optimizer.step() already advances the "
@@ -226,13 +220,8 @@ class PreparedOptimizer(Optimizer):
         return super()._misuse_message()
 
     def _parameters_with_grad(self) -> list[torch.Tensor]:
-        groups = self.param_groups
-        return [
-            each
-            for group in groups
-            for each in group["params"]
-            if each.grad is not None and each.requires_grad
-        ]
+        parameters = (each for group in self.param_groups for each in group["params"])
+        return [each for each in parameters if each.grad is not None and each.requires_grad]
 
 
 def unknown_parameter_error(parameter: torch.Tensor) -> UsageError:

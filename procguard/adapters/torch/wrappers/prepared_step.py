@@ -1,7 +1,4 @@
-"""Commits each training step atomically across all optimizers of one ``prepare`` call.
-
-A step *commits* if it completes without a failure. Otherwise it is discarded, and no weights change.
-"""
+"""Commits each training step atomically across all optimizers of one ``prepare`` call."""
 
 from __future__ import annotations
 
