@@ -130,7 +130,7 @@ def autograd_nodes_created() -> int:
 
 
 def is_called_by_script(function: str) -> bool:
-    """Return whether the running ``function``, and any namesake that forwards to it, has an outside caller."""
+    """Return whether code outside ProcGuard called the running ``function``, or a namesake that did."""
     frames = dropwhile(lambda each: each.f_code.co_name != function, _frames())
     return not _is_own(next(dropwhile(lambda each: each.f_code.co_name == function, frames), None))
 
@@ -141,8 +141,9 @@ def script_statements() -> Iterator[tuple[list[ast.stmt], Mapping[str, Any]]]:
     There are no statements if the source is unavailable.
     """
     for frame in filterfalse(_is_own, _frames()):
-        statements = _statements_at(frame.f_code.co_filename, frame.f_lineno or 0)
-        yield statements, ChainMap(dict(frame.f_locals), frame.f_globals)
+        if not frame.f_code.co_name.endswith("comp>"):  # a comprehension, before Python 3.12
+            statements = _statements_at(frame.f_code.co_filename, frame.f_lineno or 0)
+            yield statements, ChainMap(dict(frame.f_locals), frame.f_globals)
 
 
 def _frames() -> Iterator[FrameType]:

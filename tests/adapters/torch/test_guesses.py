@@ -132,8 +132,9 @@ def starts_at_the_step(manager, loader, train):
 def registers_its_epoch(manager, loader, train):
     own = {"epoch": 0}
     manager.register_state_dict_fn("own", own.update, own.copy)
-    for own["epoch"] in range(own["epoch"], EPOCHS):
+    for epoch in range(own["epoch"], EPOCHS):
         assert [train(batch) for batch in loader]
+        own["epoch"] = epoch + 1
 
 
 def restarts_its_iterator(manager, loader, train):

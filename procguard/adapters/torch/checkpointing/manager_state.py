@@ -64,7 +64,7 @@ class ManagerState:
         parts = {name: functions.save() for name, functions in self._parts().items()}
         parts = {name: part for name, part in parts.items() if name != DISCOVERED_PART or part}
         progress = self._state.save_progress() | {"samples": self._samples_consumed()}
-        if self._sampler is not None and loop_of(self._sampler.manager).num_active_loops:
+        if self._sampler is not None and loop_of(self._sampler.manager).position.is_in_epoch:
             progress["in_epoch"] = 1
         return {"progress": progress, "state": parts}
 

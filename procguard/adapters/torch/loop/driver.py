@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Protocol
 
+from procguard.adapters.torch.loop.guesses import may_be_epoch_counter
+from procguard.adapters.torch.loop.position import Counting
 from procguard.adapters.torch.loop.state import begin_step_for_batch, loop_of
-from procguard.client.healing.state_tree import by_path
 from procguard.errors import UsageError
 
 MAX_STEP_REPEATS = 1000
@@ -42,17 +44,17 @@ class LoopDriver:
     def __init__(self, manager: Any, committed_step: Callable[[], int]) -> None:
         self._manager, self._committed_step = manager, committed_step
         self._loop = loop_of(manager)
+        self._loop.driver, self._position, self._guesses = self, self._loop.position, self._loop.guesses
         self.loop_state: LoopState | None = None
         self.resumed: Any = None
         self._has_reported_end = False
-        self._peer_finished_at: int | None = None
         self._peer_finished = threading.Condition()
 
     # --- what the script calls ----------------------------------------------------------------------
 
     def steps(self, count: int) -> Iterator[int]:
-        manager = self._manager
-        repeats, self._loop.uses_managed_counter = 0, True
+        manager, repeats = self._manager, 0
+        self._position.begin_steps()
         while not self._has_reached(count):
             repeats = repeats + 1 if manager.is_in_step() else 0
             if repeats > MAX_STEP_REPEATS:
@@ -64,11 +66,11 @@ class LoopDriver:
             if not manager.is_in_step():
                 begin_step_for_batch(manager)
             if (step := manager.current_step()) < count:  # healing may have advanced the step past count
-                self._loop.is_in_iteration = True
+                self._position.begin_iteration()
                 try:
                     yield step
                 finally:
-                    self._loop.is_in_iteration = False
+                    self._position.end_iteration()
                 self._loop.end_updates()
         manager.verify_final_weights()
 
@@ -78,7 +80,7 @@ class LoopDriver:
 
     @property
     def ends_with_peer(self) -> bool:
-        return self._loop.uses_managed_counter and self._peer_finished_at == self._committed_step()
+        return self._position.is_managed and self._position.peer_has_finished(self._committed_step())
 
     def must_end(self) -> bool:
         self._manager.exit_if_stopped()
@@ -92,24 +94,52 @@ class LoopDriver:
         return bool(self.ends_with_peer or self._manager.should_stop())
 
     def may_have_counter(self, epoch: int) -> bool:
-        values = by_path([each.save() for each in self._manager.script_parts().values() if epoch]).values()
-        return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
+        parts = self._manager.script_parts().values()
+        return epoch > 0 and may_be_epoch_counter([each.save() for each in parts], epoch)
 
     def peer_has_finished(self, wait_s: float) -> bool:
         with self._peer_finished:
             return self._peer_finished.wait_for(
-                lambda: self._peer_finished_at == self._committed_step(), wait_s
+                lambda: self._position.peer_has_finished(self._committed_step()), wait_s
             )
+
+    def skip_pass(self, epoch: int, requested: int | None) -> bool:
+        """Before a loop over the loader, return whether it is empty. ``requested`` is from ``set_epoch``."""
+        manager, position, has_counter = self._manager, self._position, partial(self.may_have_counter, epoch)
+        if position.counting is Counting.UNKNOWN:
+            counting = Counting.FROM_JOB
+            if not position.uses_steps:
+                counting = self._guesses.counting(has_counter, is_told=requested is not None)
+            position.assume(counting, epoch)
+            if counting is Counting.FROM_ZERO and self.resumed is not None:
+                self.resumed.on_loop_restarted()
+            if counting is Counting.FROM_ZERO and epoch:
+                _log.warning(
+                    "The job has completed %d epochs, so the first %d passes over the loader are empty. To "
+                    "skip them, write: for epoch in loader.epochs(n)",
+                    epoch,
+                    epoch,
+                )
+        elif position.counting is Counting.FROM_ZERO and requested is None and position.commits:
+            self._guesses.review(has_counter)
+        skips = position.skip_pass(epoch, self._committed_step(), requested)
+        if skips and self.resumed is not None:
+            self.resumed.on_epoch_skipped()
+        elif skips and manager.steps_begun() and not manager.is_rehearsing():
+            # Code such as ``scheduler.step()`` also runs after an empty pass. The Manager undoes its changes
+            # only until the first step starts, and a peek starts one.
+            manager.distrust_state()
+        return skips
 
     # --- the Manager's events -----------------------------------------------------------------------
 
     def on_step_read(self) -> None:
-        self._loop.script_tracks_progress = True
+        self._guesses.on_read("current_step")
 
     def on_progress_loaded(self) -> None:
         """The script has called ``load_state_dict``."""
         self.resumed = None
-        self._loop.script_tracks_progress = True
+        self._guesses.on_load()
         if self.loop_state is not None:
             self.loop_state.state_replaced()
 
@@ -120,7 +150,7 @@ class LoopDriver:
     def on_peer_finished(self, step: int) -> None:
         """Runs on the failure-handling thread."""
         with self._peer_finished:
-            self._peer_finished_at = step
+            self._position.on_peer_finished(step)
             self._peer_finished.notify_all()
         if self.ends_with_peer:  # stop waiting for a quorum that can no longer form
             self._manager.request_stop(reason="another replica has finished")
@@ -142,14 +172,15 @@ class LoopDriver:
             self._manager.abandon_step()
 
     def on_step_ended(self, *, committed: bool) -> None:
-        self._loop.commits += committed
+        if committed and self._position.on_commit():
+            self._guesses.on_irregular_passes()
         if self.loop_state is not None:
             self.loop_state.step_ended(committed=committed)
-        if committed and self._peer_finished_at == self._committed_step() - 1:
+        if committed and self._position.peer_has_finished(self._committed_step() - 1):
             _log.warning(
                 "Another replica finished at step %d, but this one continues. Count with loader.epochs(n) "
                 "or manager.steps(n), because range(n) begins again after a restart. %s",
-                self._peer_finished_at,
+                self._committed_step() - 1,
                 BREAK_HINT,
             )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -19,7 +20,7 @@ class Models:
         self._wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self.device: Any = "cpu"
         self._is_registered = self.last_step_committed = False
-        self._nodes_after_step = 0
+        self._after_step = threading.local()  # like autograd's counter
 
     def add(self, manager: Any, model: Any) -> None:
         """Register a wrapper. A replica that heals also loads the wrapper's ``requires_grad`` flags."""
@@ -32,7 +33,7 @@ class Models:
         self.on_step_ended()
 
     def on_step_ended(self) -> None:
-        self._nodes_after_step, self.last_step_committed = internals.autograd_nodes_created(), False
+        self._after_step.nodes, self.last_step_committed = internals.autograd_nodes_created(), False
 
     def on_commit(self) -> None:
         self.last_step_committed = True
@@ -41,7 +42,8 @@ class Models:
 
     def may_have_run_forward(self) -> bool:
         """Return whether autograd has recorded anything since the last step, through any method or hook."""
-        return bool(self._wrappers) and internals.autograd_nodes_created() != self._nodes_after_step
+        before = getattr(self._after_step, "nodes", 0)
+        return bool(self._wrappers) and internals.autograd_nodes_created() != before
 
     def are_saved_for_backward(self) -> bool:
         parameters = (each for model in self._wrappers.values() for each in model.parameters())

@@ -33,7 +33,6 @@ from procguard.adapters.torch.gradients.optimizer import (
 )
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.setup.healed_parts import register_parts
@@ -221,7 +220,6 @@ def prepare(
         manager.catch_up()
         if manager.current_step():
             discovered.resumed()
-        loop_of(manager).script_tracks_progress = False
         results = [wrapped.get(id(each), each) for each in models]
         return (
             manager,

@@ -88,7 +88,12 @@ class VerifyingManager(Manager):
         final, step = self._final_weights, self._committed_step()
         if self._divergence_error:
             raise ReplicasDiverged(self._divergence_error)
-        if final is None or step == self._verified_at or self.should_stop() or not loop_of(self).commits:
+        if (
+            final is None
+            or step == self._verified_at
+            or self.should_stop()
+            or not loop_of(self).position.commits
+        ):
             return
         self._verified_at, current = step, self._round
         if current is None or (current.plan is not None and current.plan.replica_world_size == 1):
