@@ -129,3 +129,24 @@ def test_a_generator_can_tell_a_call_from_a_for_loop():
     assert next(generator()) is True
     for is_call in generator():
         assert is_call is False
+
+
+def test_a_forward_pass_creates_nodes_and_saves_its_weights_until_backward():
+    layer, before = nn.Linear(2, 2), internals.autograd_nodes_created()
+    with torch.no_grad():
+        layer(torch.ones(2))
+    assert internals.autograd_nodes_created() == before and not internals.is_saved_for_backward(layer.weight)
+    loss = layer(layer(torch.ones(1, 2))).sum()
+    assert internals.autograd_nodes_created() > before and internals.is_saved_for_backward(layer.weight)
+    loss.backward()
+    assert not internals.is_saved_for_backward(layer.weight)
+
+
+def test_the_script_is_told_apart_from_procguard_and_its_running_statements_are_found():
+    def getter():
+        return internals.is_called_by_script("getter")
+
+    assert getter() and not eval("getter()", {"__name__": "procguard.example", "getter": getter})
+    for number in range(1):
+        ((statements, names),) = [next(internals.script_statements()) for _ in range(1)]
+        assert list(map(type, statements)) == [ast.Assign, ast.For] and names["number"] == number

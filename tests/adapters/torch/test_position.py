@@ -133,3 +133,8 @@ def test_which_two_passes_cannot_be_replayed_as_empty_ones(counting, is_loop, se
         position.on_batch(current, epoch, STEP, PARTICIPANT)
         found += [position.on_commit(), position.on_commit()]
     assert found == [False, False, is_irregular, False]
+
+
+def test_only_a_repeated_heal_from_the_same_peers_at_the_same_step_keeps_the_gradients():
+    position, heals = Position(), [(0, "ab"), (0, "ab"), (0, "bc"), (1, "bc")]
+    assert [position.on_late_heal(*each) for each in heals] == [True, False, True, True]

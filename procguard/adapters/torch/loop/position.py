@@ -84,6 +84,7 @@ class Position:
         self._attempt_of_batch: int | None = None
         self._peek: tuple[int, Pass, bool] | None = None
         """The attempt and the pass of a possible peek, and whether ``next()`` fetched it."""
+        self._late_heal: object = None
         self._serving: Pass | None = None
         self._trained: Pass | None = None
 
@@ -132,6 +133,14 @@ class Position:
         """Return the attempt that a fetch has started since the last call. ``zero_grad`` belongs to it."""
         attempt, self._attempt_of_batch = self._attempt_of_batch, None
         return attempt
+
+    def on_late_heal(self, step: int, members: object) -> bool:
+        """Return whether a heal after the forward pass has changed the weights.
+
+        ``init_sync`` loads the same state in each attempt at step 0, which must be able to commit.
+        """
+        last, self._late_heal = self._late_heal, (step, members)
+        return last != self._late_heal
 
     def on_commit(self) -> bool:
         """Return whether this commit shows that empty passes could not bring the script back to this step."""

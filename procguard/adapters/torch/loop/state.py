@@ -114,5 +114,8 @@ def backward_must_start_step(manager: Any) -> bool:
 def begin_step_after_backward(manager: Any) -> None:
     """Start a step for work that is already done. The step fails if a heal makes that work stale."""
     manager.start_quorum()
-    if manager.has_healed() and manager.is_participating():
+    if not (manager.has_healed() and manager.is_participating()):
+        return
+    members = [(each.replica_id, each.incarnation) for each in manager.members()]
+    if loop_of(manager).position.on_late_heal(manager.current_step(), members):
         manager.report_error(ProcGuardError("this replica computed its gradients before it healed"))
