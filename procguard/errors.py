@@ -168,7 +168,15 @@ class DeviceConflict(CollectiveError):
 
 
 class CollectiveTimeout(CollectiveError, TimeoutError):
-    """A peer did not join the operation within the timeout."""
+    """A peer did not join the operation within the timeout.
+
+    Attributes:
+        silent_ranks: The replica ranks that the operation was waiting for, if they are known.
+    """
+
+    def __init__(self, message: str, quorum_id: int, silent_ranks: tuple[int, ...] = ()) -> None:
+        super().__init__(message, quorum_id)
+        self.silent_ranks = silent_ranks
 
 
 class CheckpointError(ProcGuardError):

@@ -173,9 +173,9 @@ class FencedGroup(ProcessGroup, Generic[Q]):
     def _close(self) -> None:
         """Release all resources. The current quorum has already ended."""
 
-    def _describe_wait(self) -> str:
-        """Describe what the group is blocked on, for timeout messages. Empty if unknown."""
-        return ""
+    def _describe_wait(self) -> tuple[str, tuple[int, ...]]:
+        """Return what the group is blocked on, as text and as ranks. Both are empty if it is unknown."""
+        return "", ()
 
     def advertise(self, host: str) -> None:
         """Set the host that ``handle()`` returns. The default, 127.0.0.1, is only reachable locally."""
@@ -244,9 +244,10 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         except (TimeoutError, concurrent.futures.TimeoutError):  # distinct classes before Python 3.11
             if not future.done():
                 reason = f"{what} of {quorum.config} took longer than {timeout_s:g} s"
-                if missing := self._describe_wait():
+                missing, ranks = self._describe_wait()
+                if missing:
                     reason += f": waiting for {missing}"
-                quorum.end(CollectiveTimeout(reason, quorum.config.quorum_id))
+                quorum.end(CollectiveTimeout(reason, quorum.config.quorum_id, ranks))
         error = future.exception()  # None if the result won the race against the timeout
         if isinstance(error, CollectiveError):
             raise without_traceback(error)
@@ -261,7 +262,9 @@ class FencedGroup(ProcessGroup, Generic[Q]):
 
 def without_traceback(error: CollectiveError) -> CollectiveError:
     """Copy an error without its traceback, whose frames would keep connections and gradients alive."""
-    return type(error)(str(error), error.quorum_id)
+    copy = type(error)(str(error), error.quorum_id)
+    vars(copy).update(vars(error))
+    return copy
 
 
 def check_capacity(tasks_count: int) -> None:

@@ -151,5 +151,5 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     def _close(self) -> None:
         self._io.stop(SHUTDOWN_TIMEOUT_S)
 
-    def _describe_wait(self) -> str:
+    def _describe_wait(self) -> tuple[str, tuple[int, ...]]:
         return self._io.describe_wait()

@@ -69,8 +69,8 @@ class IoThread:
         """Wake the thread so that it notices a new task or a quorum change. Thread-safe."""
         self._wakeup.wake()
 
-    def describe_wait(self) -> str:
-        """Describe what the thread is waiting for. Thread-safe."""
+    def describe_wait(self) -> tuple[str, tuple[int, ...]]:
+        """Describe what the thread is waiting for, and list the ranks. Thread-safe."""
         ring = self._ring
         return self._rendezvous.describe_wait() if ring is None else ring.describe_wait()
 

@@ -318,15 +318,17 @@ class Rendezvous:
         self._acceptor.refuse()
         return links
 
-    def describe_wait(self) -> str:
-        """Describe what the rendezvous is waiting for. Thread-safe."""
-        successor, reasons = self._outgoing, []
+    def describe_wait(self) -> tuple[str, tuple[int, ...]]:
+        """Describe what the rendezvous is waiting for, and list the ranks. Thread-safe."""
+        successor, reasons, ranks = self._outgoing, [], []
         if successor is not None and not successor.is_answered:
             error = f" (last: {successor.last_error})" if successor.last_error else ""
-            reasons.append(f"{successor.config.name(successor.config.successor)} to answer{error}")
+            ranks.append(successor.config.successor)
+            reasons.append(f"{successor.config.name(ranks[-1])} to answer{error}")
         if successor is not None and self._acceptor.predecessor is None:
-            reasons.append(f"{successor.config.name(successor.config.predecessor)} to connect")
-        return " and ".join(reasons) or "this rank's own I/O thread"
+            ranks.append(successor.config.predecessor)
+            reasons.append(f"{successor.config.name(ranks[-1])} to connect")
+        return " and ".join(reasons) or "this rank's own I/O thread", tuple(ranks)
 
     def end(self) -> None:
         """Abandon any ring that is forming, and reject further connections for the latest quorum."""

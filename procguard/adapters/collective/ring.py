@@ -235,20 +235,23 @@ class Ring:
         if self._wakeup.fileno() in events:
             self._wakeup.clear()
         if left_s <= 0:
-            message = f"{self._op_label()} took too long: waiting for {self.describe_wait()}"
-            raise CollectiveTimeout(message, self._config.quorum_id)
+            missing, ranks = self.describe_wait()
+            message = f"{self._op_label()} took too long: waiting for {missing}"
+            raise CollectiveTimeout(message, self._config.quorum_id, ranks)
         if events.get(self._successor.fileno(), 0) & ~select.POLLOUT:
             raise self._successor_disconnect_error()
 
-    def describe_wait(self) -> str:
-        """Describe which peers the current ring step is waiting for. Thread-safe."""
-        config, reasons = self._config, []
+    def describe_wait(self) -> tuple[str, tuple[int, ...]]:
+        """Describe which peers the current ring step is waiting for, and list them. Thread-safe."""
+        config, reasons, ranks = self._config, [], []
         if self._incoming:
+            ranks.append(config.predecessor)
             reasons.append(f"{config.name(config.predecessor)} to send")
         if self._outgoing:
+            ranks.append(config.successor)
             reasons.append(f"{config.name(config.successor)} to receive")
         steps = 2 * (config.world_size - 1)
-        return f"{' and '.join(reasons) or 'this rank'} in step {self._step + 1} of {steps}"
+        return f"{' and '.join(reasons) or 'this rank'} in step {self._step + 1} of {steps}", tuple(ranks)
 
     def close(self) -> None:
         close_link(self._predecessor)

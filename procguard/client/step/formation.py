@@ -1,10 +1,7 @@
 """Sets up each training step: requests a quorum, configures the process group, and sends or fetches state.
 
-- A *round* is one attempt at a step.
-- A *standing quorum* is a quorum that is reused across steps.
-- To *heal* is to load the training state from an up-to-date replica.
-- An *observer* is a new replica that does not train yet. It fetches the training state during its startup, in
-  a *transfer quorum*, which runs no training step (see ``catch_up``).
+An *observer* is a new replica that fetches the state during its startup, in a *transfer quorum*, which runs
+no training step (see ``catch_up``).
 """
 
 from __future__ import annotations
@@ -31,6 +28,7 @@ from procguard.errors import (
     CheckpointError,
     CollectiveAborted,
     CollectiveError,
+    CollectiveTimeout,
     DeviceConflict,
     QuorumAbandoned,
     QuorumTimeout,
@@ -299,11 +297,9 @@ class Formation:
         return True
 
     def _failed_to_connect(self, current: Round, quorum: Quorum, error: CollectiveError) -> None:
-        failure, text = classify_error(error, from_training_loop=False), str(error)
-        named = [
-            each.replica_id for each in quorum.participants if f"({each.ranks[self._rank].handle})" in text
-        ]
-        self._recorder.fail(failure, error, named if failure is Failure.TIMEOUT else ())
+        ranks = sorted({*error.silent_ranks}) if isinstance(error, CollectiveTimeout) else []
+        silent = [quorum.participants[rank].replica_id for rank in ranks]
+        self._recorder.fail(classify_error(error, from_training_loop=False), error, silent)
         if current.fail(error):
             _log.warning("Step %d will not commit: %s", self._state.progress.step, error)
 

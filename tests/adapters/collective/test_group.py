@@ -274,6 +274,7 @@ def test_wait_times_out_with_an_error_that_names_the_rank_that_never_called_allr
         work.wait(timedelta(milliseconds=50))
     assert f"rank 1 ({second.handle()}) to send" in str(caught.value)
     assert isinstance(first.errored(), CollectiveTimeout)
+    assert set(caught.value.silent_ranks) == {1}
     with pytest.raises(CollectiveError, match="closed"):
         second.allreduce([np.ones(2)]).wait()
     ranks.configure(groups, 2)

@@ -21,6 +21,7 @@ from procguard.client.step.train_state import DEFAULT_PART, Phases, Progress, Tr
 from procguard.errors import (
     CheckpointError,
     CollectiveError,
+    CollectiveTimeout,
     ProcGuardError,
     QuorumTimeout,
     UnsupportedState,
@@ -438,3 +439,14 @@ def test_a_multi_rank_replica_fails_the_step_if_its_new_quorum_contains_a_failed
     assert isinstance(round_.error, CollectiveError)
     assert round_.plan is not None
     assert not rank_1_harness.pg.configured
+
+
+def test_a_connection_timeout_reports_the_ranks_of_the_error_whatever_its_text(
+    harness: Harness,
+) -> None:
+    b, c = peer("b", 2), peer("c", 3)
+    harness.pg.configure_errors.append(CollectiveTimeout(f"({b.ranks[0].handle})", 0, silent_ranks=(2,)))
+    harness.run(quorum_with(1, b, c))
+    recorder = harness.formation._recorder
+    recorder.end(0, None, update_stats=False, has_healed=False)
+    assert recorder.report.silent_peers == ("c",)

@@ -38,7 +38,7 @@ from procguard.adapters.torch.groups.futures import torch_future
 from procguard.adapters.torch.groups.nccl import NcclBackend
 from procguard.adapters.torch.groups.payload import Payload, new_pool
 from procguard.adapters.torch.groups.quorum import Backend, TorchQuorum, WaitHandles, backend_error
-from procguard.adapters.torch.groups.store import await_ranks, describe_missing_ranks, sync_stores
+from procguard.adapters.torch.groups.store import await_ranks, missing_ranks, sync_stores
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
@@ -158,8 +158,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         try:
             self._await(quorum.connect_task.future, quorum, "configure", timeout_s)
         except CollectiveTimeout as error:
-            absent = describe_missing_ranks(config) or "torch to connect the ranks"
-            raise CollectiveTimeout(f"{error}: waiting for {absent}", quorum_id) from None
+            ranks = missing_ranks(config)
+            absent = ", ".join(f"replica rank {each} ({handles[each]})" for each in ranks)
+            text = f"{error}: waiting for {absent or 'torch to connect the ranks'}"
+            raise CollectiveTimeout(text, quorum_id, ranks) from None
 
     def allreduce(
         self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False, step: int | None = None

@@ -88,7 +88,7 @@ def _keys(store: Store, rank: int) -> list[str]:
     return [key for key in known if store.check([key])]
 
 
-def describe_missing_ranks(config: QuorumConfig) -> str:
+def missing_ranks(config: QuorumConfig) -> tuple[int, ...]:
     """List the ranks that have not joined this quorum or do not respond.
 
     Thread-safe. Blocks for at most ``PROBE_TIMEOUT_S``.
@@ -98,8 +98,7 @@ def describe_missing_ranks(config: QuorumConfig) -> str:
     answers = {rank: threads.submit(_has_joined, config, rank) for rank in others}
     done = wait(answers.values(), PROBE_TIMEOUT_S).done
     threads.shutdown(wait=False)
-    absent = (rank for rank, answer in answers.items() if answer not in done or not answer.result())
-    return ", ".join(f"replica rank {rank} ({config.handles[rank]})" for rank in absent)
+    return tuple(rank for rank, answer in answers.items() if answer not in done or not answer.result())
 
 
 def _has_joined(config: QuorumConfig, rank: int) -> bool:
