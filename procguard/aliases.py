@@ -31,6 +31,16 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "supervisor.state": _STATE,
     # Release 25e89d7, whose installed console scripts import ``procguard.ctrl_c``
     "ctrl_c": ("entrypoints", "system.ctrl_c"),
+    # Release ddb7537c
+    "adapters.torch.trainer_manager": (
+        "adapters.torch.manager.writer_election",
+        "adapters.torch.trainers.checkpoint_writer",
+        "adapters.torch.trainers.checkpoint_directory",
+        "adapters.torch.trainers.evaluation",
+        "adapters.torch.setup.options",
+    ),
+    "adapters.torch.trainer_replica": ("adapters.torch.setup.builder",),
+    "adapters.torch.verifying_manager": ("adapters.torch.manager.training_manager",),
     # ProcGuard 0.x
     "adapters.base": ("adapters.communication.base", "transport.base"),
     "adapters.mock_adapter": ("adapters.communication.mock",),
@@ -65,13 +75,9 @@ _GROUPED = {
     ),
     ("adapters.torch", "manager"): "training_manager lone_membership",
     ("adapters.torch", "model"): "parallelism parameter_groups whole_tensors seeding",
-    ("adapters.torch", "setup"): "preparation healed_parts trainer_manager",
-    ("adapters.torch", "trainers"): """
-        trainer_replica checkpoint_directory event_files change_summary
-    """,
-    ("adapters.torch", "verification"): """
-        final_weights state_difference duplicate_data verifying_manager
-    """,
+    ("adapters.torch", "setup"): "preparation healed_parts",
+    ("adapters.torch", "trainers"): "checkpoint_directory event_files change_summary",
+    ("adapters.torch", "verification"): "final_weights state_difference duplicate_data",
     ("adapters.torch", "wrappers"): "prepared prepared_step updates discovered_state",
 }
 """The modules that moved from a package into one of its subpackages."""
@@ -97,6 +103,7 @@ MOVED = {
 RENAMED = {
     "messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"},
     "ctrl_c": {"as_ever": "restore_default", "Working": "Interruptible"},
+    "adapters.torch.verifying_manager": {"VerifyingManager": "TrainingManager"},
     "config.schema": {"Broken": "Violation"},
     "guard.process.exits": {"killed_late": "with_timeout_note"},
     "guard.process.log_file": {"LogFile.settle": "reconcile"},

@@ -114,10 +114,9 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                # Always include a reason in the notification: peers interpret a departure without one as the
-                # end of training.
+                # Trainers of earlier releases interpret a departure without a text as the end of training.
                 text = text or "before the end of training"
-            self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
+            self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text, leave_reason=leave.reason), now)
         elif slot is not None and not slot.member.live:  # the member was evicted before its Leave arrived
             slot.member.step = max(slot.member.step, leave.step)
             self.launches.departed(slot.member, leave.reason)

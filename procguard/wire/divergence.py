@@ -22,6 +22,7 @@ from typing import NamedTuple
 from procguard.wire.messages import Divergence, Participant
 
 CHECKSUM_MARKER = b"\n\x01state "
+_DIVERGED_LINE = b"diverged"
 _CHECKSUM_LINE = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
 
 
@@ -34,10 +35,16 @@ class StateChecksum(NamedTuple):
     """The step at which the replica last healed or resumed (0 if never). None in a periodic check."""
 
 
+DIVERGED = StateChecksum(False, ())
+"""Sent in place of a checksum by a replica that still differs after a second heal. It ends the job."""
+
+
 def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:
     """Append a checksum line to ``text``, the rest of a quorum request's ``data`` field."""
     if reported is None:
         return text
+    if reported == DIVERGED:
+        return text + CHECKSUM_MARKER + _DIVERGED_LINE
     sums = " ".join([f"{each:016x}" for each in reported.sums])
     after = "" if reported.healed_at is None else f" after {reported.healed_at}"
     return text + CHECKSUM_MARKER + f"{'heal' if reported.heals else 'tell'} {sums}{after}".encode()
@@ -46,6 +53,8 @@ def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:
 def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
     """The inverse of ``append_checksum``. Without a valid checksum line, return ``(data, None)``."""
     text, mark, last = data.rpartition(CHECKSUM_MARKER)
+    if mark and last == _DIVERGED_LINE:
+        return text, DIVERGED
     match = _CHECKSUM_LINE.fullmatch(last) if mark else None
     if match is None:
         return data, None
@@ -53,9 +62,15 @@ def split_checksum(data: bytes) -> tuple[bytes, StateChecksum | None]:
     return text, StateChecksum(match[1] == b"heal", sums, None if match[3] is None else int(match[3]))
 
 
+def has_diverged(participant: Participant) -> bool:
+    return participant.data.endswith(CHECKSUM_MARKER + _DIVERGED_LINE)
+
+
 def combine_checksums(ranks: Iterable[Participant]) -> StateChecksum | None:
     """Combine the checksums of a replica's ranks, in order. Return None if any rank has none."""
     reported = [split_checksum(rank.data)[1] for rank in ranks]
+    if DIVERGED in reported:
+        return DIVERGED
     known = [each for each in reported if each is not None]
     if len(known) < len(reported):
         return None
@@ -72,7 +87,9 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     if len(reported) < 2:
         return None
     furthest = max((p.step, p.committed_in) for p in participants)
-    compared = {p.replica_id: state for p, state in reported if (p.step, p.committed_in) == furthest}
+    compared = {
+        p.replica_id: state for p, state in reported if (p.step, p.committed_in) == furthest and state.sums
+    }
     counted = Counter([state.sums for state in compared.values()])
     if len(counted) < 2:
         return None

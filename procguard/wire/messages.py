@@ -175,7 +175,18 @@ _CAUSE_DESCRIPTIONS = {
 }
 
 
-@optional_fields()
+class LeaveReason(IntEnum):
+    UNSTATED = 0
+    """The replica exited with code 0 without calling ``shutdown()``, or runs an earlier release."""
+    FINISHED = 1
+    STOPPED = 2
+    """This replica stopped gracefully before the end of training."""
+    JOB_STOPPED = 3
+    """The replica stopped because a graceful stop was agreed for the whole job."""
+    FAILED = 4
+
+
+@optional_fields("leave_reason")
 class Cause(NamedTuple):
     """A ``CauseKind`` with details. ``text`` is, for example, the trainer's exception."""
 
@@ -184,6 +195,7 @@ class Cause(NamedTuple):
     signal: UInt63 | None = None
     core_dumped: bool = False
     text: Text = ""
+    leave_reason: LeaveReason = LeaveReason.UNSTATED
 
     @property
     def is_suspicion(self) -> bool:
@@ -414,17 +426,6 @@ class QuorumRequest(NamedTuple):
     ttl_s: Seconds
     """How long the request stays valid. Send 0 to withdraw it."""
     participant: Participant
-
-
-class LeaveReason(IntEnum):
-    UNSTATED = 0
-    """The replica exited with code 0 without calling ``shutdown()``, or runs an earlier release."""
-    FINISHED = 1
-    STOPPED = 2
-    """This replica stopped gracefully before the end of training."""
-    JOB_STOPPED = 3
-    """The replica stopped because a graceful stop was agreed for the whole job."""
-    FAILED = 4
 
 
 @optional_fields("reason")
@@ -783,6 +784,14 @@ class Notice(NamedTuple):
         An exit by a signal does not count, because it can happen during a collective.
         """
         return self.left and self.cause.signal is None
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the member left because its training was complete."""
+        if self.cause.leave_reason is not LeaveReason.UNSTATED:
+            return self.cause.leave_reason is LeaveReason.FINISHED
+        # An earlier lighthouse sends no reason, but gives every other departure a text.
+        return self.left_in_good_order and not self.cause.text
 
     def __str__(self) -> str:
         return f"{self.replica_id}: {self.cause}, step {self.step}"

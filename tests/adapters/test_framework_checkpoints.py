@@ -22,6 +22,7 @@ from procguard.adapters.accelerate import Accelerator
 from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.adapters.transformers import ProcGuardTrainer
+from procguard.errors import UsageError
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters import framework_checkpoints, framework_scripts
@@ -48,6 +49,28 @@ def crash(manager):
 def assert_trained(directory, steps):
     """Check that the checkpoint of step ``steps`` matches the same number of steps in plain PyTorch."""
     assert_equals_reference(CheckpointDirectory(directory / "checkpoints").dir_of(steps), steps, prefix="net")
+
+
+@FRAMEWORKS
+def test_by_default_a_nan_gradient_never_reaches_the_weights_and_states_are_compared(tmp_path, framework):
+    """The third loss is NaN. Its step is repeated, so the result equals that of plain PyTorch."""
+    factors, mse_loss, checks = [1.0, 1.0, float("nan")], torch.nn.functional.mse_loss, []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            torch.nn.functional,
+            "mse_loss",
+            lambda *pair: mse_loss(*pair) * (factors.pop(0) if factors else 1),
+        )
+        train = getattr(framework_checkpoints, f"with_{framework}")
+        train(tmp_path, 4, lambda manager: checks.append(manager._state_check.is_due(1000)))
+    assert not factors and set(checks) == {True}
+    assert_trained(tmp_path, 4)
+
+
+@FRAMEWORKS
+def test_a_misspelled_option_is_rejected_with_the_right_name(tmp_path, framework):
+    with pytest.raises(UsageError, match=r"'checkpoint_evry'.*checkpoint_every"):
+        getattr(framework_checkpoints, f"with_{framework}")(tmp_path, 1, None, checkpoint_evry=1)
 
 
 @FRAMEWORKS

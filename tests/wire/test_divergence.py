@@ -14,10 +14,12 @@ from hypothesis import strategies as st
 
 from procguard.wire.divergence import (
     CHECKSUM_MARKER,
+    DIVERGED,
     StateChecksum,
     append_checksum,
     combine_checksums,
     divergence_among,
+    has_diverged,
     split_checksum,
 )
 from procguard.wire.messages import Divergence, Participant
@@ -125,3 +127,11 @@ def test_real_trainers_detect_a_flipped_weight_bit_and_heal_the_replica(tmp_path
 
 def trainer_step(trio: list) -> int:
     return min(trainer.last["step"] for trainer in trio)
+
+
+def test_one_rank_can_report_a_permanent_divergence_which_is_not_compared_as_a_checksum() -> None:
+    ranks = [reporting("c"), participant("c", data=append_checksum(b"a model", DIVERGED))]
+    merged = reporting("c")._replace(data=append_checksum(b"a model", combine_checksums(ranks)))
+    assert has_diverged(merged) and split_checksum(merged.data)[0] == b"a model"
+    assert found(reporting("a", 1), reporting("b", 1), merged) is None
+    assert not has_diverged(reporting("a", 1)._replace(stop_reason="Healing again did not help. "))

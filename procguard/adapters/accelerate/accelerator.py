@@ -26,10 +26,11 @@ from procguard.adapters.torch import PreparedModel, TrainingManager, prepare
 from procguard.adapters.torch.data.generator_order import generator_seed
 from procguard.adapters.torch.gradients.kept_gradients import KeptGradients
 from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole, saving_whole
-from procguard.adapters.torch.setup.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter, WriterElection
+from procguard.adapters.torch.setup.options import DEFAULT_TIMEOUT, SetupOptions
 from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume_from, staged
-from procguard.adapters.torch.trainers.trainer_replica import loader_options, reject_accumulation
+from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.torch.wrappers.prepared import unknown_parameter_error
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
@@ -88,7 +89,8 @@ class Accelerator(accelerate.Accelerator):
         if replicas < 1:
             raise UsageError(f"replicas is {replicas}; it must be at least 1")
         self._replicas = replicas
-        self._options = loader_options(global_batch_size, seed_micro_batches, loader)
+        self._options: dict[str, Any] = {"global_batch_size": global_batch_size}
+        self._options |= {"seed_micro_batches": seed_micro_batches} | (loader or {})
         self._options |= {"min_replica_size": min_replica_size, "checkpoint_dir": checkpoint_dir}
         self._options |= manager or {}
         self._modules: list[Any] = []
@@ -210,7 +212,9 @@ class Accelerator(accelerate.Accelerator):
         if self._manager is not None or self._train_loader is None or not trained:
             return
         parts = self.gradient_accumulation_steps
-        reject_accumulation(self._options["global_batch_size"], "gradient_accumulation_steps", parts)
+        SetupOptions(data={"global_batch_size": self._options["global_batch_size"]}).check_accumulation(
+            "gradient_accumulation_steps", parts
+        )
         seed = self.dataloader_config.data_seed
         if seed is None and generator_seed(self._train_loader.source) is None:
             seed = last_seed.value

@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from procguard.adapters.lightning.internals import BaseStrategy
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole
-from procguard.adapters.torch.trainers.trainer_replica import TrainerReplica
+from procguard.adapters.torch.setup.builder import ReplicaBuilder
 from procguard.errors import UsageError
 
 
@@ -26,7 +26,7 @@ class ReplicaStrategy(BaseStrategy):
     global_rank = local_rank = node_rank = 0
     world_size = 1
 
-    def __init__(self, replica: TrainerReplica) -> None:
+    def __init__(self, replica: ReplicaBuilder) -> None:
         super().__init__()
         self._replica = replica
         self._mesh: Any = None

@@ -1,10 +1,7 @@
 """``ProcGuardStrategy``, which makes Lightning's ``Trainer`` fault tolerant.
 
-Each step is computed by a *quorum*, the replicas that are currently healthy. The step *commits* (updates the
-weights) only if the gradient exchange succeeded. Otherwise ``optimizer_step`` retries it with a new quorum
-and a newly assigned batch, so that Lightning's loops, schedulers and loggers count only committed steps.
-
-A replica that has fallen behind *heals* by loading the state of a peer.
+``optimizer_step`` retries a step that does not commit, with a new quorum and a newly assigned batch, so that
+Lightning's loops, schedulers and loggers count only committed steps.
 """
 
 from __future__ import annotations
@@ -35,26 +32,19 @@ from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.lightning.unsupported_options import BATCH_COUNT_EXAMPLES, reject_unsupported_options
 from procguard.adapters.torch import TrainingManager
+from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.data.generator_order import generator_seed
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.lone_membership import is_alone
+from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.model.whole_tensors import gather, is_sharded
-from procguard.adapters.torch.setup.trainer_manager import (
-    DEFAULT_TIMEOUT,
-    CheckpointWriter,
-    WriterElection,
-    evaluation,
-    resume,
-    warn_save_skipped,
-)
-from procguard.adapters.torch.trainers.trainer_replica import (
-    TrainerReplica,
-    buffer_keys,
-    loader_options,
-    reject_accumulation,
-)
+from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
+from procguard.adapters.torch.trainers.checkpoint_directory import resume
+from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
+from procguard.adapters.torch.trainers.evaluation import evaluation
+from procguard.adapters.torch.wrappers.prepared import PreparedModel
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
@@ -96,7 +86,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
         checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass the
             other checkpoint arguments of ``prepare``, such as ``checkpoint_every``, as keywords.
-        **manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
+        **manager: Additional ``Manager`` arguments, such as ``timeout``. The defaults are ``prepare``'s.
     """
 
     strategy_name = "procguard"
@@ -114,9 +104,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         checkpoint_dir: str | os.PathLike[str] | None = None,
         **manager: Any,
     ) -> None:
-        manager["checkpoint_dir"] = checkpoint_dir
-        data = loader_options(global_batch_size, seed_micro_batches, loader)
-        super().__init__(TrainerReplica(manager | {"min_replica_size": min_replica_size, "pg": pg}, data))
+        manager |= {"min_replica_size": min_replica_size, "pg": pg, "checkpoint_dir": checkpoint_dir}
+        manager |= {"global_batch_size": global_batch_size, "seed_micro_batches": seed_micro_batches}
+        super().__init__(ReplicaBuilder(manager | (loader or {})))
         if replicas is not None and (type(replicas) is not int or replicas < 1):
             raise UsageError(f"replicas is {replicas!r}; use an integer of at least 1")
         self._seed, self._replicas = seed, replicas
@@ -124,7 +114,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._lr_schedule_steps = inf
         """The ``estimated_stepping_batches`` that the module read during setup to size its LR schedule."""
         self._log_directories: LogDirectories
-        self._has_global_batch = self._replica.global_batch_size is not None
+        self._has_global_batch = self._replica.options.global_batch_size is not None
         self._manager: TrainingManager | None = None
         self._loops: TrainingLoops
         self._writer: CheckpointWriter
@@ -159,17 +149,16 @@ class ProcGuardStrategy(ReplicaStrategy):
                 "manual optimization, see docs/guides/custom-loop.md"
             )
         reject_unsupported_options(trainer)
-        accumulation_steps = trainer.accumulate_grad_batches
-        reject_accumulation(self._replica.global_batch_size, "accumulate_grad_batches", accumulation_steps)
+        self._replica.options.check_accumulation("accumulate_grad_batches", trainer.accumulate_grad_batches)
         self._loops, self._estimated_total_steps, self._has_started_training = (
             TrainingLoops(trainer),
             None,
             False,
         )
         self._manager = self._replica.join(
+            self.root_device,
             self._heal,
             self._healing_state,
-            self.root_device,
             ["callbacks", METRICS_KEY, VALIDATION_METRIC_NAMES_KEY, LOGGER_VERSIONS_KEY],
         )
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
@@ -187,7 +176,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         loaders = [each.loader for each in self._loops.loaders()]
         if any(each.is_streaming for each in loaders):
             return estimate
-        orders, fixed = [each.sampler.order for each in loaders], self._replica.global_batch_size
+        orders, fixed = [each.sampler.order for each in loaders], self._replica.options.global_batch_size
         replicas = 1 if fixed else self._expected_replicas()
         sizes = [(each.dataset_size, fixed or each.share_size * replicas) for each in orders]
         limit = trainer.limit_train_batches
@@ -197,12 +186,12 @@ class ProcGuardStrategy(ReplicaStrategy):
         return self._estimated_total_steps
 
     def _expected_replicas(self) -> int:
-        settings, arguments = TrainerSettings.read(), self._replica.arguments
+        settings, options = TrainerSettings.read(), self._replica.options
         if self._replicas or settings.num_replica_groups:
             return self._replicas or self.manager.expected_replicas
-        min_replicas: int = arguments["min_replica_size"]
+        min_replicas = options.min_replica_size
         if self._estimated_total_steps is None and not is_alone(
-            settings, arguments.get("lighthouse_addr"), min_replicas
+            settings, options.others.get("lighthouse_addr"), min_replicas
         ):
             _log.warning(
                 "estimated_stepping_batches assumes %d replica(s). With more, training ends before the "
@@ -212,8 +201,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         return min_replicas
 
     def wrap_model(self, model: Any) -> Any:
-        self._replica.synchronize(model)
-        return model if self._manager is None else self._replica.wrap(self._manager, model)
+        group = self._replica.detect_parallelism(model).local_group
+        self._replica.broadcast(model)
+        return model if self._manager is None else PreparedModel(self._manager, model, group, None)
 
     def on_train_start(self) -> None:
         """Load the newest state from a checkpoint or a peer, before the first epoch's hooks."""
@@ -221,21 +211,18 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._stop_all, self._is_path_taken, partial(average_metrics, self.manager)
         )
         self._restore_data_position()
-        if self.manager.has_checkpoints:
-            if self.manager.stops_on_sigterm:
-                self._loops.remove_sigterm_handler()
-            ranks, loader = tuple(range(self._replica.ranks)), self._loaders[0].loader
-            trained = ModelState(self.lightning_module, self.optimizers[0], ranks)
-            rest = StateFns(self._resume, lambda: self._loops.checkpoint_state() | self._logger_state())
-            self._replica.start_checkpoints(self.manager, trained, loader, "lightning", rest)
-        self.manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
-        self.manager.verify_heals(
-            self.lightning_module, self.optimizers, VERIFIED_STATE_KEYS, lambda: self._loaders[0].loader.epoch
+        manager, loops, optimizer = self.manager, self._loops, self.optimizers[0]
+        if manager.stops_on_sigterm:
+            loops.remove_sigterm_handler()
+        manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
+        trained = ModelState(self.lightning_module, optimizer, self._replica.all_ranks)
+        rest = StateFns(self._resume, lambda: loops.checkpoint_state() | self._logger_state())
+        state = ManagerState(trained, self._loaders[0].loader.sampler, {DEFAULT_PART: ("lightning", rest)})
+        self._replica.start(
+            manager, state, self.optimizers, VERIFIED_STATE_KEYS, lambda: self._loaders[0].loader.epoch
         )
-        if not self.manager.catch_up() and self._loops.resumes_within_epoch:
-            self._replica.before_epoch_hooks(
-                self.manager, StateFns(self._loops.load, self._loops.checkpoint_state)
-            )
+        if loops.resumes_within_epoch:
+            self._replica.before_epoch_hooks(manager, optimizer, StateFns(loops.load, loops.checkpoint_state))
         self._has_started_training = True
         self._trainer.should_stop |= self._trainer.global_step >= self._lr_schedule_steps
 
@@ -489,7 +476,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def on_train_end(self) -> None:
         """Check that all replicas have the same final weights, and wait for the last checkpoint write."""
         self.manager.verify_final_weights()
-        self._writer.finish(self._replica.arguments.get("timeout", DEFAULT_TIMEOUT))
+        self._writer.finish(self._replica.options.timeout)
         self.checkpoint_io.teardown()  # finish background writes before peers learn that this replica left
         self._loops.end_training()
         self.manager.finish_checkpoints()

@@ -1,8 +1,4 @@
-"""The base class and helpers of ``ProcGuardTrainer`` that use private APIs of Transformers' ``Trainer``.
-
-A step *commits* when the data-parallel replicas agree to apply it. *Missed steps* are those that committed
-while this replica was down. It catches up on them by loading a peer's state.
-"""
+"""The base class and helpers of ``ProcGuardTrainer`` that use private APIs of Transformers' ``Trainer``."""
 
 from __future__ import annotations
 
@@ -21,9 +17,9 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import rotate_checkpoints
 
 from procguard.adapters.torch import ElasticLoader, TrainingManager
-from procguard.adapters.torch.setup.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter
+from procguard.adapters.torch.setup.builder import ReplicaBuilder
 from procguard.adapters.torch.trainers.checkpoint_directory import staged
-from procguard.adapters.torch.trainers.trainer_replica import TrainerReplica
+from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 
@@ -56,7 +52,7 @@ class BaseTrainer(Trainer):
 
     _manager: TrainingManager | None = None
     _loader: ElasticLoader
-    _replica: TrainerReplica
+    _replica: ReplicaBuilder
     _writer: CheckpointWriter
     _totals: JobTotals
     _epochs: Epochs
@@ -170,7 +166,7 @@ class BaseTrainer(Trainer):
         """
         if self._manager is not None:
             self._manager.verify_final_weights()
-        self._writer.finish(self._replica.arguments.get("timeout", DEFAULT_TIMEOUT))
+        self._writer.finish(self._replica.options.timeout)
         if self._manager is not None:
             # Finish pending checkpoints before Trainer loads the best model's weights.
             self._manager.finish_checkpoints()

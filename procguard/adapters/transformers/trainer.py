@@ -1,8 +1,5 @@
 """``ProcGuardTrainer``, a fault-tolerant subclass of Transformers' ``Trainer``.
 
-As in torchft, a *quorum* is the set of replicas that train a step together, and the step *commits* if they
-agree to apply it. A replica that is behind *heals* by loading a peer's state.
-
 On the last micro-batch of a step, ``training_step`` blocks until the step commits, and retries with a new
 quorum if necessary. Trainer therefore never sees a failed step, and its gradient clipping, optimizer,
 scheduler and callbacks work unchanged. Each retry loads the batches that the new quorum assigns to this
@@ -19,22 +16,15 @@ from pathlib import Path
 from typing import Any
 
 from procguard.adapters.torch import MicroBatches, TrainingManager
+from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.loop.state import loop_of
-from procguard.adapters.torch.setup.trainer_manager import (
-    CheckpointWriter,
-    WriterElection,
-    evaluation,
-    resume,
-    warn_save_skipped,
-)
-from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume_from
-from procguard.adapters.torch.trainers.trainer_replica import (
-    TrainerReplica,
-    buffer_keys,
-    loader_options,
-    reject_accumulation,
-)
+from procguard.adapters.torch.manager.writer_election import WriterElection
+from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
+from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume, resume_from
+from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
+from procguard.adapters.torch.trainers.evaluation import evaluation
+from procguard.adapters.torch.wrappers.prepared import PreparedModel
 from procguard.adapters.transformers.callback_state import CallbackState
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import (
@@ -80,7 +70,7 @@ class ProcGuardTrainer(BaseTrainer):
             schedule. Required unless the launcher provides it, ``TrainingArguments`` sets ``max_steps``, or
             you pass ``global_batch_size``.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
-        manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
+        manager: Additional ``Manager`` arguments, such as ``timeout``. The defaults are ``prepare``'s.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -107,18 +97,16 @@ class ProcGuardTrainer(BaseTrainer):
         checkpoint_dir: str | os.PathLike[str] | None = None,
         **kwargs: Any,
     ) -> None:
-        self._replica = TrainerReplica(
-            {"min_replica_size": min_replica_size, "pg": pg, "checkpoint_dir": checkpoint_dir}
-            | (manager or {}),
-            loader_options(global_batch_size, seed_micro_batches, loader),
-        )
+        options = {"min_replica_size": min_replica_size, "pg": pg, "checkpoint_dir": checkpoint_dir}
+        options |= {"global_batch_size": global_batch_size, "seed_micro_batches": seed_micro_batches}
+        self._replica = ReplicaBuilder(options | (manager or {}) | (loader or {}))
         self._replicas = replicas
         self._reducer: Any = None
         self._batches: MicroBatches
         self._remaining_batches: list[Any] = []
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
-        self._is_checkpoint_writer, self._healed_at_startup = True, False
+        self._is_checkpoint_writer = True
         super().__init__(*args, **kwargs)
 
     @property
@@ -132,7 +120,7 @@ class ProcGuardTrainer(BaseTrainer):
         """Run ``Trainer.train``. ``max_steps`` counts committed steps."""
         reject_unsupported_options(self)
         replica, parts = self._replica, self.args.gradient_accumulation_steps
-        reject_accumulation(replica.global_batch_size, "gradient_accumulation_steps", parts)
+        replica.options.check_accumulation("gradient_accumulation_steps", parts)
         replica.connect_ranks(self.args.device)
         if replica.ranks != self.args.world_size:
             raise UsageError(
@@ -141,7 +129,7 @@ class ProcGuardTrainer(BaseTrainer):
             )
         self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
         self._manager = manager = replica.join(
-            self._heal, self._healing_state, self.args.device, [PROGRESS, CALLBACKS, TOTALS, EPOCHS]
+            self.args.device, self._heal, self._healing_state, [PROGRESS, CALLBACKS, TOTALS, EPOCHS]
         )
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._set_replica_index, all_ranks=replica.ranks > 1
@@ -184,13 +172,13 @@ class ProcGuardTrainer(BaseTrainer):
         order = self._loader.sampler.order
         if max_steps <= 0 and self._replicas is None and TrainerSettings.read().num_replica_groups:
             self._replicas = self.manager.expected_replicas
-        step_size = replica.global_batch_size or order.share_size * (self._replicas or 1)
+        step_size = replica.options.global_batch_size or order.share_size * (self._replicas or 1)
         if self._loader.is_streaming and max_steps <= 0:
             raise UsageError("the length of a stream is unknown; set max_steps in TrainingArguments")
         size = max_steps * step_size if self._loader.is_streaming else order.dataset_size
         steps_per_epoch = -(-size // step_size)
         if max_steps <= 0:
-            if self._replicas is None and replica.global_batch_size is None:
+            if self._replicas is None and replica.options.global_batch_size is None:
                 raise UsageError(
                     "the epoch length depends on the number of replicas; pass replicas=N, or set max_steps "
                     "in TrainingArguments"
@@ -200,14 +188,15 @@ class ProcGuardTrainer(BaseTrainer):
         self._epochs = Epochs(self, steps_per_epoch)
         self.callback_handler.callbacks.insert(0, self._epochs)
         self.manager.require_alike(f"trainer: {max_steps} steps")
-        counted = replica.global_batch_size or order.share_size
+        counted = replica.options.global_batch_size or order.share_size
         return 1, max_steps, size, max_steps * counted, counted, max_steps * order.batches_per_step, max_steps
 
     def on_prepared(self, resume_from_checkpoint: Any) -> None:
         """Set up gradient averaging for the model that Trainer has wrapped, and restore the data position."""
         replica, data_ranks = self._replica, self._replica.parallelism.data_ranks
         model = self.model_wrapped  # the model may be wrapped in DDP even with a single rank
-        replica.synchronize(model)
+        replica.detect_parallelism(model)
+        replica.broadcast(model)
         if replica.parallelism.data_ranks != data_ranks:
             raise UsageError(
                 f"the data was divided among {data_ranks} ranks, but parallelism_config leaves "
@@ -215,27 +204,27 @@ class ProcGuardTrainer(BaseTrainer):
             )
         loop_of(self.manager).has_scaler = self.accelerator.scaler is not None
         # ``_reducer`` wraps the model only to install the gradient-averaging hooks.
-        self._reducer = replica.wrap(self.manager, model)
+        self._reducer = PreparedModel(self.manager, model, replica.parallelism.local_group, None)
         if resume_from_checkpoint and not resume_from(
             self.manager, self._loader, Path(resume_from_checkpoint)
         ):
             step = self.state.global_step
             resume(self.manager, {"step": step, "batches_committed": step * (self._replicas or 1)})
-        if self.manager.has_checkpoints:
-            trained = ModelState(self.model, self.optimizer, tuple(range(replica.ranks)), Weights(self.model))
-            rest = StateFns(self._resume, partial(self._healing_state, MODEL_AND_OPTIMIZER_KEYS))
-            replica.start_checkpoints(self.manager, trained, self._loader, "transformers", rest)
         self.manager.exclude_from_state_check(buffer_keys(self.model, "model"))
-        self.manager.verify_heals(
-            self.model, [self.optimizer], VERIFIED_STATE_KEYS, lambda: self._loader.epoch
+        trained = ModelState(self.model, self.optimizer, replica.all_ranks, Weights(self.model))
+        state = ManagerState(
+            trained, self._loader.sampler, {DEFAULT_PART: ("transformers", self._other_state)}
         )
-        self._healed_at_startup = self.manager.catch_up()
+        replica.start(self.manager, state, [self.optimizer], VERIFIED_STATE_KEYS, lambda: self._loader.epoch)
+
+    @property
+    def _other_state(self) -> StateFns:
+        return StateFns(self._resume, partial(self._healing_state, MODEL_AND_OPTIMIZER_KEYS))
 
     def on_epoch_resumed(self) -> None:
         """Called when training resumes mid-epoch, before the callbacks' ``on_epoch_begin`` runs again."""
-        if not (self._healed_at_startup or self.manager.steps_begun()):
-            rest = StateFns(self._resume, partial(self._healing_state, MODEL_AND_OPTIMIZER_KEYS))
-            self._replica.before_epoch_hooks(self.manager, rest)
+        if not self.manager.steps_begun():
+            self._replica.before_epoch_hooks(self.manager, self.optimizer, self._other_state)
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Start a step and load its micro-batches.
@@ -253,7 +242,7 @@ class ProcGuardTrainer(BaseTrainer):
         count = self.count_items(self._remaining_batches, device)
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
-            if self._replica.global_batch_size is None:
+            if self._replica.options.global_batch_size is None:
                 # Divide the loss by the mean token count across replicas, to weight all tokens equally.
                 self.manager.allreduce(count).wait()
             else:
@@ -268,7 +257,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         loss = self._forward_and_backward(model, inputs, num_items_in_batch)
-        if self._is_nested or (self._remaining_batches and self._replica.global_batch_size is None):
+        if self._is_nested or (self._remaining_batches and self._replica.options.global_batch_size is None):
             return loss
         loss = self._finish_batches(model, num_items_in_batch, [loss])
         while not self._try_commit():
@@ -295,7 +284,7 @@ class ProcGuardTrainer(BaseTrainer):
                     raise UsageError(BAD_OVERRIDE_ERROR)
         finally:
             self._is_nested = False
-        if self._replica.global_batch_size is None:
+        if self._replica.options.global_batch_size is None:
             return losses[-1]
         return losses[-1].new_tensor(self._batches.average(sum(losses)))
 

@@ -1,10 +1,5 @@
 """Drives ``StepMachine`` from the training loop, and performs the I/O for its decisions.
 
-- A *round* is one attempt at a training step.
-- A *standing quorum* is a cached quorum that later steps reuse without contacting the lighthouse server.
-- A replica that is behind *heals* by loading the training state of a peer.
-- A *quarantined* replica is suspected of being faulty, and is kept out of its peers' quorums.
-
 Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure-handling thread*.
 The failure-handling thread and the process group's threads are limited to two actions. They can mark the
 current round as failed. They can also replace the round's standing quorum with a new quorum, until the round
@@ -52,7 +47,7 @@ from procguard.errors import (
     without_frames,
 )
 from procguard.system.threads import JobRunner, JobThread
-from procguard.wire.divergence import StateChecksum
+from procguard.wire.divergence import DIVERGED, StateChecksum
 from procguard.wire.messages import Failure, Phase, Quorum, StopScope
 
 _log = logging.getLogger(__name__)
@@ -264,6 +259,8 @@ class StepDriver:
         current.is_prestarted = is_early
 
     def _state_checksum(self, step: int) -> StateChecksum | None:
+        if self._heal_check is not None and self._heal_check.has_failed:
+            return DIVERGED
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
         if (comparison is None and not self._state_check.is_due(step)) or self._is_alone():
             return None
@@ -426,6 +423,11 @@ class StepDriver:
         self._pg.shutdown()  # unblocks the quorum thread if it is in configure()
         self._transport.shutdown(wait=wait)
         self._quorum_thread.close(CLOSE_TIMEOUT_S)
+
+    @property
+    def is_shut_down(self) -> bool:
+        """Whether ``shutdown`` was called."""
+        return self._closed
 
     # --- internals ----------------------------------------------------------------------------------
 

@@ -1,9 +1,7 @@
 """Schedules the state checksum comparisons that verify a heal or a resume from a checkpoint. No I/O.
 
-To *heal* is to load the training state from an up-to-date replica. Only the state that the script registered
-is copied. If the script keeps other state, the replicas diverge, usually within two steps or at the next
-epoch boundary. Checksums are therefore compared at both points. Every replica derives the same schedule from
-the quorum.
+If the script keeps state that it has not registered, the replicas diverge, usually within two steps or at the
+next epoch boundary. Checksums are compared at both points, on a schedule derived from the quorum.
 """
 
 from __future__ import annotations
@@ -43,6 +41,8 @@ class HealCheck:
         self._healed_at = 0
         self._has_harmful_mismatch = self._has_harmless_mismatch = False
         self._has_rechecked = False
+        self.has_failed = False
+        """Whether a harmful mismatch has recurred after a second heal."""
 
     def state_loaded(self) -> None:
         """Record that this replica has loaded a checkpoint, which must be verified like a heal."""
@@ -84,8 +84,8 @@ class HealCheck:
 
     def record_harmful_mismatch(self) -> bool:
         """Record a mismatch that affects training. Return True if it recurred after a second heal."""
-        has_failed, self._has_harmful_mismatch = self._has_harmful_mismatch, True
-        return has_failed
+        self.has_failed, self._has_harmful_mismatch = self._has_harmful_mismatch, True
+        return self.has_failed
 
     def _reset(self, step: int) -> None:
         self._healed_at = step

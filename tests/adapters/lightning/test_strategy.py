@@ -31,12 +31,12 @@ if importlib.util.find_spec("lightning") is None:  # importing it takes seconds
 import lightning
 import torch
 from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
-from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
+from lightning.pytorch.plugins import AsyncCheckpointIO, MixedPrecision, TorchCheckpointIO
 from torch.utils.data import DataLoader
 
 from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.lightning.internals import TrainingLoops
-from procguard.adapters.torch.setup import trainer_manager
+from procguard.adapters.torch.manager import writer_election
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 
@@ -167,7 +167,7 @@ def test_a_peer_writes_the_checkpoint_if_the_writer_exits_without_writing_it(
             assert saved.read_bytes() == b"of an earlier training"
             first.ends(cause)
 
-    monkeypatch.setattr(trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=exit_writer))
+    monkeypatch.setattr(writer_election, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=exit_writer))
     callback = lightning.Callback()
     setattr(callback, exit_point, exit_writer)
     saving = ModelCheckpoint(
@@ -196,7 +196,7 @@ def test_a_replica_does_not_rewrite_a_checkpoint_that_the_writer_saved_before_it
             ranks.append(self.trainer.global_rank)
 
     monkeypatch.setattr(
-        trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=write_and_leave)
+        writer_election, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=write_and_leave)
     )
     training = trainer(tmp_path, max_steps=1)
     training.fit(RankRecorder(), batches())
@@ -220,7 +220,7 @@ def test_checkpoints_of_an_earlier_run_are_not_overwritten(
         first.ends(LEFT)
 
     monkeypatch.setattr(
-        trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=write_and_leave)
+        writer_election, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=write_and_leave)
     )
     saving = ModelCheckpoint(tmp_path, save_last=True)
     training = trainer(tmp_path, max_steps=1, callbacks=[saving])
@@ -233,7 +233,7 @@ def test_a_replica_that_is_not_the_writer_can_call_fit_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     FirstReplica(monkeypatch)
-    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
+    monkeypatch.setattr(writer_election, "time", FAST_TIME)
     training = trainer(tmp_path, max_steps=1)
     training.fit(LinearModel(), batches())
     training.fit_loop.epoch_loop.max_steps = 2
@@ -710,3 +710,31 @@ def test_a_data_loader_with_a_seeded_generator_yields_the_same_order_as_without_
     module, plain = Recording(), shuffled()
     trainer(tmp_path, max_epochs=1).fit(module, shuffled())
     assert module.recent == [batch.tolist() for batch in plain]
+
+
+def test_a_grad_scaler_that_overflows_many_times_in_a_row_trains_as_in_plain_lightning() -> None:
+    class Module(lightning.LightningModule):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.zeros(1))
+
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            return (self.weight.half() - batch.half() / SAMPLES).square().mean().float()
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    def train(strategy: Any) -> tuple[float, float]:
+        module, scaler = Module(), torch.amp.GradScaler("cpu", init_scale=2.0**26)
+        lightning.Trainer(
+            strategy=strategy,
+            accelerator="cpu",
+            plugins=[MixedPrecision("16-mixed", "cpu", scaler)],
+            max_steps=20,
+            barebones=True,
+        ).fit(module, DataLoader(range(SAMPLES), 3))
+        return module.weight.item(), scaler.get_scale()
+
+    weight, scale = train("auto")
+    assert weight and scale < 2.0**20
+    assert train(ProcGuardStrategy()) == (weight, scale)

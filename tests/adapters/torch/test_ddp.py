@@ -24,7 +24,7 @@ from procguard.errors import QuorumTimeout, UsageError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
 from procguard.adapters.torch import DistributedDataParallel, Optimizer, ProcessGroupGloo  # noqa: E402
-from procguard.adapters.torch.setup.trainer_manager import resume  # noqa: E402
+from procguard.adapters.torch.trainers.checkpoint_directory import resume  # noqa: E402
 from tests.replicas import LONG, RULES, ReplicaSet  # noqa: E402
 
 

@@ -98,6 +98,26 @@ def test_a_resumed_job_keeps_its_original_sample_order_even_if_the_loader_has_a_
     assert [one_pass(second) for _ in second.loader.epochs(2)] == expected[1:]
 
 
+@pytest.mark.filterwarnings("ignore")  # DCP warns that torch.distributed is not initialized
+def test_the_manager_loads_its_counters_and_seed_from_a_dcp_checkpoint_of_an_earlier_release(start, tmp_path):
+    """``dcp.load`` rejects a state dict with a key that the checkpoint lacks, so the keys cannot change."""
+    from torch.distributed import checkpoint as dcp
+
+    dcp.save({"manager": {"step": 3, "batches_committed": 3, "committed_in": ~5}}, checkpoint_id=tmp_path)
+    manager = start(shuffled(1)).manager
+    dcp.load({"manager": manager}, checkpoint_id=tmp_path)
+    assert (manager.current_step(), manager.order_seed) == (3, 5)
+
+
+@pytest.mark.parametrize("failures", [4, 5])
+def test_without_a_lighthouse_a_batch_that_fails_five_times_raises_an_error_with_its_samples(start, failures):
+    run, left = start(DataLoader(range(12), 4)), failures
+    with pytest.raises(UsageError, match=r"samples 4, 5, 6, 7.*injected") if failures == 5 else nullcontext():
+        for batch in run.loader:
+            left -= not step(run, batch, fails=4 in batch and left > 0)
+    assert (left, run.manager.current_step()) == (0, 1 if failures == 5 else 3)
+
+
 class EpochDataset(Dataset):
     """A dataset whose samples all equal its ``epoch`` attribute."""
 

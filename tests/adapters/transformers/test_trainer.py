@@ -41,7 +41,9 @@ from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArguments
 
 from procguard.adapters.torch import ProcessGroupGloo
-from procguard.adapters.torch.setup import trainer_manager
+from procguard.adapters.torch.manager import writer_election
+from procguard.adapters.torch.setup import builder
+from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import dump_progress, load_progress
@@ -203,7 +205,7 @@ def test_a_stopping_replica_saves_nothing_if_the_writer_is_alive_but_missed_the_
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             trainer.manager.request_stop()
 
-    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
+    monkeypatch.setattr(writer_election, "time", FAST_TIME)
     trainer = Trainer(tmp_path, callbacks=[Preempted()], max_steps=20)
     trainer.train()
     trainer.save_model(str(tmp_path / "final"))
@@ -214,7 +216,7 @@ def test_a_stopping_replica_saves_nothing_if_the_writer_is_alive_but_missed_the_
 def test_train_can_be_called_twice_on_a_replica_that_is_not_the_writer(
     tmp_path: Path, writer_peer: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
+    monkeypatch.setattr(writer_election, "time", FAST_TIME)
     trainer = Trainer(tmp_path, max_steps=1)
     for _ in range(2):
         trainer.train()
@@ -230,7 +232,7 @@ def test_a_replica_that_is_not_the_writer_neither_deletes_checkpoints_nor_saves_
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The cleanup at the end of training must not remove files that the writer is still writing."""
-    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
+    monkeypatch.setattr(writer_election, "time", FAST_TIME)
     for step in (1, 2):
         (tmp_path / f"checkpoint-{step}").mkdir()
     weights = tmp_path / "checkpoint-2" / "model.safetensors"
@@ -252,7 +254,7 @@ def test_the_token_count_that_normalizes_the_loss_is_averaged_across_replicas(tm
         trainer.model_accepts_loss_kwargs, trainer._loss_shifts_labels = True, False
         replica.start_quorum()
         trainer._manager, trainer._loader = replica, Tokens(2 + 4 * rank)
-        trainer._writer = trainer_manager.CheckpointWriter(replica, bool, trainer._set_replica_index)
+        trainer._writer = CheckpointWriter(replica, bool, trainer._set_replica_index)
         trainer._totals = JobTotals(trainer)
         _, tokens = trainer.get_batch_samples(None, 1, trainer.args.device)
         return float(tokens)
@@ -290,7 +292,7 @@ def test_this_replica_writes_the_checkpoint_if_the_writer_exits_without_writing_
 
     callback = TrainerCallback()
     setattr(callback, when, exit_writer)
-    monkeypatch.setattr(trainer_manager, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=exit_writer))
+    monkeypatch.setattr(writer_election, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=exit_writer))
     steps = {"max_steps": 2 if when == "on_step_begin" else 1, "eval_strategy": "steps", "eval_steps": 1}
     trainer = Trainer(tmp_path, callbacks=[callback], label_names=["number"], **steps)
     trainer.train()
@@ -359,9 +361,9 @@ def test_the_checksum_that_compares_replicas_ignores_the_log_history_but_covers_
             given["may_differ"] = [*given["may_differ"], *keys]
             raise ZeroDivisionError
 
-    monkeypatch.setattr(trainer_manager, "TrainingManager", Manager)
+    monkeypatch.setattr(builder, "TrainingManager", Manager)
     trainer = Trainer(tmp_path)
-    trainer._replica.arguments["may_differ"] = ["mine"]
+    trainer._replica.options.others["may_differ"] = ["mine"]
     with pytest.raises(ZeroDivisionError):
         trainer.train()
     trainer.create_optimizer_and_scheduler(1)

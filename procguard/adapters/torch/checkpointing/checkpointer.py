@@ -107,12 +107,8 @@ class Checkpointer:
         self._snapshots = Snapshotter(
             options, ranks, self._model, self._state, exits_on_restart=self._signals.handles(signal.SIGTERM)
         )
-        try:
-            with pause_progress("resume"), self._snapshots.files:
-                self._snapshots.resume(self._read, self._load)
-        except BaseException:
-            self._snapshots.close()
-            raise
+        with pause_progress("resume"), self._snapshots.files:
+            self._snapshots.resume(self._read, self._load)
         self._hook = optimizer.register_step_pre_hook(self._before_update)
         self._signals.install(lambda name: self.request_stop())
         self._timer = stop_timer(settings.stop_at, self.request_stop)

@@ -69,6 +69,10 @@ class ManagerState:
         return {"progress": progress, "state": parts}
 
     @property
+    def step(self) -> int:
+        return self._state.progress.step
+
+    @property
     def resumed_progress(self) -> dict[str, Any] | None:
         """The counters from the loaded checkpoint. None on a fresh start and after the first step."""
         return None if self._resumed is None else dict(self._resumed.reader.skeleton["progress"])

@@ -221,6 +221,13 @@ class Snapshotter:
             UsageError: the directory belongs to another model or job. It was not changed.
             CheckpointError: no checkpoint is intact.
         """
+        try:
+            self._resume(read, load)
+        except BaseException:
+            self.close()
+            raise
+
+    def _resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
         ranks = self._ranks
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
         with ExitStack() as stack:

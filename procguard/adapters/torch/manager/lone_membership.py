@@ -7,9 +7,20 @@ import threading
 from collections.abc import Callable
 
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.client.group.client import VoteWait
 from procguard.client.options import RUN_JOB_ID
 from procguard.env import TrainerSettings, Variable
-from procguard.wire.messages import BadBatch, Directive, Incarnation, Participant, Quorum, QuorumId, StopScope
+from procguard.lighthouse.health.batches import SUSPECT_BATCH_FAILURES_MIN
+from procguard.wire.messages import (
+    BadBatch,
+    Directive,
+    Failure,
+    Incarnation,
+    Participant,
+    Quorum,
+    QuorumId,
+    StopScope,
+)
 
 BAD_BATCH_FAILURES = 3
 """With ``skip_bad_batches``, a batch is skipped after it has failed this many times in a row."""
@@ -33,13 +44,9 @@ def has_rendezvous_lighthouse(settings: TrainerSettings) -> bool:
 
 
 class LoneMembership:
-    """A local substitute for ``Membership``, the lighthouse client.
-
-    Quorums form immediately, and the replica's ranks use a Gloo all-reduce to vote on committing each step.
-    """
+    """A local substitute for ``Membership``. Quorums form immediately, and the ranks vote over Gloo."""
 
     incarnation = Incarnation(0, 1)
-    # Without a lighthouse, quorums are not cached across steps, and there is no peer to fetch state from.
     can_reuse_quorum = can_prefetch_state = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
@@ -47,33 +54,38 @@ class LoneMembership:
         self.listening_pids: list[int] = []
         self.training_thread: int | None = None
         self._job_id, self._ranks = job_id, ranks
-        self._quorum_number = 1
+        self._quorum_number, self._errors_in_a_row, self._a_rank_had_error = 1, 0, False
         self._requested_stop = self._agreed_stop = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
-        """Return a quorum whose only member is this replica.
-
-        The member's ``stops`` field tells the caller whether to stop training gracefully. If the replica has
-        several ranks, they first agree on a stop request in ``vote``, so that they all stop at the same step.
-        """
+        """Return a quorum whose only member is this replica. Several ranks agree on a stop in ``vote``."""
         # A failed step aborts the process group, so change the quorum ID to have the group reconfigured.
         self._quorum_number += request.commit_failures > 0
         stops = request.stops if self.group_world_size == 1 else self._agreed_stop
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
-        directive = None
-        if (
-            request.commit_failures >= BAD_BATCH_FAILURES
-            and request.report
-            and request.report.batch is not None
-        ):
-            text = f"batch {request.report.batch} failed {request.commit_failures} times in a row"
-            directive = Directive(bad_batches=(BadBatch(request.report.batch, text, False),))
-        return Quorum(QuorumId(0, self._quorum_number), self._job_id, (member,), directive=directive)
+        return Quorum(
+            QuorumId(0, self._quorum_number), self._job_id, (member,), directive=self._review(request)
+        )
 
-    def vote(self, round: int, commits: bool, timeout_s: float, wait: object = None) -> bool:
+    def _review(self, request: Participant) -> Directive | None:
+        """Report a batch that keeps failing. All ranks reach the same conclusion, as with a lighthouse."""
+        report, had_error, self._a_rank_had_error = request.report, self._a_rank_had_error, False
+        assert report is not None
+        if self.group_world_size == 1:
+            had_error = report.failure is Failure.LOCAL
+        self._errors_in_a_row = self._errors_in_a_row + 1 if had_error else 0
+        if request.commit_failures < BAD_BATCH_FAILURES or report.batch is None:
+            return None
+        text = f"batch {report.batch} failed {request.commit_failures} times in a row"
+        text += f" (samples {report.samples}) with {report.error}" if report.samples else " on another rank"
+        is_certain = self._errors_in_a_row >= SUSPECT_BATCH_FAILURES_MIN
+        return Directive(bad_batches=(BadBatch(report.batch, text, is_certain),))
+
+    def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
         """Return whether the step commits on all ranks."""
-        has_failed, stops = self._ranks.begin_max([not commits, self._requested_stop])()
-        self._agreed_stop = StopScope(stops)
+        own = [not commits, self._requested_stop, bool(wait and wait.error)]
+        has_failed, stops, had_error = self._ranks.begin_max(own)()
+        self._agreed_stop, self._a_rank_had_error = StopScope(stops), bool(had_error)
         return not has_failed
 
     def update_status(self, *, stop_scope: StopScope | None = None, **others: object) -> None:

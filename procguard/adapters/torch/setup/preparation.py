@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Sequence
 from datetime import timedelta
@@ -11,19 +10,12 @@ from itertools import chain
 from typing import Any, Literal
 
 import torch
-import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.checkpointing.resumed_state import ResumedState
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule
-from procguard.adapters.torch.data.elastic_loader import ElasticLoader
-from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
-from procguard.adapters.torch.data.generator_order import DistributedOrder, generator_seed
-from procguard.adapters.torch.data.indexed_source import COPIED_LOADER_OPTIONS
-from procguard.adapters.torch.data.worker_signals import with_sigterm_safe_workers
 from procguard.adapters.torch.gradients.ddp import wrapper_of
 from procguard.adapters.torch.gradients.optimizer import (
     Optimizer,
@@ -31,16 +23,9 @@ from procguard.adapters.torch.gradients.optimizer import (
     register_scheduler,
     required_arguments,
 )
-from procguard.adapters.torch.groups.rank_group import select_gloo_interface
-from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.manager.training_manager import TrainingManager
-from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
+from procguard.adapters.torch.setup.builder import ReplicaBuilder, reshard
 from procguard.adapters.torch.setup.healed_parts import register_parts
-from procguard.adapters.torch.setup.trainer_manager import (
-    DEFAULT_TIMEOUT,
-    join_for_trainer,
-    process_group_for,
-)
 from procguard.adapters.torch.verification.duplicate_data import DuplicateData
 from procguard.adapters.torch.wrappers.discovered_state import DiscoveredState
 from procguard.adapters.torch.wrappers.prepared import (
@@ -49,19 +34,9 @@ from procguard.adapters.torch.wrappers.prepared import (
     unknown_parameter_error,
 )
 from procguard.adapters.torch.wrappers.prepared_step import PreparedStep
-from procguard.client.healing.shards import is_dtensor, local
+from procguard.client.healing.shards import local
 from procguard.client.step.train_state import DEFAULT_PART
 from procguard.errors import UsageError
-
-_log = logging.getLogger(__name__)
-
-DEFAULTS: dict[str, Any] = {
-    "min_replica_size": 1,
-    "check_state_every": 1000,
-    "on_nonfinite": "exclude",
-    "state_dict": None,
-    "load_state_dict": None,
-}
 
 
 def prepare(
@@ -110,10 +85,9 @@ def prepare(
             commit together.
         loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks
             receive the same batch.
-        scheduler: a learning rate scheduler, or one per optimizer. ``optimizer.step()`` advances it. Do not
-            pass a scheduler that your training loop steps itself.
-        scheduler_interval: whether the schedulers advance after each committed step, after each epoch, or
-            only when the loop calls their ``step``. A scheduler that needs a metric is always "manual".
+        scheduler: a learning rate scheduler, or one per optimizer.
+        scheduler_interval: whether ``optimizer.step()`` advances the schedulers after each committed step or
+            after each epoch, or the loop calls their ``step``. One that needs a metric is always "manual".
         batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
             the last one.
         seed: seed of the sample order. Default: the seed of the loader's ``DistributedSampler`` or
@@ -147,50 +121,33 @@ def prepare(
             or a running job.
         CheckpointError: all checkpoints in ``checkpoint_dir`` are damaged.
     """
-    options: dict[str, Any] = {
-        "batches_per_step": batches_per_step,
-        "seed": seed,
-        "global_batch_size": global_batch_size,
-        "seed_micro_batches": seed_micro_batches,
-        "shuffle_buffer": shuffle_buffer,
-        "open_shards": open_shards,
-        "skip_bad_batches": skip_bad_batches,
-    }
-    given = [name for name, value in options.items() if value != prepare.__kwdefaults__[name]]  # type: ignore[index]
-    if loader is None and given:
-        raise UsageError(f"{given[0]} requires a loader; pass one, or accumulate with model.no_sync()")
+    passed, defaults = dict(locals()), prepare.__kwdefaults__ or {}
+    given = {name: passed[name] for name in defaults if passed[name] != defaults[name]}
+    given.pop("scheduler_interval", None)
+    load, save = (manager_arguments.pop(name, None) for name in ("load_state_dict", "state_dict"))
+    builder = ReplicaBuilder(given | manager_arguments)
+    for name in builder.options.data if loader is None else ():
+        raise UsageError(f"{name} requires a loader; pass one, or accumulate with model.no_sync()")
     models, optimizers = _as_list(model), _as_list(optimizer)
     device = _validate(models, optimizers)
     schedulers = _schedulers_for(optimizers, scheduler, scheduler_interval, has_loader=loader is not None)
+    if len(optimizers) > 1 and builder.options.use_async_quorum:
+        raise UsageError("several optimizers update weights before the commit; remove use_async_quorum=True")
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    rank, ranks = join_replica(device, manager_arguments)
+    builder.connect_ranks(device)
     optimized = {id(each) for one in optimizers for group in one.param_groups for each in group["params"]}
     trained = [each for each in models if len(models) == 1 or optimized & set(map(id, each.parameters()))]
-    layouts = [parallelism_of(each, rank, ranks) for each in trained]
+    layouts = [builder.detect_parallelism(each) for each in trained]
     if len({layout[:2] for layout in layouts}) > 1:
         raise UsageError("the models need different batches on the same rank; give them the same parallelism")
-    for each in models if ranks > 1 else ():
-        broadcast_unsharded(each)
-    arguments: dict[str, Any] = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
-    arguments |= {
-        "checkpoint_dir": checkpoint_dir,
-        "checkpoint_every": checkpoint_every,
-        "keep_checkpoints": keep_checkpoints,
-        "snapshot_every": snapshot_every,
-        "snapshot_buffers": snapshot_buffers,
-    }
-    if len(optimizers) > 1 and arguments.get("use_async_quorum"):
-        raise UsageError("several optimizers update weights before the commit; remove use_async_quorum=True")
-    group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
-    # Add a barrier at the end of each step, so that no replica updates its weights while another is still
-    # sending gradients.
-    group.confirms_steps = True
-    manager = join_for_trainer(device=device, replica_local_keys=["model.buffers"], **arguments)
+    for each in models:
+        builder.broadcast(each)
+    manager = builder.join(device, load, save, ["model.buffers"])
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
         saved_optimizer, covered = register_parts(manager, whole, optimizers)
-        elastic = None if loader is None else loader_for(manager, loader, layouts[0], **options)
+        elastic = None if loader is None else builder.loader(manager, loader)
         sampler = None if elastic is None else elastic.sampler
         duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
         # With several models, gradients are reduced after the backward pass, so that all replicas reduce the
@@ -205,28 +162,15 @@ def prepare(
         )
         manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
-        manager.verify_heals(whole, optimizers, sorted(manager.own_parts), epoch)
-        if manager.has_checkpoints:
-            state = ModelState(whole, saved_optimizer, tuple(range(ranks)))
-            manager.start_checkpoints(saved := ManagerState(state, sampler, dict.fromkeys(covered)))
-            if (progress := saved.resumed_progress) is not None:
-                manager.resumed = ResumedState(
-                    whole,
-                    optimizers,
-                    manager.script_parts,
-                    saved.reload_model,
-                    is_mid_epoch="in_epoch" in progress,
-                )
-        manager.catch_up()
+        state = ManagerState(
+            ModelState(whole, saved_optimizer, builder.all_ranks), sampler, dict.fromkeys(covered)
+        )
+        builder.start(manager, state, optimizers, sorted(manager.own_parts), epoch)
+        builder.keep_resumed_state(manager, optimizers, manager.script_parts)
         if manager.current_step():
             discovered.resumed()
         results = [wrapped.get(id(each), each) for each in models]
-        return (
-            manager,
-            _match_container_type(model, results),
-            _match_container_type(optimizer, committing),
-            elastic,
-        )
+        return manager, _like(model, results), _like(optimizer, committing), elastic
     except BaseException:
         manager.shutdown(wait=False)
         raise
@@ -236,7 +180,7 @@ def _as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, (list, tuple)) else [value]
 
 
-def _match_container_type(given: Any, results: list[Any]) -> Any:
+def _like(given: Any, results: list[Any]) -> Any:
     return results if isinstance(given, list) else tuple(results) if isinstance(given, tuple) else results[0]
 
 
@@ -300,11 +244,7 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
         raise UsageError(
             "ZeroRedundancyOptimizer is not supported; shard the optimizer state with fully_shard"
         )
-    model = nn.ModuleList(models)
-    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
-        raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard")
-    for module in fsdp_modules(model):
-        module.reshard()  # after a forward pass, parameters() would return the unsharded copies
+    reshard(model := nn.ModuleList(models))
     is_wrapped = any(isinstance(each, Optimizer) for each in optimizers)
     if is_wrapped or any(wrapper_of(each) is not None for each in model.parameters()):
         raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")
@@ -320,72 +260,3 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
             "device before prepare()"
         )
     return devices.pop()
-
-
-def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, int]:
-    """Initialize ``torch.distributed`` if needed, and return the rank and world size within the replica."""
-    rank, ranks = arguments.get("rank"), arguments.get("world_size")
-    if not dist.is_initialized():
-        if str(ranks or os.environ.get("WORLD_SIZE") or 1) == "1":
-            return 0, 1
-        backend = "nccl" if device.type == "cuda" else "gloo"
-        store, rank, ranks = next(dist.rendezvous("env://", -1 if rank is None else rank, ranks or -1))
-        # torchrun's store survives restarts and still holds stale addresses, so prefix the keys with the
-        # restart count. Multi-node replicas cannot do this, because their nodes' restart counts may differ.
-        if os.environ.get("GROUP_WORLD_SIZE") == "1":
-            store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
-        timeout = 3 * DEFAULT_TIMEOUT  # the Manager must detect a hung peer before PyTorch's timeout expires
-        select_gloo_interface()
-        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
-    actual = dist.get_rank(), dist.get_world_size()
-    if rank not in (None, actual[0]) or ranks not in (None, actual[1]):
-        raise UsageError(
-            f"rank={rank} and world_size={ranks} differ from torch.distributed's {actual}; omit them, and "
-            "launch each replica as a separate torch.distributed world"
-        )
-    return actual
-
-
-def broadcast_unsharded(model: nn.Module) -> None:
-    """Broadcast the unsharded parameters from rank 0. If no parameter is sharded, broadcast buffers too."""
-    is_sharded = any(is_dtensor(each) for each in model.parameters())
-    for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
-        if not is_dtensor(tensor):
-            dense = tensor.detach().contiguous()
-            dist.broadcast(dense, 0)
-            if not tensor.is_contiguous() and not torch.equal(dense, tensor):
-                tensor.detach().copy_(dense)
-
-
-def loader_for(
-    manager: TrainingManager,
-    loader: DataLoader[Any],
-    ranks: Parallelism,
-    seed: int | None = None,
-    **options: Any,
-) -> ElasticLoader:
-    sampler: Any = getattr(loader, "sampler", None)
-    keeps_order = False
-    if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
-        keeps_order, seed = seed is None and sampler.shuffle, sampler.seed if seed is None else seed
-        copied = {name: getattr(loader, name) for name in (*COPIED_LOADER_OPTIONS, "persistent_workers")}
-        loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
-    if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
-        if generator_seed(loader) is not None:
-            _log.warning(
-                "With init_sync=False, replicas cannot share the loader's generator; pass seed instead"
-            )
-        seed = 0
-    elastic = ElasticLoader(
-        manager,
-        with_sigterm_safe_workers(loader) if manager.stops_on_sigterm else loader,
-        seed=seed,
-        group_rank=ranks.data_rank,
-        group_world_size=ranks.data_ranks,
-        **options,
-    )
-    if keeps_order and seed is not None and isinstance(elastic.sampler, ElasticSampler):
-        elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))
-    elif seed is None and manager.order_seed is not None and dist.is_initialized():
-        manager.order_seed = all_gather_values(manager.order_seed)[0]
-    return elastic

@@ -16,7 +16,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from procguard.adapters.torch.data.elastic_loader import ElasticLoader
-from procguard.adapters.torch.setup.trainer_manager import exists_uncached, resume
+from procguard.adapters.torch.trainers.checkpoint_writer import exists_uncached
 from procguard.client.manager import Manager
 
 MANAGER_FILE = "procguard_state.json"
@@ -56,6 +56,15 @@ def is_complete(manager: Manager, target: Path) -> bool:
     """Return whether a directory holds a checkpoint of the current step."""
     path = target / MANAGER_FILE
     return exists_uncached(target) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
+
+
+def resume(manager: Manager, saved: dict[str, int]) -> None:
+    """Load a saved ``Manager.state_dict``, and heal from a running peer even if it is at the same step.
+
+    A checkpoint omits some state, such as which layers the framework's callbacks have unfrozen.
+    """
+    manager.load_state_dict(saved)
+    manager.distrust_state()
 
 
 def resume_from(manager: Manager, loader: ElasticLoader, target: Path) -> bool:

@@ -14,7 +14,7 @@ pytest.importorskip("torch")
 import torch
 
 from procguard.adapters.torch import Checkpointer, prepare
-from procguard.adapters.torch.manager.training_manager import _job_of
+from procguard.adapters.torch.checkpointing.manager_checkpoints import _job_of
 from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.snapshots import keeper

@@ -22,8 +22,9 @@ if importlib.util.find_spec("torch") is None:
 import numpy as np
 import torch
 
-from procguard.adapters.torch.setup import trainer_manager
-from procguard.adapters.torch.setup.trainer_manager import WriterElection, evaluation
+from procguard.adapters.torch.manager import writer_election
+from procguard.adapters.torch.manager.writer_election import WriterElection
+from procguard.adapters.torch.trainers.evaluation import evaluation
 from procguard.wire.messages import Notice
 from tests.client.fakes import KILLED, LEFT, TERMINATED, notice, participant
 
@@ -177,7 +178,7 @@ def test_await_writer_returns_when_all_earlier_replicas_have_exited_or_the_timeo
 ) -> None:
     """This replica must then write the checkpoint in the first case, but not after a timeout."""
     member = FakeManager()
-    monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member, *notifications))
+    monkeypatch.setattr(writer_election, "time", time := FakeTime(member, *notifications))
     election = WriterElection(member)  # type: ignore[arg-type]
     election.await_writer(MINUTE)
     assert election.must_write() is must_write
@@ -194,6 +195,6 @@ def test_await_writer_returns_early_if_there_is_no_reason_to_wait_for_the_full_t
     """
     member = FakeManager()
     member.stops, member.notifications_enabled = reason == "stops", reason != "not notified"
-    monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member))
+    monkeypatch.setattr(writer_election, "time", time := FakeTime(member))
     WriterElection(member, lambda: reason == "written").await_writer(MINUTE)  # type: ignore[arg-type]
     assert time.now == pytest.approx(waits_s, abs=0.06)

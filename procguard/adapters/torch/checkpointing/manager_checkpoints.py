@@ -1,0 +1,165 @@
+"""Resumes a ``TrainingManager``'s state, and saves it as steps commit, as the job blocks, and at the end."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from ipaddress import ip_address
+from typing import Any
+
+from procguard.adapters.torch.checkpointing.manager_state import ManagerState
+from procguard.adapters.torch.checkpointing.options import CheckpointOptions
+from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.client.membership.membership import Membership
+from procguard.client.options import ManagerOptions
+from procguard.env import TrainerSettings
+from procguard.snapshots.format import Job
+
+LIGHTHOUSE_POLL_INTERVAL_S = 1.0
+BLOCKED_POLLS = 3
+"""A replica saves if it commits nothing for this many polls, while it lacks the lighthouse or a quorum."""
+
+_log = logging.getLogger(__name__)
+
+
+class ManagerCheckpoints:
+    """The constructor resumes from the newest intact state. It is a collective.
+
+    Attributes:
+        is_open: False after the final checkpoint.
+    """
+
+    def __init__(
+        self,
+        manager: Any,
+        membership: Membership,
+        joined: ManagerOptions,
+        options: CheckpointOptions,
+        state: ManagerState,
+        awaits_quorum: Callable[[], bool],
+    ) -> None:
+        self._manager, self._membership, self._awaits_quorum = manager, membership, awaits_quorum
+        self.state, self.is_open, self._pid = state, True, os.getpid()
+        self._can_save_live_state = self._is_writer = True
+        self._has_lost_peer = False
+        self._blocked_at = self._blocked_polls = 0
+        with manager.pause_progress("resume"):
+            self.snapshots = Snapshotter(
+                options,
+                RankGroup(joined.group_rank, joined.group_world_size, membership.check_group),
+                state.model,
+                state.read,
+                replica=joined.replica_id,
+                job=_job_of(joined) if manager.has_peers else None,
+                is_only_replica=not manager.has_peers or TrainerSettings.read().num_replica_groups == 1,
+                exits_on_restart=manager.stops_on_sigterm,
+            )
+            self.snapshots.resume(state.read_saved, state.load)
+        atexit.register(self._at_exit)
+        if manager.has_peers:
+            manager.on_failure(self._on_peer_exit)
+            self._watch_lighthouse(was_unreachable=False)
+
+    def before_step(self) -> None:
+        self._manager.exit_if_stopped()
+        if not self._manager.steps_begun():
+            self.state.training_begins()
+        self.snapshots.step_ended(self.state.step)
+
+    def before_heal(self) -> None:
+        self.snapshots.wait()
+        self._can_save_live_state = False  # until the next commit, because a heal may fail on some ranks
+
+    def before_commit(self) -> None:
+        if not self._manager.has_voted():
+            self.state.first_step_ended()
+            self.snapshots.files.close()
+
+    def on_step_ended(self, *, committed: bool, is_writer: bool) -> None:
+        if committed:
+            self._has_lost_peer, self._can_save_live_state, self._is_writer = False, True, is_writer
+        self.snapshots.vote(self.state.step if committed else None, is_writer=self._is_writer)
+        if self._manager.has_peers:
+            now = self.snapshots.status()
+            ages = now.snapshot_age_s, now.checkpoint_age_s
+            self._membership.status.write_checkpoint_info(
+                *ages, now.checkpoint_step, now.error is not None, now.mirror_age_s
+            )
+
+    def finish(self, *, has_failed: bool = False, waits: bool = True) -> None:
+        """Write the final checkpoint, once."""
+        if not self.is_open:
+            return
+        self.is_open, step = False, self.state.step if self._can_save_live_state else None
+        atexit.unregister(self._at_exit)
+        try:
+            with self._manager.pause_progress("checkpoint"):
+                self.snapshots.finish(
+                    step, has_failed=has_failed, wait_for_ranks=waits, is_writer=self._is_writer
+                )
+        finally:
+            self.snapshots.close()
+
+    def _at_exit(self) -> None:
+        if os.getpid() == self._pid:
+            self.finish(has_failed=hasattr(sys, "last_value"), waits=False)
+
+    def _on_peer_exit(self, notice: object) -> None:
+        self._has_lost_peer = True
+
+    def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
+        """Save as soon as the lighthouse is unreachable. Polls on another thread, as training may block."""
+        if self.is_open:
+            is_unreachable = self._membership.is_lighthouse_unreachable
+            if is_unreachable and not was_unreachable and self._is_writer:
+                self.snapshots.save_soon()
+            self._save_if_blocked(is_unreachable=is_unreachable)
+            self._membership.call_later(
+                LIGHTHOUSE_POLL_INTERVAL_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable)
+            )
+
+    def _save_if_blocked(self, *, is_unreachable: bool) -> None:
+        """Save on any replica that cannot train, because the usual writer may be the one that was lost."""
+        if (step := self.state.step) != self._blocked_at:
+            if self._blocked_polls >= BLOCKED_POLLS:
+                self.snapshots.set_blocked(False)
+            self._blocked_at, self._blocked_polls = step, 0
+        elif is_unreachable or (self._has_lost_peer and self._awaits_quorum()):
+            self._blocked_polls += 1
+            if self._blocked_polls == BLOCKED_POLLS:
+                why = "the lighthouse is unreachable" if is_unreachable else "no quorum has formed"
+                if not self._membership.group_rank:
+                    _log.warning("Training is not advancing from step %d, and %s; saving it", step, why)
+                self.snapshots.set_blocked(True)
+
+
+def _job_of(options: ManagerOptions) -> Job:
+    settings = TrainerSettings.read()
+    if (
+        settings.lighthouse_file and settings.job_key
+    ):  # the lighthouse can move, so its address is no identity
+        return Job(f"job {options.job_id!r}", (settings.job_key,))
+    places = _addresses(options.lighthouse.host)
+    if any(_is_loopback(each) for each in places):
+        places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}
+    name = f"job {options.job_id!r} of the lighthouse on port {options.lighthouse.port}"
+    return Job(name, tuple(sorted(places)))
+
+
+def _addresses(host: str) -> set[str]:
+    with suppress(OSError):
+        return {host, *(str(each[4][0]) for each in socket.getaddrinfo(host, None))}
+    return {host}
+
+
+def _is_loopback(address: str) -> bool:
+    with suppress(ValueError):
+        return ip_address(address).is_loopback
+    return False
