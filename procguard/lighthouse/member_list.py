@@ -116,7 +116,9 @@ class MemberList:
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
                 # Trainers of earlier releases interpret a departure without a text as the end of training.
                 text = text or "before the end of training"
-            self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text, leave_reason=leave.reason), now)
+            self.end_rank(
+                slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text, leave_reason=leave.reason), now
+            )
         elif slot is not None and not slot.member.live:  # the member was evicted before its Leave arrived
             slot.member.step = max(slot.member.step, leave.step)
             self.launches.departed(slot.member, leave.reason)

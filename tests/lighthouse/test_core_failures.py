@@ -22,6 +22,7 @@ from procguard.wire.messages import (
     HelloWanted,
     Incarnation,
     Leave,
+    LeaveReason,
     NoticeBatch,
     Obituary,
     Phase,
@@ -143,6 +144,18 @@ class TestFailuresAndDepartures:
         assert scenario.state("a") is LEFT
         assert scenario.expect(a, Ack) == (KIND_OF[Leave], a.token)
         assert (scenario.count("members that left"), scenario.count("members that failed")) == (1, 0)
+
+    @pytest.mark.parametrize("reason", LeaveReason)
+    def test_peers_learn_whether_a_member_has_finished_also_from_an_earlier_lighthouse(self, reason) -> None:
+        scenario, expected = Scenario(), reason in (LeaveReason.FINISHED, LeaveReason.UNSTATED)
+        scenario.join("a")
+        scenario.leave("a", reason=reason)
+        notice = scenario.expect_notice("a", CauseKind.LEFT)
+        assert (notice.cause.leave_reason, notice.has_finished) == (reason, expected)
+        assert notice._replace(cause=Cause(*notice.cause[:5])).has_finished is expected
+        if reason:
+            for text in ("", "any text"):
+                assert notice._replace(cause=notice.cause._replace(text=text)).has_finished is expected
 
     def test_a_repeated_leave_message_is_acknowledged_again_but_produces_only_one_notice(self) -> None:
         scenario = Scenario()

@@ -483,6 +483,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
             collect_annotations(kind, seen)
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
+        wire.Cause: {"leave_reason": wire.LeaveReason.UNSTATED},
         NodeOffer: {"keep_alive_s": 0.0, "replica": None},
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED},
