@@ -1,8 +1,4 @@
-"""A fault-tolerant ``Accelerator``, built on ProcGuard's ``prepare`` function.
-
-A job consists of data-parallel replicas that fail and restart independently. A step *commits* (updates the
-weights) only if no failure interrupted it. A replica that is behind *heals* by loading a peer's state.
-"""
+"""A fault-tolerant ``Accelerator``, built on ProcGuard's ``prepare`` function."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import accelerate
 from accelerate.utils import DistributedType
@@ -22,9 +18,10 @@ from procguard.adapters.accelerate import checkpoints
 from procguard.adapters.accelerate.optimizer import CommittingOptimizer, CommittingScheduler
 from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
 from procguard.adapters.accelerate.train_loader import TrainLoader
-from procguard.adapters.torch import PreparedModel, TrainingManager, prepare
+from procguard.adapters.torch import ElasticSampler, PreparedModel, TrainingManager, prepare
 from procguard.adapters.torch.data.generator_order import generator_seed
 from procguard.adapters.torch.gradients.kept_gradients import KeptGradients
+from procguard.adapters.torch.loop.guesses import schedule_counts_batches
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole, saving_whole
@@ -51,11 +48,7 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. It also
-            affects an LR scheduler that is prepared before the replica joins the job. If ``replicas`` is
-            above 1, the scheduler advances ``N * num_processes`` times per step, where N is the number of
-            replicas in the step. With ``global_batch_size``, N is always ``replicas``. Pass the scheduler and
-            its optimizer to the same ``prepare`` call.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -65,6 +58,12 @@ class Accelerator(accelerate.Accelerator):
         checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ProcGuard's
             ``prepare`` function. Pass the other checkpoint arguments, such as ``checkpoint_every``, in
             ``manager``.
+        schedule_counts: What the length of an LR schedule counts. "steps" is for a length of
+            ``steps * num_processes``, and advances it ``num_processes`` times per step. "batches" is for a
+            length taken from the unprepared loader, and advances it that often for each replica of the step,
+            or ``replicas`` times that often with ``global_batch_size``. The default is "batches" if
+            ``replicas`` is above 1, the scheduler is prepared before the replica joins the job, and its
+            length is unreadable or fits whole epochs of the unprepared loader. Otherwise it is "steps".
         **kwargs: Passed to ``accelerate.Accelerator``.
 
     Attributes:
@@ -84,11 +83,14 @@ class Accelerator(accelerate.Accelerator):
         loader: dict[str, Any] | None = None,
         manager: dict[str, Any] | None = None,
         checkpoint_dir: str | os.PathLike[str] | None = None,
+        schedule_counts: Literal["steps", "batches"] | None = None,
         **kwargs: Any,
     ) -> None:
+        if schedule_counts not in (None, "steps", "batches"):
+            raise UsageError(f"schedule_counts is {schedule_counts!r}; use 'steps' or 'batches'")
         if replicas < 1:
             raise UsageError(f"replicas is {replicas}; it must be at least 1")
-        self._replicas = replicas
+        self._replicas, self._schedule_counts = replicas, schedule_counts
         self._options: dict[str, Any] = {"global_batch_size": global_batch_size}
         self._options |= {"seed_micro_batches": seed_micro_batches} | (loader or {})
         self._options |= {"min_replica_size": min_replica_size, "checkpoint_dir": checkpoint_dir}
@@ -166,17 +168,43 @@ class Accelerator(accelerate.Accelerator):
 
     def prepare_scheduler(self, *args: Any, **kwargs: Any) -> Any:
         scheduler = super().prepare_scheduler(*args, **kwargs)
-        if scheduler not in self._prepared_schedulers and self._manager is None:
-            scheduler.repeat_per_replica = self._replicas > 1
-            launched = TrainerSettings.read().num_replica_groups or 1
-            if launched > self._replicas == 1 and self._options["global_batch_size"] is None:
-                _log.warning(
-                    "The launcher started %d replicas. If the scheduler is sized from len(loader), pass "
-                    "replicas=%d to Accelerator, or the schedule will not reach its end",
-                    launched,
-                    launched,
-                )
-        return self._swap_class(scheduler, CommittingScheduler, self._prepared_schedulers)
+        is_new = scheduler not in self._prepared_schedulers
+        self._swap_class(scheduler, CommittingScheduler, self._prepared_schedulers)
+        if is_new and self._manager is not None:
+            self._set_rate(scheduler)
+        return scheduler
+
+    def _set_rate(self, scheduler: CommittingScheduler) -> None:
+        if scheduler.step_with_optimizer:
+            scheduler.repeat_per_replica = (
+                self._schedule_counts or self._default_counts(scheduler)
+            ) == "batches"
+
+    def _default_counts(self, scheduler: CommittingScheduler) -> str:
+        """Return the default of ``schedule_counts``, and log it if the choice matters."""
+        assert self._train_loader is not None
+        length, batches = scheduler.length, self._train_loader.unprepared_length
+        fits = schedule_counts_batches(length, batches, self.gradient_accumulation_steps)
+        counts = "steps"
+        if self._manager is not None:
+            reason = "it was prepared after the training loader"
+        elif self._replicas == 1:
+            reason = "replicas is 1. If it is sized from len(loader), it will not reach its end"
+        elif length is None:
+            counts, reason = "batches", "its length is unreadable"
+        elif fits:
+            counts, reason = "batches", f"its length of {length} fits whole epochs of the unprepared loader"
+        else:
+            reason = f"its length of {length} does not fit whole epochs of the unprepared loader"
+        launched = TrainerSettings.read().num_replica_groups or 1
+        if self._replicas > 1 or (launched > 1 and fits and self._options["global_batch_size"] is None):
+            _log.warning(
+                "Assuming schedule_counts=%r for %s, because %s. Pass schedule_counts to Accelerator",
+                counts,
+                type(scheduler.scheduler).__name__,
+                reason,
+            )
+        return counts
 
     def prepare_data_loader(
         self, data_loader: Any, device_placement: Any = None, *args: Any, **kwargs: Any
@@ -215,6 +243,8 @@ class Accelerator(accelerate.Accelerator):
         SetupOptions(data={"global_batch_size": self._options["global_batch_size"]}).check_accumulation(
             "gradient_accumulation_steps", parts
         )
+        for scheduler in self._prepared_schedulers:
+            self._set_rate(scheduler)
         seed = self.dataloader_config.data_seed
         if seed is None and generator_seed(self._train_loader.source) is None:
             seed = last_seed.value
@@ -227,7 +257,10 @@ class Accelerator(accelerate.Accelerator):
             **options,
         )
         self._manager = manager
-        self._train_loader.connect(elastic)
+        self._train_loader.connect(elastic, self._registered_state)
+        if options["seed"] is None and isinstance(elastic.sampler, ElasticSampler):
+            # Release cbe6172f ignored the loader's generator, and its jobs must keep their order.
+            elastic.sampler.fall_back_to(last_seed.value)
         loop_of(manager).has_scaler = self.scaler is not None
         # ``register_state_dict_fn`` immediately passes any checkpointed state to the given load function, so
         # register ``_resume`` first. Then replace it with ``_heal``, which loads a peer's state.
@@ -340,6 +373,9 @@ class Accelerator(accelerate.Accelerator):
                 "pass the scheduler to prepare()"
             )
 
+    def _registered_state(self) -> list[Any]:
+        return [each.state_dict() for each in self._registered_objects]
+
     def _stateful_objects(self) -> dict[str, list[Any]]:
         """Return the objects to restore when healing or resuming.
 
@@ -428,6 +464,9 @@ class Accelerator(accelerate.Accelerator):
     def end_training(self) -> None:
         """Wait for the last checkpoint and leave the job."""
         if self._manager is not None and not self._has_ended:
+            for scheduler in self._prepared_schedulers:
+                if not self._manager.should_stop():
+                    scheduler.warn_if_unfinished()
             self._writer.finish(self._options.get("timeout", DEFAULT_TIMEOUT))
             self._has_ended = True
             # Wait for all ranks, because the first rank to leave reports the whole replica as finished.
@@ -492,7 +531,7 @@ class Accelerator(accelerate.Accelerator):
         if self._has_ended:
             return
         if resume_from(self.manager, loader.elastic, path):
-            loader.set_epoch(loader.epoch)
+            loader.on_state_loaded()
         else:
             _log.warning("%s was not written by ProcGuard; the step count and the data start from 0", path)
         if config.automatic_checkpoint_naming and (number := checkpoints.checkpoint_number(path)) is not None:

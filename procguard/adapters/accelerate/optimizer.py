@@ -1,16 +1,21 @@
-"""Variants of Accelerate's optimizer and scheduler wrappers that skip failed steps.
-
-A training step *commits* if no failure interrupted it. Otherwise it is discarded and retried.
-"""
+"""Variants of Accelerate's optimizer and scheduler wrappers that skip failed steps."""
 
 from __future__ import annotations
 
+import logging
+from functools import cached_property
 from typing import Any
 
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
 
+from procguard.adapters.accelerate.schedule_length import schedule_length
 from procguard.errors import UsageError
+
+SCHEDULE_SLACK = 0.25
+"""The fraction of its length by which a schedule may miss the end of training without a warning."""
+
+_log = logging.getLogger(__name__)
 
 
 class CommittingOptimizer(AcceleratedOptimizer):
@@ -32,20 +37,51 @@ class CommittingOptimizer(AcceleratedOptimizer):
 class CommittingScheduler(AcceleratedScheduler):
     """A scheduler that does not advance after a failed step, or in an epoch that is already complete.
 
-    After a restart, a script that always counts from epoch 0 loops over the completed epochs again.
+    Attributes:
+        repeat_per_replica: repeat ``step()`` for each replica of the training step. Accelerate steps a
+            scheduler once per process, but it sees only the processes of this replica.
     """
 
     accelerator: Any
     repeat_per_replica = False
-    """Whether to repeat ``step()`` once for each data-parallel replica that took part in the training step.
+    _calls_past_end = 0
+    _has_warned = False
 
-    Accelerate steps a scheduler once per process, but it sees only the processes of this replica. A schedule
-    that was sized for the whole dataset must count the other replicas too.
-    """
+    @cached_property
+    def length(self) -> int | None:
+        """The schedule's length, or None if it is unreadable or the script decides when it advances."""
+        return schedule_length(self.scheduler) if self.step_with_optimizer else None
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         if self.accelerator.step_failed or self.accelerator.is_catching_up:
             return
-        repeats = self.repeat_per_replica and self.step_with_optimizer and self.gradient_state.sync_gradients
-        for _ in range(self.accelerator.replicas_in_step if repeats else 1):
+        follows_update = self.step_with_optimizer and self.gradient_state.sync_gradients
+        for _ in range(
+            self.accelerator.replicas_in_step if follows_update and self.repeat_per_replica else 1
+        ):
+            if follows_update:
+                self._warn_if_past_end()
             super().step(*args, **kwargs)
+
+    def _warn_if_past_end(self) -> None:
+        # Count calls, because Accelerate does not advance OneCycleLR beyond its end.
+        if self.length is not None and self.scheduler.last_epoch >= self.length:
+            self._calls_past_end += self.accelerator.num_processes
+            if self._calls_past_end > max(self.length * SCHEDULE_SLACK, self.accelerator.replicas_in_step):
+                self._warn("ended long before training does")
+
+    def warn_if_unfinished(self) -> None:
+        if self.length is not None and 0 < self.scheduler.last_epoch < self.length * (1 - SCHEDULE_SLACK):
+            self._warn(f"is only at {self.scheduler.last_epoch} at the end of training")
+
+    def _warn(self, problem: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "The %s schedule of length %d %s. It advances as with schedule_counts=%r. If that is not "
+                "intended, change its length or that argument of Accelerator",
+                type(self.scheduler).__name__,
+                self.length,
+                problem,
+                "batches" if self.repeat_per_replica else "steps",
+            )

@@ -1,16 +1,16 @@
-"""The training data loader that ``Accelerator.prepare`` returns.
-
-A replica that is behind *heals* by loading a peer's state, which can move it to a later epoch.
-"""
+"""The training data loader that ``Accelerator.prepare`` returns."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from accelerate.utils import send_to_device
 
 from procguard.adapters.torch import ElasticLoader
+from procguard.adapters.torch.loop.guesses import may_be_epoch_counter
+from procguard.adapters.torch.loop.position import Counting
+from procguard.adapters.torch.loop.state import loop_of
 from procguard.errors import UsageError
 
 
@@ -34,10 +34,16 @@ class TrainLoader:
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
-        self._uses_epochs_iterator = False
+        self._uses_epochs_iterator = self._is_told_epoch = self._has_looped = self._has_loaded_state = False
+        self._registered_state: Callable[[], Any] = list
 
-    def connect(self, elastic: ElasticLoader) -> None:
-        self._elastic = elastic
+    def connect(self, elastic: ElasticLoader, registered_state: Callable[[], Any]) -> None:
+        self._elastic, self._registered_state = elastic, registered_state
+
+    def on_state_loaded(self) -> None:
+        """The script has called ``load_state``, so it restores its own counters too."""
+        self._has_loaded_state = True
+        self.set_epoch(self.epoch)
 
     @property
     def elastic(self) -> ElasticLoader:
@@ -58,6 +64,14 @@ class TrainLoader:
         """Samples per batch on one rank."""
         size: int | None = self.source.batch_size
         return size
+
+    @property
+    def unprepared_length(self) -> int | None:
+        """``len()`` of the user's loader, or None if it has none."""
+        try:
+            return len(self.source)
+        except TypeError:
+            return None
 
     @property
     def epoch(self) -> int:
@@ -82,7 +96,7 @@ class TrainLoader:
         return -(-order.dataset_size // (order.share_size * shares)) * order.batches_per_step
 
     def set_epoch(self, epoch: int) -> None:
-        self._next_epoch = epoch
+        self._next_epoch, self._is_told_epoch = epoch, True
 
     def epochs(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but skips completed epochs and ends early if training is asked to stop."""
@@ -97,6 +111,10 @@ class TrainLoader:
 
     def __iter__(self) -> Iterator[Any]:
         accelerator, elastic = self._accelerator, self.elastic
+        if loop_of(accelerator.manager).position.uses_steps:
+            self._next_epoch = elastic.epoch
+        elif not (self._uses_epochs_iterator or self._has_loaded_state):
+            self._warn_if_ambiguous()
         epoch = min(self._next_epoch, elastic.epoch)  # repeat an epoch that the loop left unfinished
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
@@ -114,6 +132,20 @@ class TrainLoader:
             yield batch
             # Healing during a failed step can move this replica to a later epoch than the script's loop.
             self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
+
+    def _warn_if_ambiguous(self) -> None:
+        manager = self._accelerator.manager
+        guesses, is_first, self._has_looped = loop_of(manager).guesses, not self._has_looped, True
+
+        def has_counter() -> bool:
+            return self.epoch > 0 and may_be_epoch_counter(self._registered_state(), self.epoch)
+
+        if is_first and (step := manager.current_step()):
+            guesses.on_resume(step)
+        elif is_first:
+            guesses.counting(has_counter, is_told=self._is_told_epoch, fixed=Counting.FROM_ZERO)
+        elif not self._is_told_epoch:
+            guesses.review(has_counter, Counting.FROM_ZERO)
 
     @property
     def _must_finish_step(self) -> bool:

@@ -25,8 +25,13 @@ from accelerate.utils import ProjectConfiguration  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
 from procguard.adapters.accelerate import Accelerator, seeding, set_seed  # noqa: E402
+from procguard.adapters.torch.loop.guesses import schedule_counts_batches  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Accelerate and torch
+
+
+def exponential(sgd):
+    return torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +45,7 @@ def setup(lighthouse, monkeypatch):
     """Return a function that prepares a linear model on 12 samples in batches of 2, in a new job."""
     made = []
 
-    def setup(kind=Accelerator, data=None, **options):
+    def setup(kind=Accelerator, data=None, schedule=exponential, **options):
         monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
         monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
         accelerator = kind(cpu=True, **options)
@@ -48,7 +53,7 @@ def setup(lighthouse, monkeypatch):
         torch.manual_seed(0)
         model = torch.nn.Linear(1, 1)
         sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-        parts = model, sgd, data or DataLoader(range(12), 2), torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
+        parts = model, sgd, data or DataLoader(range(12), 2), schedule(sgd)
         names = "model", "optimizer", "loader", "scheduler"
         return SimpleNamespace(
             accelerator=accelerator, **dict(zip(names, accelerator.prepare(*parts), strict=True))
@@ -270,3 +275,94 @@ def test_model_zero_grad_between_micro_batches_does_not_lose_accumulated_gradien
     assert_same(run, plain)
     with pytest.raises(UsageError, match="zero_grad"):
         train(zeroing, range(2), lambda: zeroing.model.zero_grad(set_to_none=False))
+
+
+def linear(length):
+    return lambda sgd: torch.optim.lr_scheduler.LambdaLR(sgd, lambda count: max(0.0, 1 - count / length))
+
+
+TWO_REPLICAS = {"replicas": 2, "global_batch_size": 4}
+"""One replica then trains the steps of two: three per epoch, of the unprepared loader's six batches."""
+
+
+@pytest.mark.parametrize(
+    ("length", "counts", "assumed", "steps"),
+    [(12, None, "batches", 6), (9, None, "steps", 9), (12, "steps", None, 12), (12, "batches", None, 6)],
+)
+def test_a_schedule_gives_the_rates_of_plain_pytorch_and_ends_with_training(
+    setup, caplog, length, counts, assumed, steps
+):
+    run, rates = setup(schedule=linear(length), schedule_counts=counts, **TWO_REPLICAS), []
+    run.optimizer.optimizer.register_step_pre_hook(lambda sgd, *_: rates.append(sgd.param_groups[0]["lr"]))
+    train(run, run.loader.epochs(steps // 3))
+    run.accelerator.end_training()
+    assert rates == pytest.approx([0.1 * (1 - step / steps) for step in range(steps)])
+    logged = [text for text in caplog.messages if "schedule_counts" in text]
+    assert [f"schedule_counts={assumed!r}" in text for text in logged] == [True] * bool(assumed)
+
+
+@pytest.mark.parametrize(("counts", "rate"), [(None, 1), ("batches", 2)])
+def test_a_scheduler_that_is_prepared_later_counts_steps_unless_specified(setup, counts, rate):
+    run = setup(schedule_counts=counts, **TWO_REPLICAS)
+    run.scheduler = run.accelerator.prepare(linear(12)(run.optimizer.optimizer))
+    train(run, [0])
+    assert run.scheduler.scheduler.last_epoch == 3 * rate
+
+
+def test_a_schedule_of_unreadable_length_counts_batches(setup):
+    run = setup(**TWO_REPLICAS)
+    train(run, [0])
+    assert run.scheduler.get_last_lr() == pytest.approx([0.1 * 0.9**6])
+
+
+@pytest.mark.parametrize(
+    ("length", "problem"), [(6, "long before"), (11, None), (13, None), (24, "only at 12")]
+)
+@pytest.mark.parametrize("kind", ["lambda", "one cycle"])
+def test_a_schedule_that_misses_the_end_of_training_by_far_warns_once(setup, caplog, kind, length, problem):
+    def one_cycle(sgd):
+        return torch.optim.lr_scheduler.OneCycleLR(sgd, 0.1, length)
+
+    run = setup(schedule=linear(length) if kind == "lambda" else one_cycle)
+    train(run, run.loader.epochs(2))
+    run.accelerator.end_training()
+    logged = [text for text in caplog.messages if "schedule_counts" in text]
+    assert [problem in text for text in logged] == [True] * bool(problem)
+
+
+def test_an_unknown_value_of_schedule_counts_is_rejected(setup):
+    with pytest.raises(UsageError, match="schedule_counts is 'epochs'"):
+        setup(schedule_counts="epochs")
+
+
+@pytest.mark.parametrize(
+    ("length", "batches", "batches_per_step", "expected"),
+    [
+        *((length, 101, 4, True) for length in (3 * 25, 3 * 26, 303 // 4, 303 // 4 + 1, 303, None)),
+        *((length, 101, 4, False) for length in (20, 80, 990)),
+        (20, 40, 1, False),
+        (20, None, 1, False),
+    ],
+)
+def test_a_length_fits_whole_epochs_however_the_script_rounded_it(
+    length, batches, batches_per_step, expected
+):
+    assert schedule_counts_batches(length, batches, batches_per_step) == expected
+
+
+@pytest.mark.parametrize(("resumes_with", "warnings"), [("range", 1), ("epochs", 0), ("load_state", 0)])
+def test_a_loop_that_may_count_its_own_steps_warns_on_resume(setup, tmp_path, caplog, resumes_with, warnings):
+    def start():
+        return setup(checkpoint_dir=tmp_path / "checkpoints", manager={"job_id": tmp_path.name})
+
+    first = start()
+    train(first, range(1))
+    first.accelerator.save_state(tmp_path / "state")
+    first.accelerator.end_training()
+    assert not caplog.messages
+    second = start()
+    if resumes_with == "load_state":
+        second.accelerator.load_state(tmp_path / "state")
+    epochs = {"range": range(3), "epochs": second.loader.epochs(3), "load_state": range(1, 3)}
+    assert train(second, epochs[resumes_with]) == 12
+    assert sum("current_step()" in text and "loader.epochs(" in text for text in caplog.messages) == warnings

@@ -58,7 +58,9 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         super().__init__(manager, order, global_batch_size, "" if custom is None else f", {custom}")
         self._custom = custom
         self._make_permutations: Callable[[int], EpochPermutations] | None = None
-        self._seed: int | None = None
+        self._seeds: tuple[int | None, int] = None, seed
+        """The ``order_seed`` and fallback seed that the current order was built from."""
+        self._own_seed = self._fallback_seed = seed
         self._permutations: EpochPermutations | None = None
 
     def follow(self, seed: int, draw: Callable[[int], EpochPermutations]) -> None:
@@ -73,6 +75,10 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         if not manager.current_step():
             manager.order_seed = seed
 
+    def fall_back_to(self, seed: int) -> None:
+        """Use ``seed`` in a job that has no ``order_seed``, because it began without ``follow``."""
+        self._fallback_seed = seed
+
     @property
     def order_seed(self) -> int | None:
         """The shuffling seed that all replicas share, or None if ``follow`` has not been called."""
@@ -84,8 +90,10 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
     def samples(self, place: BatchPosition) -> list[int]:
         """Return the dataset indices of a batch."""
-        if (seed := self.order_seed) != self._seed and self._make_permutations is not None:
-            self._seed = seed
+        seed = self.order_seed
+        if (seed, self._fallback_seed) != self._seeds and self._make_permutations is not None:
+            self._seeds = seed, self._fallback_seed
+            self.order = self.order._replace(seed=self._fallback_seed if seed is None else self._own_seed)
             self._permutations = None if seed is None else self._make_permutations(seed)
             if self._custom is not None:
                 self._custom.reseed(self.order.seed if seed is None else seed)

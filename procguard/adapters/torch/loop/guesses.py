@@ -53,12 +53,15 @@ class Guesses:
             self._has_warned = True
             _log.warning("%s", text)
 
-    def counting(self, has_counter: Callable[[], bool], *, is_told: bool) -> Counting:
+    def counting(
+        self, has_counter: Callable[[], bool], *, is_told: bool, fixed: Counting | None = None
+    ) -> Counting:
         """Before the first pass, guess how the script counts epochs.
 
         Args:
             has_counter: returns whether the registered state may contain the script's epoch.
             is_told: whether ``set_epoch`` makes the guess irrelevant.
+            fixed: what the front end assumes despite any evidence. Accelerate's loader always counts from 0.
         """
         loop, names = _epoch_loop()
         if _is_bounded_by_job(loop, names):
@@ -74,13 +77,19 @@ class Guesses:
             counting = Counting.FROM_ZERO
             reason = "The script loops with while, on its own count" if isinstance(loop, ast.While) else ""
         if reason and not is_told:
-            self._assume(reason, ASSUMPTIONS[counting])
+            self._assume(reason, ASSUMPTIONS[fixed or counting])
         return counting
 
-    def review(self, has_counter: Callable[[], bool]) -> None:
+    def review(self, has_counter: Callable[[], bool], assumed: Counting = Counting.FROM_JOB) -> None:
         """Before a later pass of a script that counts from 0, warn if a restart would guess differently."""
         if not self._has_warned and has_counter():
-            self._assume(HAS_COUNTER, ASSUMPTIONS[Counting.FROM_JOB])
+            self._assume(HAS_COUNTER, ASSUMPTIONS[assumed])
+
+    def on_resume(self, step: int) -> None:
+        """Warn before the first pass of a resumed loop, because a local step counter leaves no evidence."""
+        if not _is_bounded_by_job(*_epoch_loop()):
+            reason = f"The job is at step {step}, which a local counter misses; use manager.current_step()"
+            self._assume(reason, ASSUMPTIONS[Counting.FROM_ZERO])
 
     def on_irregular_passes(self) -> None:
         if not (self._has_warned or _is_bounded_by_job(*_epoch_loop())):
@@ -104,6 +113,16 @@ class Guesses:
 
 def may_be_epoch_counter(state: Any, epoch: int) -> bool:
     return any(type(each) is int and abs(each - epoch) <= 1 for each in by_path(state).values())
+
+
+def schedule_counts_batches(length: int | None, batches: int | None, batches_per_step: int) -> bool:
+    """Guess whether an Accelerate schedule was sized from an unprepared loader of ``batches`` per epoch."""
+    if length is None or not batches:
+        return length is None
+    # Scripts round up or down, for each epoch or in total. Some ignore accumulation.
+    per_epoch = max(1, batches // batches_per_step), -(-batches // batches_per_step), batches
+    surplus = length * batches_per_step % batches
+    return any(length % each == 0 for each in per_epoch) or min(surplus, batches - surplus) < batches_per_step
 
 
 def next_call_is_loop() -> bool:

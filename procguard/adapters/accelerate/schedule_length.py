@@ -1,0 +1,53 @@
+"""Reads after how many ``step()`` calls a learning rate schedule ends."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Mapping
+from typing import Any
+
+LENGTH_BITS_MAX = 32
+SMALLEST_LAST_FACTOR = 1e-30
+"""An exponential decay has no end, although it underflows to zero. Its last positive factor is below this."""
+
+
+def schedule_length(scheduler: Any) -> int | None:
+    """Return the length of a schedule, or None if it has no end or the end is unreadable."""
+    if functions := getattr(scheduler, "lr_lambdas", None):
+        lengths = {_length_of_function(each) for each in functions}
+        return lengths.pop() if len(lengths) == 1 else None
+    return _length_in(scheduler.state_dict())
+
+
+def _length_in(state: Mapping[str, Any]) -> int | None:
+    if state.get("_milestones") and state.get("_schedulers"):  # SequentialLR
+        last = _length_in(state["_schedulers"][-1])
+        return None if last is None else int(state["_milestones"][-1]) + last
+    # A LinearLR or ConstantLR that raises the rate is a warmup, and training is meant to outlast it.
+    decays = "power" in state or state.get("end_factor", 1) < state.get("start_factor", 1)
+    length = state.get("total_steps") or state.get("T_max") or (decays and state.get("total_iters"))
+    return int(length) if length else None
+
+
+def _length_of_function(factor: Callable[[int], float]) -> int | None:
+    if length := getattr(factor, "keywords", {}).get("num_training_steps"):  # the schedules of Transformers
+        return int(length)
+    try:
+        return _first_zero(factor)
+    except Exception:  # noqa: BLE001 - the script's function need not be defined beyond the end of training
+        return None
+
+
+def _first_zero(factor: Callable[[int], float]) -> int | None:
+    """Find where a factor decays to zero. Afterward, it may stay there, become negative or rise again."""
+
+    def is_past_decay(count: int) -> bool:
+        return factor(count) <= 0 or factor(count + 1) > factor(count)
+
+    powers = (1 << bit for bit in range(LENGTH_BITS_MAX))
+    start = next((each for each in powers if not is_past_decay(each)), None)
+    stop = next((each for each in powers if is_past_decay(each)), None)
+    if start is None or stop is None:
+        return None
+    end = bisect_left(range(stop + 1), True, stop // 2, key=is_past_decay)
+    return end if factor(end) <= 0 and factor(end - 1) > SMALLEST_LAST_FACTOR else None
