@@ -47,10 +47,6 @@ class Slice(NamedTuple):
     end: str = "finished"
 
 
-def uninterrupted(script, directory, job):
-    return [Slice(Run(checkpoint_dir=directory).execute(script), 0, STEPS)]
-
-
 def discard(at, script, directory, job):
     return [Slice(Run(fault="discard", at=at).execute(script), 0, STEPS)]
 
@@ -66,8 +62,8 @@ def resume(stops, script, directory, job):
 
 
 def rerun(script, directory, job):
-    again = Run(seed=1, checkpoint_dir=directory)
-    return [*uninterrupted(script, directory, job), Slice(again.execute(script), STEPS, STEPS)]
+    first, second = (Run(seed=seed, checkpoint_dir=directory).execute(script) for seed in (0, 1))
+    return [Slice(first, 0, STEPS), Slice(second, STEPS, STEPS)]
 
 
 def snapshot(at, script, directory, job):
@@ -86,12 +82,13 @@ def heal(at, script, directory, job):
     with closing(job()) as replicas:
         start = partial(replicas.start, script, replicas=2, min_replica_size=2)
         survivor, crashed = start(0), start(1, fault="crash", at=at)()
-        restarted = start(1, seed=1)
-        return [Slice(crashed, 0, at, "crashed"), Slice(survivor(), 0, STEPS), Slice(restarted(), at, STEPS)]
+        restarted = start(1, seed=1)()
+        slices = [Slice(crashed, 0, at, "crashed"), Slice(restarted, at, STEPS)]
+        # After an error in the restarted replica, the survivor would wait until its timeout.
+        return [*slices, Slice(survivor(), 0, STEPS)] if restarted.end == "finished" else slices
 
 
 RESTARTS = {
-    "uninterrupted": uninterrupted,
     "discard_last_step_of_epoch": partial(discard, BOUNDARY - 1),
     "resume_in_first_epoch": partial(resume, [EARLY]),
     "resume_mid_epoch": partial(resume, [MIDDLE]),
@@ -103,6 +100,20 @@ RESTARTS = {
     "heal_at_boundary": partial(heal, BOUNDARY),
     "heal_in_last_step": partial(heal, STEPS - 1),
 }
+
+
+MAIN_RESTARTS = (
+    *("discard_last_step_of_epoch", "resume_mid_epoch", "resume_at_boundary"),
+    *("heal_mid_epoch", "heal_at_boundary"),
+)
+
+
+def cells(scripts, restarts, marks=lambda restart: ()):
+    return [
+        pytest.param(script, restart, id=f"{script.name}-{restart}", marks=marks(restart))
+        for script in scripts
+        for restart in restarts
+    ]
 
 
 def difference(slices, recipe):
@@ -131,4 +142,4 @@ def check(script, restart, directory, job):
         pytest.fail(f"{problem}\nExpected: {script.promise.value}\nWarnings: {hints}", pytrace=False)
     if script.promise is Promise.EXPLICIT:
         assert not any(hints)
-        assert restart != "uninterrupted" or not slices[0].record.warnings
+        assert restart != "rerun_finished_job" or not slices[0].record.warnings

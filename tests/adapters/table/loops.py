@@ -29,9 +29,9 @@ def loop(promise, *, has_epoch=True):
     return lambda function: LOOPS.setdefault(function.__name__, Loop(function, promise, has_epoch))
 
 
-def script(front_end, loop_name, body_class):
-    """Combine a loop and a body."""
-    run_loop, promise, has_epoch = LOOPS[loop_name]
+def script(front_end, loop_name, body_class, promise=None):
+    """Combine a loop and a body. ``promise`` replaces the one that ``prepare()`` makes for the loop."""
+    run_loop, usual_promise, has_epoch = LOOPS[loop_name]
 
     def train(run):
         body = body_class(run)
@@ -39,7 +39,7 @@ def script(front_end, loop_name, body_class):
         body.finish()
 
     name = f"{front_end}-{loop_name}-{body_class.__name__}"
-    return Script(name, train, promise, Recipe(body_class.decay, has_epoch))
+    return Script(name, train, promise or usual_promise, Recipe(body_class.decay, has_epoch))
 
 
 def one_epoch(body, epoch):

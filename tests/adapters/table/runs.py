@@ -104,15 +104,20 @@ class Threads:
     """Runs the replicas of one job in threads."""
 
     def __init__(self, lighthouse):
-        self._job = {"lighthouse_addr": lighthouse, "job_id": uuid.uuid4().hex}
-        self._pool = ThreadPoolExecutor(2)
+        # Monitor processes would take most of the time. A replica that shuts down closes its connections.
+        self._job = {"lighthouse_addr": lighthouse, "job_id": uuid.uuid4().hex, "proactive_recovery": False}
+        self._pool, self._runs = ThreadPoolExecutor(2), []
 
     def start(self, script, replica, **options):
         """Start a replica, and return a function that waits for its ``Record``."""
         run = Run(replica_id=str(replica), **self._job, **options)
+        self._runs.append(run)
         return self._pool.submit(run.execute, script).result
 
     def close(self):
+        for run in self._runs:
+            with suppress(Exception):  # it has usually left the job
+                run.find_manager().request_stop()
         self._pool.shutdown()
 
 

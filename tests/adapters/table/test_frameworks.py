@@ -14,11 +14,12 @@ pytest.importorskip("transformers")
 from accelerate.state import AcceleratorState, GradientState
 
 from tests.adapters.table import with_frameworks
-from tests.adapters.table.cells import RESTARTS, check
+from tests.adapters.table.cells import RESTARTS, cells, check
 from tests.adapters.table.runs import Processes
 from tests.forkserver import ForkServer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+USUAL_RESTARTS = ("discard_last_step_of_epoch", "resume_mid_epoch", "resume_at_boundary", "heal_mid_epoch")
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +36,11 @@ def reset_accelerate():
     GradientState._reset_state()
 
 
-@pytest.mark.parametrize("restart", RESTARTS)
-@pytest.mark.parametrize("script", with_frameworks.SCRIPTS, ids=lambda script: script.name)
+def marks(restart):
+    """A heal needs three processes, so only ``make chaos`` runs all of them."""
+    return () if restart in USUAL_RESTARTS else pytest.mark.chaos
+
+
+@pytest.mark.parametrize(("script", "restart"), cells(with_frameworks.SCRIPTS, RESTARTS, marks))
 def test_cell(script, restart, tmp_path, forkserver, lighthouse):
     check(script, restart, tmp_path, partial(Processes, forkserver, lighthouse, tmp_path))

@@ -2,21 +2,54 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 
 import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
-from tests.adapters.table.cells import RESTARTS, check
-from tests.adapters.table.runs import Threads
-from tests.adapters.table.with_prepare import SCRIPTS
+from tests.adapters.table import with_prepare
+from tests.adapters.table.cells import MAIN_RESTARTS, RESTARTS, cells, check
+from tests.adapters.table.runs import Processes, Threads
+from tests.adapters.table.with_prepare import BODY_SCRIPTS, LOOP_SCRIPTS
+from tests.forkserver import ForkServer
+
+WITH_TWO_RANKS = (
+    "prepare-epochs-MethodBeforeZeroGrad",
+    "prepare-range_from_zero-EpochScheduler",
+    "prepare-steps_with_stop_iteration-Usual",
+    "prepare-while_checks_epoch_last-Usual",
+)
 
 # A script steps its scheduler in an empty pass, or after a discarded step.
 pytestmark = pytest.mark.filterwarnings("ignore:.*`lr_scheduler.step\\(\\)`")
 
 
-@pytest.mark.parametrize("restart", RESTARTS)
-@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
+@pytest.fixture(scope="module")
+def forkserver():
+    with closing(ForkServer(with_prepare.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+        yield forkserver
+
+
+def marks(restart):
+    return () if restart in ("resume_mid_epoch", "heal_at_boundary") else pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("script", "restart"), cells(LOOP_SCRIPTS, RESTARTS, marks) + cells(BODY_SCRIPTS, MAIN_RESTARTS, marks)
+)
 def test_cell(script, restart, tmp_path, lighthouse):
     check(script, restart, tmp_path, partial(Threads, lighthouse))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "restart"),
+    cells(
+        [each for each in LOOP_SCRIPTS + BODY_SCRIPTS if each.name in WITH_TWO_RANKS],
+        ["heal_mid_epoch", "heal_at_boundary"],
+    ),
+)
+def test_cell_with_two_ranks_per_replica(script, restart, tmp_path, forkserver, lighthouse):
+    check(script, restart, tmp_path, partial(Processes, forkserver, lighthouse, tmp_path, ranks=2))

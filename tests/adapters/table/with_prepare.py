@@ -118,10 +118,8 @@ BODIES = (
     *(ZeroGradLast, MethodBeforeZeroGrad, Accumulation, Scaler),
     *(EpochScheduler, LateEpochScheduler, PassedScheduler, PassedEpochScheduler),
 )
-SCRIPTS = [
-    *(script("prepare", name, Usual) for name in LOOPS),
-    *(script("prepare", name, body) for body in BODIES for name in ("epochs", "range_from_zero")),
-]
+LOOP_SCRIPTS = [script("prepare", name, Usual) for name in LOOPS]
+BODY_SCRIPTS = [script("prepare", name, body) for body in BODIES for name in ("epochs", "range_from_zero")]
 
 if __name__ == "__main__":
-    serve(partial(run_forked, SCRIPTS))
+    serve(partial(run_forked, LOOP_SCRIPTS + BODY_SCRIPTS))
