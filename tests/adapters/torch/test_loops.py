@@ -225,7 +225,7 @@ def test_a_step_is_discarded_if_a_replica_computed_its_gradients_before_healing(
 @pytest.mark.parametrize("has_committed", [False, True])
 @pytest.mark.parametrize("through", ["wrapper", "module", "functional"])
 def test_a_heal_waits_for_backward_if_the_forward_pass_precedes_zero_grad(through, has_committed):
-    """The step in which replica 1 heals is discarded, and the result is that of plain PyTorch."""
+    """A step that heals after backward is discarded. After one step, the wrapper heals before forward."""
 
     def loss(model, net, rank):
         inputs = torch.full((1, 7), rank + 1.0, requires_grad=True)
@@ -237,21 +237,22 @@ def test_a_heal_waits_for_backward_if_the_forward_pass_precedes_zero_grad(throug
         model, optimizer = wrapped[rank]
         value = loss(model, nets[rank], rank)
         optimizer.zero_grad()
-        assert not replica.is_in_step()
+        assert replica.is_in_step() == (through == "wrapper" and number > 0)
         value.backward()
         return optimizer.step()
 
     nets, expected = [Net(0), Net(0 if has_committed else 1)], Net(0)
     with replicas(init_sync=not has_committed, use_async_quorum=False) as world:
         wrapped, outcomes = [*map(wrap, world.replicas, nets)], []
-        for number in range(2 + has_committed):
+        for number in range(3):
             if number == 1 and has_committed:
                 world.replicas[1].distrust_state()
             world.gather()
             outcomes.append(world.run_on_all(step))
-    assert outcomes == [[True] * 2] * has_committed + [[False] * 2, [True] * 2]
+    commits = [has_committed, not has_committed or through == "wrapper", True]
+    assert outcomes == [[each] * 2 for each in commits]
     sgd = torch.optim.SGD(expected.parameters(), lr=0.03, momentum=0.9)
-    for _ in range(1 + has_committed):
+    for _ in range(sum(commits)):
         sgd.zero_grad()
         (sum(loss(expected, expected, rank) for rank in range(2)) / 2).backward()
         sgd.step()

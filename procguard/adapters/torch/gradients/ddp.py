@@ -27,7 +27,12 @@ from procguard.adapters.torch.gradients.launch_order import LaunchOrder
 from procguard.adapters.torch.gradients.nonfinite import FiniteCheck
 from procguard.adapters.torch.gradients.reduction import Reduction, ReductionManager, num_extras_needed
 from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
-from procguard.adapters.torch.loop.state import backward_must_start_step, begin_step_after_backward, loop_of
+from procguard.adapters.torch.loop.state import (
+    backward_must_start_step,
+    begin_step_after_backward,
+    begin_step_before_forward,
+    loop_of,
+)
 from procguard.adapters.torch.model.parallelism import (
     compute_device,
     ddp_modules,
@@ -166,7 +171,9 @@ class DistributedDataParallel(nn.Module):
         """Call the wrapped module."""
         # A forward call during backward is activation recomputation, so it must not abandon the reduction.
         if not torch.compiler.is_compiling() and internals.current_backward() == NO_BACKWARD:
-            self._before_forward()
+            self._abandon_reduction()
+            if self.module.training and torch.is_grad_enabled() and not self._is_retired:
+                self._before_forward()
         return self.module(*args, **kwargs)
 
     @contextmanager
@@ -260,7 +267,7 @@ class DistributedDataParallel(nn.Module):
         return getattr(self._manager, "is_shut_down", False)
 
     def _before_forward(self) -> None:
-        self._abandon_reduction()
+        begin_step_before_forward(self._manager)
 
     def _is_accumulating(self) -> bool:
         return not self._is_synchronizing

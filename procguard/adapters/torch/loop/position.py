@@ -78,7 +78,7 @@ class Position:
     def __init__(self) -> None:
         self.counting = Counting.UNKNOWN
         self.commits = 0
-        self.uses_steps = self.is_in_iteration = self.has_looped = False
+        self.uses_steps = self.is_in_iteration = self.has_looped = self.has_deferred = False
         self._missed_epochs = self._open_loops = 0
         self._peer_finished_at: int | None = None
         self._attempt_of_batch: int | None = None
@@ -133,6 +133,9 @@ class Position:
         """Return the attempt that a fetch has started since the last call. ``zero_grad`` belongs to it."""
         attempt, self._attempt_of_batch = self._attempt_of_batch, None
         return attempt
+
+    def on_step_deferred(self) -> None:
+        self.has_deferred = True
 
     def on_late_heal(self, step: int, members: object) -> bool:
         """Return whether a heal after the forward pass has changed the weights.

@@ -104,6 +104,16 @@ def begin_step(manager: Any) -> None:
     # backward pass. It saves no weights. An asynchronous quorum heals at the end of the step.
     elif models.last_step_committed and (manager.use_async_quorum or not models.are_saved_for_backward()):
         begin_step_after_backward(manager)
+    else:
+        loop.position.on_step_deferred()
+
+
+def begin_step_before_forward(manager: Any) -> None:
+    """If ``zero_grad`` has come too late to start a step, start it here, so that communication overlaps."""
+    loop = loop_of(manager)
+    is_needed = loop.position.has_deferred and not (manager.is_in_step() or manager.use_async_quorum)
+    if is_needed and not loop.models.may_have_run_forward():
+        begin_step_for_batch(manager)
 
 
 def backward_must_start_step(manager: Any) -> bool:

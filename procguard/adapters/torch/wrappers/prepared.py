@@ -93,9 +93,7 @@ class PreparedModel(DistributedDataParallel):
         super()._on_gradient(parameter)
 
     def _before_forward(self) -> None:
-        super()._before_forward()
-        is_training = self.module.training and torch.is_grad_enabled()
-        if is_training and self._sampler is None and not (self._manager.is_in_step() or self._is_retired):
+        if self._sampler is None and not self._manager.is_in_step():
             begin_step(self._manager)
 
     def _is_accumulating(self) -> bool:
