@@ -1,7 +1,8 @@
-"""Keeps the import paths of earlier releases working.
+"""Keeps the import paths and names of earlier releases working.
 
 An alias module is created on first import. It re-exports the objects of the current modules, so
-``isinstance`` checks and subclasses work across both paths.
+``isinstance`` checks and subclasses work across both paths. A current module with renamed members calls
+``keep_old_names``.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 _MANAGER = ("process.manager", "process.events", "process.exits")
 _MONITOR = ("process.health.monitor", "process.health.events")
@@ -118,8 +120,56 @@ RENAMED = {
     "guard.health.url_checks": {"ask": "check_health", "checked_url": "parse_health_url"},
     "guard.stop_signals": {"Terminal.look": "poll"},
     "utils.logger": {"written_log": "log_output"},
+    # Modules that still have their path
+    "agent.agent": {"LocalElasticAgent.told_to_all": "failure_message"},
+    "client.step.replica": {"Replica.hears_of_peers": "receives_peer_failures"},
+    "guard.recovery.state": {"StateManager.update_if_kept": "update_if_saved"},
+    "adapters.torchft.manager_client": {"ManagerClient.take_seat": "register_rank"},
+    "adapters.torch.data.batch_schedule": {"BatchSchedule.give_back": "rewind_step"},
+    "adapters.torch.gradients.ddp": {
+        "DistributedDataParallel.step_counted": "on_commit",
+        "DistributedDataParallel.trained": "requires_grad_flags",
+        "DistributedDataParallel.train_those": "set_requires_grad_flags",
+    },
 }
-"""For each old module path, maps old class, function and method names to the current ones."""
+"""For each module path, maps old class, function and method names to the current ones."""
+
+
+def keep_old_names(module_name: str) -> None:
+    """Add the names that ``RENAMED`` lists for a module. Call this at the end of that module."""
+    module = sys.modules[module_name]
+    for old, new in RENAMED.get(module_name.removeprefix("procguard."), {}).items():
+        class_name, _, name = old.rpartition(".")
+        if class_name:
+            _link_methods(getattr(module, class_name), name, new)
+        else:
+            setattr(module, name, getattr(module, new))
+
+
+def _link_methods(base: Any, old: str, new: str) -> None:
+    """Give a method two names, so that a subclass that overrides either one overrides both."""
+
+    def link(cls: type) -> None:
+        members = next(vars(each) for each in cls.__mro__ if old in vars(each) or new in vars(each))
+        if old not in members:
+            setattr(cls, old, _with_old_arguments(old, members[new]))
+        elif new not in members:
+            setattr(cls, new, members[old])
+
+    def init_subclass(cls: Any, /, **arguments: Any) -> None:
+        (earlier.__get__(None, cls) if earlier else super(base, cls).__init_subclass__)(**arguments)
+        link(cls)
+
+    earlier = vars(base).get("__init_subclass__")
+    base.__init_subclass__ = classmethod(init_subclass)
+    link(base)
+
+
+def _with_old_arguments(old: str, method: Any) -> Any:
+    def take_seat(self: Any, group_rank: int, ends: Any = None) -> Any:
+        return method(self, group_rank, ends)
+
+    return take_seat if old == "take_seat" else method
 
 
 class _AliasLoader(Loader):
@@ -135,10 +185,7 @@ class _AliasLoader(Loader):
         for target in reversed(self._targets):
             contents = vars(import_module(f"procguard.{target}"))
             vars(module).update({name: value for name, value in contents.items() if name[0] != "_"})
-        for old, new in RENAMED.get(alias, {}).items():
-            class_name, _, name = old.rpartition(".")
-            owner = getattr(module, class_name) if class_name else module
-            setattr(owner, name, getattr(owner, new))
+        keep_old_names(module.__name__)
 
 
 def find_alias(name: str) -> ModuleSpec | None:

@@ -65,7 +65,7 @@ class QuorumAbandoned(LighthouseError):
         self.all_wait = all_wait
 
 
-QuorumForgone = QuorumAbandoned  # alias for backward compatibility
+QuorumForgone = QuorumAbandoned  # not in procguard.aliases, which the monitor process must not load
 
 
 class ReplicaQuarantined(LighthouseError):

@@ -55,6 +55,7 @@ from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_monitor import WorkerMonitor
 from procguard.agent.worker_runner import WorkerRunner
 from procguard.agent.workers import local_rank_of
+from procguard.aliases import keep_old_names
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
 from procguard.process.events import WorkerEnded, WorkerStarted
@@ -181,8 +182,6 @@ class LocalElasticAgent:
     def failure_message(self) -> str:
         """The reason for the job's failure, which may refer to another node. Empty if none is known."""
         return self._calls.failure_reason or self._no_restart_reason
-
-    told_to_all = failure_message  # deprecated; use failure_message
 
     @property
     def restart_count(self) -> int:
@@ -445,3 +444,6 @@ def _run_directory_specs(logs: DefaultLogsSpecs) -> DefaultLogsSpecs:
     torch's ``LogsSpecs`` has no notion of a run directory, so the defaults are used in its place.
     """
     return DefaultLogsSpecs() if hasattr(logs, "reify") else logs
+
+
+keep_old_names(__name__)

@@ -37,6 +37,7 @@ from procguard.adapters.torchft.rank_member import (
     leave_ranks,
 )
 from procguard.adapters.torchft.results import QuorumResult
+from procguard.aliases import keep_old_names
 from procguard.errors import ProtocolError, UsageError
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 
@@ -85,10 +86,6 @@ class ManagerClient:
             member = self._member(group_rank)
         if process_group is not None:
             member.abort_on_failure(process_group)
-
-    def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Deprecated. Use ``register_rank``."""
-        self.register_rank(group_rank, ends)
 
     def _quorum(
         self,
@@ -232,3 +229,6 @@ def _try_decode(frame: bytes) -> object:
         return MANAGER.decode(frame)
     except ProtocolError:  # for example, a reply from another ProcGuard version
         return None
+
+
+keep_old_names(__name__)

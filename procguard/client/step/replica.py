@@ -15,6 +15,7 @@ from datetime import timedelta
 from functools import cached_property, partial
 from typing import Any
 
+from procguard.aliases import keep_old_names
 from procguard.client.healing.device import finish_writes
 from procguard.client.step.catch_up import peers_of
 from procguard.client.step.driver import StepDriver
@@ -393,8 +394,6 @@ class Replica(StepDriver):
         """
         return self._membership.can_reuse_quorum and not self._membership.is_lighthouse_unreachable
 
-    hears_of_peers = receives_peer_failures  # deprecated name
-
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
         """Call ``callback`` on a background thread whenever a peer fails or leaves.
 
@@ -506,3 +505,6 @@ class Replica(StepDriver):
 def _divide(buffers: Sequence[Any], divisor: int) -> None:
     divide_in_place(buffers, divisor)
     finish_writes(buffers)
+
+
+keep_old_names(__name__)

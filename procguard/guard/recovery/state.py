@@ -26,6 +26,7 @@ from typing import Any
 
 from pydantic_core import from_json
 
+from procguard.aliases import keep_old_names
 from procguard.errors import StateError, UsageError
 from procguard.guard.recovery import tasks
 from procguard.guard.recovery.state_file import Document, StateFile, WorkerRecord, serialize
@@ -197,8 +198,6 @@ class StateManager:
             self._changes_count += 1
             self._mark_saved(self._changes_count)
         return changed
-
-    update_if_kept = update_if_saved  # alias for backward compatibility
 
     def update_worker(self, worker_id: str, *, durable: bool = True, **changes: Any) -> None:
         """Change fields of a worker's record."""
@@ -447,3 +446,6 @@ def _short_repr(value: Any) -> str:
     except RecursionError:
         return "the value"
     return text if len(text) <= 60 else text[:60] + "..."
+
+
+keep_old_names(__name__)

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
 from procguard.adapters.torch.data.global_batch import GlobalBatch
 from procguard.adapters.torch.loop.state import Contribution, begin_step_for_batch, loop_of
+from procguard.aliases import keep_old_names
 from procguard.client.step.replica import Replica
 from procguard.errors import ProcGuardError, UsageError
 
@@ -130,8 +131,6 @@ class BatchSchedule:
     def rewind_step(self) -> None:
         """Serve the current step's batches again from the start."""
         self._num_fetched = 0
-
-    give_back = rewind_step  # deprecated; use rewind_step
 
     def begin(self) -> None:
         """Start a step if none is in progress, and assign its batches.
@@ -281,3 +280,6 @@ def _check(order: BatchOrder) -> None:
         )
     if not 0 <= order.seed <= SEED_MAX:
         raise UsageError(f"seed is {order.seed}; use a value from 0 to {SEED_MAX}")
+
+
+keep_old_names(__name__)

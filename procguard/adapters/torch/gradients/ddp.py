@@ -40,6 +40,7 @@ from procguard.adapters.torch.model.parallelism import (
     fsdp_units,
     ranks_share_gradients,
 )
+from procguard.aliases import keep_old_names
 from procguard.client.healing.shards import local
 from procguard.errors import UsageError
 
@@ -251,11 +252,6 @@ class DistributedDataParallel(nn.Module):
                 parameter.requires_grad_(bool(is_trained))
                 if not is_trained:
                     parameter.grad = None
-
-    # Deprecated names from earlier releases. Use the methods that they refer to.
-    step_counted = on_commit
-    trained = requires_grad_flags
-    train_those = set_requires_grad_flags
 
     def averages(self, parameter: torch.Tensor) -> bool:
         """Return whether the last reduction included this parameter."""
@@ -485,3 +481,6 @@ def _register_grad_hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], 
 def _call_if_alive(ready: weakref.WeakMethod[Any], parameter: torch.Tensor) -> None:
     if (present := ready()) is not None and not present.__self__._is_retired:
         present(parameter)
+
+
+keep_old_names(__name__)
