@@ -144,6 +144,7 @@ def restarts_its_iterator(manager, loader, train):
         try:
             batch = next(batches)
         except StopIteration:
+            assert manager.steps_begun(), "the first pass was empty"
             batches = iter(loader)
             batch = next(batches)
         train(batch)

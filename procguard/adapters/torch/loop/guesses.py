@@ -128,19 +128,22 @@ def schedule_counts_batches(length: int | None, batches: int | None, batches_per
 def next_call_is_loop() -> bool:
     """Return whether the running ``next()`` is in a loop that expects the iterator to end, as ``for`` does.
 
-    Any other call, such as ``next(iter(loader))``, must get a batch.
+    Any other call must get a batch, as in ``next(iter(loader))`` or a loop that renews its iterator.
     """
     statements, _ = next(internals.script_statements(), ([], {}))
-    if not any(isinstance(each, (ast.For, ast.While)) for each in statements):
+    loop = next((each for each in statements if isinstance(each, (ast.For, ast.While))), None)
+    if loop is None or _calls(loop, "iter"):
         return False
     own = statements[0]
-    nodes = ast.walk(getattr(own, "test", own))
-    calls = [each for each in nodes if isinstance(each, ast.Call) and ast.unparse(each.func) == "next"]
-    if any(each.args and isinstance(each.args[0], ast.Call) for each in calls):
-        return False
     guarded = [each for each in statements if isinstance(each, ast.Try) and own in each.body]
     caught = [ast.unparse(handler.type) for each in guarded for handler in each.handlers if handler.type]
-    return any(len(each.args) == 2 for each in calls) or any("StopIteration" in each for each in caught)
+    return any(len(each.args) == 2 for each in _calls(loop, "next")) or any(
+        "StopIteration" in each for each in caught
+    )
+
+
+def _calls(node: ast.AST, name: str) -> list[ast.Call]:
+    return [each for each in ast.walk(node) if isinstance(each, ast.Call) and ast.unparse(each.func) == name]
 
 
 def _epoch_loop() -> tuple[ast.For | ast.While | None, Mapping[str, Any]]:
@@ -149,7 +152,7 @@ def _epoch_loop() -> tuple[ast.For | ast.While | None, Mapping[str, Any]]:
         loops = [each for each in statements if isinstance(each, (ast.For, ast.While))]
         if loops and not _is_bounded_by_job(loops[0], names):
             running = statements[0]
-            takes_batches = loops[0] is running or "next(" in ast.unparse(getattr(running, "test", running))
+            takes_batches = loops[0] is running or bool(_calls(getattr(running, "test", running), "next"))
             del loops[:takes_batches]
         if loops:
             return loops[0], names
