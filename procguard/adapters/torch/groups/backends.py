@@ -54,26 +54,19 @@ class GlooBackend:
 
     def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         with self._watcher.launching():
-            return self._launch(payload, on_complete)
-
-    def _launch(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
-        works = [self._gloo.allreduce([flat], allreduce_options(payload.op)) for flat in payload.flats]
-        futures = [work.get_future() for work in works]
-        problem = partial(_first_error, futures, self._config, self._timeout_s)
-        has_ended = partial(_all_done, payload.flats, futures)
-        operation = Operation(has_ended, problem, on_complete, has_ended, partial(_wait_for, works))
-        self._watcher.add(operation)
+            works = [self._gloo.allreduce([flat], allreduce_options(payload.op)) for flat in payload.flats]
+            futures = [work.get_future() for work in works]
+            problem = partial(_first_error, futures, self._config, self._timeout_s)
+            has_ended = partial(_all_done, payload.flats, futures)
+            operation = Operation(has_ended, problem, on_complete, has_ended, partial(_wait_for, works))
+            self._watcher.add(operation)
         return WaitHandles(wait_briefly=partial(wait_briefly, operation))
 
     def close(self) -> None:
         self._watcher.close(self._abort)
 
     def _abort(self) -> None:
-        """Do nothing, because Gloo cannot abort.
-
-        ``CompletionWatcher`` holds a reference to this bound method, and thereby keeps the backend alive
-        until all pending collectives complete.
-        """
+        """Do nothing, because Gloo cannot abort. The watcher keeps the backend alive through this method."""
 
 
 def _all_done(keep_alive: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:

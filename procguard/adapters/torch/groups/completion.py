@@ -31,10 +31,7 @@ BRIEF_WAIT_S = 0.005
 """The timeout of ``wait_briefly``. It limits how long that function can delay an abort."""
 POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
 POLL_GROWTH = 1.2
-"""The factor by which the polling interval grows after each poll, up to ``POLL_S_MAX``.
-
-With this factor, polling adds at most about a fifth to an operation's duration.
-"""
+"""With this factor per poll, polling adds at most about a fifth to an operation's duration."""
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0
@@ -82,7 +79,7 @@ class CompletionWatcher:
         self._launched: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
         self._is_closed = False
         self._launching = threading.Lock()
-        self._abort: Callable[[], None] = _noop
+        self._abort: Callable[[], None] = lambda: None
         threading.Thread(target=self._run, args=(on_start,), name=name, daemon=True).start()
 
     @contextmanager
@@ -125,7 +122,7 @@ class CompletionWatcher:
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
             left += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
-        backend_refs, self._abort = [self._abort], _noop
+        backend_refs, self._abort = [self._abort], lambda: None
         release_when(lambda: all(operation.is_released() for operation in left), backend_refs)
 
     def _await(self, operation: Operation) -> bool:
@@ -222,16 +219,11 @@ class InterpreterExit:
         self._callbacks.pop(callback, None)
 
     def begin(self) -> None:
-        """The ``atexit`` handler."""
         for callback in tuple(self._callbacks):
             callback()
         with self._changed:
             self._is_exiting = True
             self._changed.wait_for(lambda: not self._busy, EXIT_TIMEOUT_S)
-
-
-def _noop() -> None:
-    return None
 
 
 interpreter_exit = InterpreterExit()

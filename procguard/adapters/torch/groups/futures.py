@@ -7,7 +7,6 @@ other methods, such as ``then`` and ``value``, are inherited from PyTorch.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
@@ -16,8 +15,6 @@ import torch
 
 
 class ManagedFuture(torch.futures.Future[Any]):
-    """A PyTorch future that completes when ``inner`` does."""
-
     def __init__(self, inner: Future[Any], devices: list[torch.device]) -> None:
         super().__init__(devices=devices)
         self._inner: Future[Any] | None = inner  # cleared on completion to break the reference cycle
@@ -40,11 +37,7 @@ class ManagedFuture(torch.futures.Future[Any]):
 
 
 def torch_future(inner: Future[Any], value: Any) -> ManagedFuture:
-    """Wrap one of the Manager's futures as a PyTorch future.
-
-    Args:
-        value: tensors on the same devices as the eventual result. PyTorch needs the CUDA devices in advance.
-    """
+    """Wrap ``inner``. PyTorch needs the result's CUDA devices in advance, which come from ``value``."""
     return ManagedFuture(inner, sorted(_cuda_devices(value), key=str))
 
 
@@ -52,8 +45,6 @@ def _cuda_devices(value: Any) -> set[torch.device]:
     if isinstance(value, torch.Tensor):
         return {value.device} if value.is_cuda else set()
     if isinstance(value, dict):
-        value = value.values()
-    elif not isinstance(value, (list, tuple)):
-        return set()
-    many: Iterable[Any] = value
-    return {device for one in many for device in _cuda_devices(one)}
+        value = list(value.values())
+    members = value if isinstance(value, (list, tuple)) else ()
+    return {device for member in members for device in _cuda_devices(member)}

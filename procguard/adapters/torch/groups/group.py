@@ -44,20 +44,14 @@ from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 ABORT_GRACE_S = 0.3
 """How long to wait before raising a connection error.
 
-Raising the error fails the step. If the lighthouse (the quorum server) reports a failed peer during the wait,
-the error is dropped, and the Manager continues the same step with a new quorum.
+Raising the error fails the step. If the lighthouse reports a failed peer during the wait, the error is
+dropped, and the Manager continues the same step with a new quorum.
 """
 
 
 class TorchWork(GroupWork[TorchQuorum]):
-    """A handle to an asynchronous all-reduce."""
-
     def __init__(
-        self,
-        group: FencedGroup[TorchQuorum],
-        quorum: TorchQuorum,
-        future: Future[Any],
-        waits: WaitHandles,
+        self, group: FencedGroup[TorchQuorum], quorum: TorchQuorum, future: Future[Any], waits: WaitHandles
     ) -> None:
         super().__init__(group, quorum, future)
         self._stream_wait, self._wait_briefly, self._is_computing = waits

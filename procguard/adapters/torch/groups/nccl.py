@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any
@@ -63,6 +63,7 @@ _idle_launchers: list[JobThread] = []
 
 They are reused because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that created it.
 """
+_find_dec_pending_event_queries = cache(internals.find_dec_pending_event_queries)
 _log = logging.getLogger(__name__)
 
 
@@ -71,7 +72,6 @@ class NcclBackend:
 
     Args:
         barrier: blocks until all ranks have called it. Raises if the quorum is aborted.
-        waiting: returns a context manager that marks this rank as blocked on its peers, rather than hung.
     """
 
     def __init__(
@@ -107,7 +107,10 @@ class NcclBackend:
         """
         self._seen_collective_kinds: set[Hashable] = set()
         self._inputs_ready_event = torch.cuda.Event()
-        self._launcher = _take_launcher()
+        try:
+            self._launcher = _idle_launchers.pop()
+        except IndexError:
+            self._launcher = JobThread("procguard-nccl-launch")
         self._watcher = CompletionWatcher("procguard-nccl", partial(torch.cuda.set_device, device), waiting)
 
     def connect(self) -> None:
@@ -139,16 +142,14 @@ class NcclBackend:
             raise timeout_error(self._config, self._timeout_s)
         launched.result()
         return WaitHandles(
-            stream_wait=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing
+            stream_wait=lambda: torch.cuda.current_stream(self._device).wait_event(done),
+            is_computing=lambda: not self._inputs_ready_event.query(),
         )
 
     def close(self) -> None:
         self._closed.set_result(None)
         threading.Thread(target=self._abort, name="procguard-nccl-abort", daemon=True).start()
         self._watcher.close(self._release_launcher)
-
-    def _is_computing(self) -> bool:
-        return not self._inputs_ready_event.query()
 
     def _release_launcher(self) -> None:
         self._launcher.call(partial(_idle_launchers.append, self._launcher))
@@ -180,7 +181,10 @@ class NcclBackend:
                 self._check_open()
                 for flat in payload.flats:
                     works.append(self._nccl.allreduce([flat], allreduce_options(payload.op)))
-                    _decrement_pending_collective_count()
+                    # In PyTorch 2.6, CUDA graph capture blocks until the count of pending collectives is
+                    # zero. Decrementing it is normally the watchdog's job.
+                    if (decrement := _find_dec_pending_event_queries()) is not None:
+                        decrement()
             with torch.cuda.stream(self._completion_stream):
                 for work in works:
                     work.get_future().wait()  # blocks the stream only; work.wait() would block this thread
@@ -222,12 +226,6 @@ class NcclBackend:
             on_complete(problem)
 
 
-def _take_launcher() -> JobThread:
-    with suppress(IndexError):
-        return _idle_launchers.pop()
-    return JobThread("procguard-nccl-launch")
-
-
 @contextmanager
 def _temporary_environment(values: dict[str, str]) -> Iterator[None]:
     """Set environment variables only within this context, so that other process groups are unaffected."""
@@ -244,22 +242,6 @@ def _temporary_environment(values: dict[str, str]) -> Iterator[None]:
                     os.environ[name] = value
 
 
-def _wait_in_stream(event: torch.cuda.Event, device: torch.device) -> None:
-    torch.cuda.current_stream(device).wait_event(event)
-
-
 def _kernels_finished(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
     """Return whether the kernels have finished. ``flats`` is passed only to keep their buffers alive."""
     return bool(event.query())
-
-
-def _decrement_pending_collective_count() -> None:
-    """Decrement PyTorch's count of pending collectives, which is normally the watchdog's job.
-
-    In PyTorch 2.6, CUDA graph capture blocks until this count reaches zero.
-    """
-    if (retire := _find_dec_pending_event_queries()) is not None:
-        retire()
-
-
-_find_dec_pending_event_queries = cache(internals.find_dec_pending_event_queries)

@@ -7,8 +7,8 @@ skip the copy with ``in_place``.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch.distributed import ReduceOp
@@ -19,28 +19,24 @@ from procguard.errors import UsageError
 
 OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": ReduceOp.MIN}
 """Gloo has no AVG, so "avg" maps to SUM. ``Payload`` divides the result afterward."""
-
-
-class BufferKey(NamedTuple):
-    dtype: torch.dtype
-    device: torch.device
+BufferKey = tuple[torch.dtype, torch.device]
 
 
 def new_pool() -> BufferPool[torch.Tensor]:
-    return BufferPool(_flat_tensor)
+    def allocate(kind: Any, size: int) -> torch.Tensor:
+        dtype, device = kind
+        return torch.empty(size, dtype=dtype, device=device)
+
+    return BufferPool(allocate)
 
 
 class Payload:
-    """The operands of one all-reduce.
+    """The operands of one all-reduce. Raises ``UsageError`` for an unsupported buffer or ``op``.
 
     Args:
         ranks: the world size, which is the divisor for "avg".
         in_place: do not copy a tensor that is contiguous and the only one of its dtype and device.
         stage_on_cpu: copy CUDA tensors to host memory and reduce them there.
-
-    Raises:
-        UsageError: a buffer is not a dense tensor on ``device_type`` with a dtype in ``dtypes``, or ``op`` is
-            not in ``OPS``.
     """
 
     def __init__(
@@ -69,7 +65,7 @@ class Payload:
         for buffer in buffers:
             if buffer.numel():
                 device = torch.device("cpu") if stage_on_cpu else buffer.device
-                groups.setdefault(BufferKey(buffer.dtype, device), []).append(buffer.detach())
+                groups.setdefault((buffer.dtype, device), []).append(buffer.detach())
         self.flats: list[torch.Tensor] = []
         self._copied: list[tuple[BufferKey, list[torch.Tensor], torch.Tensor]] = []
         with torch.no_grad():
@@ -87,7 +83,7 @@ class Payload:
 
     def _copy(self, kind: BufferKey, tensors: list[torch.Tensor]) -> torch.Tensor:
         flat = self._pool.take(kind, sum(tensor.numel() for tensor in tensors))
-        sources = [tensor if tensor.device == kind.device else tensor.cpu() for tensor in tensors]
+        sources = [tensor if tensor.device == flat.device else tensor.cpu() for tensor in tensors]
         torch.cat([source.reshape(-1) for source in sources], out=flat)
         self._copied.append((kind, tensors, flat))
         return flat
@@ -95,8 +91,9 @@ class Payload:
     def deliver(self) -> list[Any]:
         """Write the reduced values into the caller's tensors, and return them. Call this only once."""
         with torch.no_grad():
-            for flat in self.flats:
-                self._divide(flat)
+            if self._divisor != 1:
+                for flat in self.flats:
+                    flat.div_(self._divisor, rounding_mode=None if flat.is_floating_point() else "floor")
             for _, tensors, flat in self._copied:
                 for target, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
                     target.copy_(part.view(target.shape))
@@ -105,19 +102,6 @@ class Payload:
         for kind, _, flat in self._copied:
             self._pool.release(kind, flat.numel(), flat)
         return self._buffers
-
-    def _divide(self, flat: torch.Tensor) -> None:
-        if self._divisor == 1:
-            return
-        if flat.is_floating_point():
-            flat.div_(self._divisor)
-        else:
-            flat.div_(self._divisor, rounding_mode="floor")
-
-
-def _flat_tensor(kind: Hashable, size: int) -> torch.Tensor:
-    assert isinstance(kind, BufferKey)
-    return torch.empty(size, dtype=kind.dtype, device=kind.device)
 
 
 def _validate_buffer(

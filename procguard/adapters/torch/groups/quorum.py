@@ -21,14 +21,12 @@ from procguard.adapters.torch.groups.completion import OnComplete
 from procguard.adapters.torch.groups.payload import Payload
 from procguard.errors import CollectiveError, DeviceConflict, without_frames
 
-StreamWait = Callable[[], None]
-"""Makes the current CUDA stream wait for an operation, without blocking the host."""
-
 
 class WaitHandles(NamedTuple):
     """Callbacks for waiting on a collective in flight. Those that a backend does not support are None."""
 
-    stream_wait: StreamWait | None = None
+    stream_wait: Callable[[], None] | None = None
+    """Makes the current CUDA stream wait for the collective, without blocking the host."""
     wait_briefly: Callable[[], None] | None = None
     """Blocks for a few milliseconds at most. Avoids a thread handoff if the collective finishes that soon."""
     is_computing: Callable[[], bool] | None = None
@@ -40,20 +38,15 @@ class Backend(Protocol):
 
     def connect(self) -> None:
         """Finish connecting. Blocks; ``close`` may be called meanwhile."""
-        ...
 
     def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         """Start reducing the payload's flat tensors in place. Another thread then calls ``on_complete``."""
-        ...
 
     def close(self) -> None:
         """Abort the operations in flight if possible, without waiting for them."""
-        ...
 
 
 class TorchQuorum(GroupQuorum):
-    """A quorum whose tasks run on a PyTorch backend."""
-
     def __init__(
         self, config: QuorumConfig, timeout_s: float, on_end: Callable[[], None] = lambda: None
     ) -> None:
@@ -65,11 +58,10 @@ class TorchQuorum(GroupQuorum):
     def attach(self, backend: Backend) -> None:
         """Use this backend from now on, or close it if the quorum has already ended."""
         with self._lock:
-            is_wanted = self.error is None
-            if is_wanted:
+            if self.error is None:
                 self._backend = backend
-        if not is_wanted:
-            backend.close()
+                return
+        backend.close()
 
     def submit(self, task: Task) -> WaitHandles:
         """Start a collective. Its future fails immediately if the quorum has ended."""
@@ -93,7 +85,7 @@ class TorchQuorum(GroupQuorum):
         return WaitHandles()
 
     def _on_complete(self, task: Task, problem: Exception | None) -> None:
-        """Handle the outcome of a task. A failure ends the quorum, because this rank is then out of sync."""
+        """A failure ends the quorum, because this rank is then out of sync."""
         if problem is None:
             self.finish(task)
         elif isinstance(problem, CollectiveError):

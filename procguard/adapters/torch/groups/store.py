@@ -47,10 +47,8 @@ def sync_stores(
     pause_s = POLL_S_MIN
     while True:
         mine = {key: store.get(key) for key in _keys(store, config.rank) if key not in known}
-        reports = [
-            msgpack.decode(payload)
-            for payload in _gather(ring, config, msgpack.encode((is_connected(), mine)))
-        ]
+        payloads = _gather(ring, config, msgpack.encode((is_connected(), mine)))
+        reports = [msgpack.decode(payload) for payload in payloads]
         if all(connected for connected, _ in reports):
             return
         entries = {key: value for _, values in reports for key, value in values.items()}
@@ -81,10 +79,7 @@ def _keys(store: Store, rank: int) -> list[str]:
         return list(store.list_keys())
     devices = range(max(1, len(check_gloo_interfaces())))  # older PyTorch cannot list a store's keys
     # NCCL uses the key "0"; the other keys are Gloo's
-    known = [
-        "0",
-        *(f"{device}/{name}" for device in devices for name in (f"rank_{rank}", rank)),
-    ]
+    known = ["0", *(f"{device}/{name}" for device in devices for name in (f"rank_{rank}", rank))]
     return [key for key in known if store.check([key])]
 
 

@@ -101,9 +101,8 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
         return Parallelism(0, 1)  # tensor parallelism only: all ranks need the same batch
     members = max((group.mesh_info.mesh.mesh.flatten().tolist() for group in groups), key=len)
     if len(members) > 1:
-        _require_managed(
-            "fully_shard", model, [p for each in groups for p in internals.fsdp_parameters(each)]
-        )
+        sharded = [parameter for each in groups for parameter in internals.fsdp_parameters(each)]
+        _require_managed("fully_shard", model, sharded)
     return Parallelism(members.index(rank), len(members))
 
 
@@ -123,9 +122,8 @@ def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bo
     norms = [
         0.0 if each.grad is None else float(local(each.grad).float().norm()) for each in model.parameters()
     ]
-    descriptions, failures, all_norms = zip(
-        *all_gather_values((describe(model), step_failed, norms)), strict=True
-    )
+    gathered = all_gather_values((describe(model), step_failed, norms))
+    descriptions, failures, all_norms = zip(*gathered, strict=True)
     if len(set(descriptions)) > 1:
         return True
     comparable = [each for each in zip(*all_norms, strict=False) if all(0 < n < torch.inf for n in each)]

@@ -13,9 +13,7 @@ import torch
 
 
 def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:
-    """Add the missing ``groups`` to the optimizer.
-
-    Call ``load_state_dict`` next to set their hyperparameters.
+    """Add the missing ``groups`` to the optimizer. Call ``load_state_dict`` next to set their options.
 
     Also patches ``add_param_group``, so that it is a no-op if the script later adds one of these groups.
     """
