@@ -96,11 +96,7 @@ class Bucket:
             self._assigned_grads[index] = weakref.ref(given)
 
     def tensor_to_reduce(self, extras: Mapping[int, float]) -> torch.Tensor:
-        """Return the flat tensor to reduce. Call this after all gradients have been copied in.
-
-        Args:
-            extras: the values of the extra scalars, by index. Omitted ones are zero.
-        """
+        """Return ``flat``, once all gradients are copied in. The extras that ``extras`` omits are zero."""
         assert self.flat is not None
         if self._version is None:
             if self.size > self._extras_offset:
@@ -135,11 +131,7 @@ class Bucket:
         )
 
     def may_have_unused(self, *, contributed: bool) -> bool:
-        """Return whether ``use_counts`` must be read to find parameters that no rank used.
-
-        Args:
-            contributed: whether this rank's gradients were included in the reduction.
-        """
+        """Return whether ``use_counts`` must be read to find parameters that no rank used."""
         return self._extras_offset > self._use_counts_offset and (bool(self._unused) or not contributed)
 
     def drop_unused(self, use_counts: Sequence[float]) -> None:
@@ -184,8 +176,7 @@ def keep_freed_memory() -> None:
 
     Every step allocates and frees temporary gradients. Without the cache, page faults cost about 10% of the
     step time. When a large block (up to 32 MiB) is freed, glibc sets its cache limit to twice the size of
-    that block; see ``M_MMAP_THRESHOLD`` in mallopt(3). This function allocates and frees a block of almost 32
-    MiB. The block is never written, so it uses no physical memory.
+    that block; see ``M_MMAP_THRESHOLD`` in mallopt(3). An unwritten block uses no physical memory.
     """
     torch.empty(LARGEST_BLOCK_BYTES, dtype=torch.uint8)
 
@@ -204,11 +195,11 @@ def buckets_of(
         cap_bytes: size of the other buckets. A larger parameter gets its own bucket.
     """
     buckets: list[list[torch.Tensor]] = []
-    free_bytes = 0.0
+    kind, free_bytes = None, 0.0
     for parameter in reversed(parameters):
         size_bytes = local(parameter).numel() * parameter.element_size()
-        is_same_kind = bool(buckets) and _dtype_and_device(buckets[-1][0]) == _dtype_and_device(parameter)
-        if not is_same_kind or size_bytes > free_bytes:
+        if (parameter.dtype, parameter.device) != kind or size_bytes > free_bytes:
+            kind = parameter.dtype, parameter.device
             free_bytes = cap_bytes if buckets else min(first_bytes, cap_bytes)
             buckets.append([])
         buckets[-1].append(parameter)
@@ -229,10 +220,6 @@ def pad(buckets: Sequence[Bucket], ranks: int) -> None:
         while bucket.size in taken:
             bucket.size += multiple
         taken.add(bucket.size)
-
-
-def _dtype_and_device(parameter: torch.Tensor) -> tuple[torch.dtype, torch.device]:
-    return parameter.dtype, parameter.device
 
 
 def layout_of(parameters: Sequence[torch.Tensor]) -> list[tuple[object, ...]]:

@@ -25,7 +25,7 @@ from procguard.adapters.torch.gradients.backward_end import NO_BACKWARD, after_b
 from procguard.adapters.torch.gradients.bucket import Bucket, buckets_of, layout_of, pad
 from procguard.adapters.torch.gradients.launch_order import LaunchOrder
 from procguard.adapters.torch.gradients.nonfinite import FiniteCheck
-from procguard.adapters.torch.gradients.reduction import Reduction, ReductionManager, num_extras_needed
+from procguard.adapters.torch.gradients.reduction import Reduction, num_extras_needed
 from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
 from procguard.adapters.torch.loop.state import (
     backward_must_start_step,
@@ -42,6 +42,7 @@ from procguard.adapters.torch.model.parallelism import (
 )
 from procguard.aliases import keep_old_names
 from procguard.client.healing.shards import local
+from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 
 FIRST_BUCKET_MB = 1.0
@@ -97,7 +98,7 @@ class DistributedDataParallel(nn.Module):
 
     def __init__(
         self,
-        manager: ReductionManager,
+        manager: Replica,
         module: nn.Module,
         bucket_cap_mb: float = BUCKET_CAP_MB,
         *,

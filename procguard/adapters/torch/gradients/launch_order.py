@@ -25,10 +25,7 @@ class LaunchOrder:
         return None
 
     def propose(self, quorum_id: int, positions: Sequence[float]) -> None:
-        """Record a tentative order.
-
-        ``positions[i]`` is the position of bucket ``i``, summed over replicas.
-        """
+        """Record a tentative order. ``positions[i]`` is bucket ``i``'s position, summed over replicas."""
         self._proposed = quorum_id, sorted(range(len(positions)), key=positions.__getitem__)
 
     def commit(self) -> None:

@@ -11,13 +11,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
 import torch
 import torch.distributed as dist
+
+from procguard.adapters.torch.groups.completion import Waiting
 
 BUCKETS_IN_FLIGHT = 3
 """The pipeline depth: bucket 0 is all-gathered when bucket 3 starts. This keeps the network busy."""
@@ -34,18 +36,12 @@ class _BucketInFlight:
 
 
 class RankExchange:
-    """Pipelines the hierarchical all-reduce over the buckets of one backward pass.
+    """Pipelines the buckets of one backward pass. ``group`` is the process group of this replica's ranks.
 
     On a GPU, all waits happen in a side stream, so that neither the host nor the backward pass blocks.
-
-    Args:
-        group: the process group of this replica's ranks.
-        waiting: returns a context manager that marks this rank as blocked on its peers, rather than hung.
     """
 
-    def __init__(
-        self, group: Any, device: torch.device, waiting: Callable[[], AbstractContextManager[None]]
-    ) -> None:
+    def __init__(self, group: Any, device: torch.device, waiting: Waiting) -> None:
         self._group, self._waiting = group, waiting
         self._size, self._rank = group.size(), group.rank()
         self._stream = _side_stream(device) if device.type == "cuda" else None
@@ -57,8 +53,7 @@ class RankExchange:
     def start(self, flat: torch.Tensor, allreduce_shard: Callable[[torch.Tensor], Any]) -> None:
         """Start reducing a bucket. Its size must be a multiple of the number of ranks.
 
-        Args:
-            allreduce_shard: starts the cross-replica all-reduce of a shard, and returns its ``Work`` or None.
+        ``allreduce_shard`` starts the cross-replica all-reduce of a shard, and returns its ``Work`` or None.
         """
         with self._in_side_stream():
             if self._uses_nccl:
@@ -114,9 +109,8 @@ class RankExchange:
             transit.work.synchronize()
         if self._uses_nccl:
             gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-            self._gathers.append(
-                gather(transit.flat, self._local_shard(transit.flat), self._group, async_op=True)
-            )
+            shard = self._local_shard(transit.flat)
+            self._gathers.append(gather(transit.flat, shard, self._group, async_op=True))
             return
         # Broadcast each shard instead of using Gloo's all-gather, which copies the data twice.
         for rank, part in enumerate(transit.flat.view(self._size, -1)):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -21,43 +21,11 @@ from procguard.adapters.torch.gradients.rank_exchange import RankExchange
 from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
 from procguard.adapters.torch.loop.state import contribution_of
 from procguard.client.healing.shards import local
+from procguard.client.step.replica import Replica
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 
 POSITION, FLAGS = 0, 1
 """Offsets into the extra values at the end of each bucket. See ``Reduction``."""
-
-
-class ReductionManager(Protocol):
-    """The Manager methods that gradient averaging uses.
-
-    ``require_alike`` compares ``description`` across replicas, to check that they have the same setup.
-
-    A failed ``allreduce`` may keep writing to ``buffers``, so the caller must treat that memory as lost. The
-    ``on_lost`` callback is then called to allocate a replacement.
-    """
-
-    def require_alike(self, description: str) -> Callable[[], None]: ...
-
-    def num_participants(self) -> int: ...
-
-    def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Any = None) -> Any: ...
-
-    def report_error(self, error: Exception) -> None: ...
-
-    def errored(self) -> Exception | None: ...
-
-    def steps_begun(self) -> int: ...
-
-    def batch_number(self) -> int | None: ...
-
-    def is_participating(self) -> bool: ...
-
-    @property
-    def use_async_quorum(self) -> bool: ...
-
-    def register_state_dict_fn(
-        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
-    ) -> None: ...
 
 
 class _Readback:
@@ -94,18 +62,16 @@ class Reduction:
 
     Args:
         local_group: if given, buckets are also summed over this process group within the replica.
-        check: detects non-finite gradients.
-        order: learns the order in which to all-reduce the buckets.
     """
 
     def __init__(
         self,
-        manager: Any,
+        manager: Replica,
         buckets: list[Bucket],
         statistics: RunningStatistics,
         local_group: Any,
         check: FiniteCheck | None,
-        order: LaunchOrder | None = None,
+        order: LaunchOrder | None,
     ) -> None:
         self._manager = manager
         self._buckets = buckets
@@ -136,16 +102,15 @@ class Reduction:
         self._measures_order = order is not None and learned is None and len(buckets) > 1
         self._statistics = statistics
         self._check = check
-        if self._check is not None:
-            self._check.begin()
-        self._waits_for_backward = self._check is not None and self._check.defers_allreduce
+        if check is not None:
+            check.begin()
+        self._waits_for_backward = check is not None and check.defers_allreduce
         """Whether all communication waits until backward has ended and the gradients have been checked."""
         self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
 
         The sync may reveal an error, such as non-finite gradients, that must stop every replica from
-        committing. The sync can thus be postponed only if the Manager waits for all replicas before each
-        commit.
+        committing. It can thus be postponed only if the Manager waits for all replicas before each commit.
         """
         self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
         self._pending_readback: _Readback | None = None
@@ -197,22 +162,17 @@ class Reduction:
             self._apply_extras(unread.values(), is_late=True)
 
     def abort(self) -> None:
-        """Abandon an interrupted backward pass.
-
-        If any bucket has already been sent, the step fails, because another backward pass would send that
-        bucket twice.
-        """
+        """Abandon an interrupted backward pass."""
         error = RuntimeError("a backward pass was not finished")
         for work in self._works:
             work.give_up(error)
         if self._started and self.step == self._manager.steps_begun():
-            self.fail(error)
+            self.fail(error)  # another backward pass would send the started buckets twice
         for number in self._bucket_order[: self._started]:
             if (bucket := self._buckets[number]).flat is not None:
                 bucket.discard_buffer(bucket.flat)
 
     def fail(self, error: Exception) -> None:
-        """Prevent the step from committing."""
         self._has_failed = True
         self._manager.report_error(without_frames(error))
 
@@ -305,22 +265,17 @@ class Reduction:
         if any(bucket.flat is None for bucket in self._buckets):
             return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
+        contributed = not self.is_non_participant
         for number, bucket in enumerate(self._buckets):
-            # Unused parameters normally have their ``.grad`` set to None. Skip this in a warm-up step (a
-            # local step before the replica joins the job), where every parameter looks unused but the
-            # training loop still expects gradients.
-            if (
-                bucket.may_have_unused(contributed=not self.is_non_participant)
-                and not self._manager.is_rehearsing()
-            ):
+            # Unused parameters normally have their ``.grad`` set to None. Skip this in a warm-up step, where
+            # every parameter looks unused but the training loop still expects gradients.
+            if bucket.may_have_unused(contributed=contributed) and not self._manager.is_rehearsing():
                 wanted["uses", number] = bucket.use_counts()
-        is_urgent = (
-            bool(wanted) or not self._can_postpone_sync or (check is not None and check.expects_exclusion)
-        )
+        expects_exclusion = check is not None and check.expects_exclusion
+        is_urgent = bool(wanted) or not self._can_postpone_sync or expects_exclusion
         if self._measures_order:
-            wanted["positions"] = torch.stack(
-                [each.extras()[POSITION].real.float() for each in self._buckets]
-            )
+            positions = [each.extras()[POSITION].real.float() for each in self._buckets]
+            wanted["positions"] = torch.stack(positions)
         if check is not None and check.exclusion_enabled:
             wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]
         if check is not None and self._postpones_finite_check:

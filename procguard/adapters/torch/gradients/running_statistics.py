@@ -22,11 +22,8 @@ class RunningStatistics:
         """Return the flattened statistics times ``scale``, or None if the model has none.
 
         The caller must all-reduce the result in place. Layers in evaluation mode are included, so that the
-        size is the same on all replicas.
-
-        Args:
-            repair: replace non-finite values, which a failed step can leave behind, with the last finite
-                ones.
+        size is the same on all replicas. ``repair`` replaces non-finite values, which a failed step can leave
+        behind, with the last finite ones.
         """
         if (values := self._flat()) is None:
             return None
