@@ -1,7 +1,4 @@
-"""Copies tensors into shared memory for a snapshot (an in-memory checkpoint).
-
-A ``Slot`` is the memory for one rank's snapshot. A ``Chunk`` describes where one tensor is stored in it.
-"""
+"""Copies tensors into the shared memory of a snapshot."""
 
 from __future__ import annotations
 
@@ -36,12 +33,7 @@ class Buffer:
     def allocate(
         self, chunks: tuple[Chunk, ...], end: int, spare_bytes: Callable[[], int], pin_memory: bool
     ) -> None:
-        """Allocate and map the memory for ``chunks``, or raise ``MemoryError``.
-
-        Args:
-            end: the byte offset at which the tensor data ends.
-            spare_bytes: returns how much more memory may be allocated.
-        """
+        """Allocate and map the memory for ``chunks``, which end at byte ``end``, or raise ``MemoryError``."""
         self.unmap()
         self.slot.reserve(end + RESERVED_METADATA_BYTES, spare_bytes)
         try:

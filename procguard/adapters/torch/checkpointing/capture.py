@@ -135,15 +135,8 @@ class Capturer:
             data, spec = internals.shard_and_spec(tensor)
         if type(data) not in PLAIN_TENSOR_TYPES or data.layout is not torch.strided:
             data = _dense(local(tensor), path)
-        fingerprint = (
-            data.data_ptr(),
-            data.shape,
-            data.stride(),
-            data.dtype,
-            data.is_conj(),
-            data.is_neg(),
-            spec,
-        )
+        layout = data.shape, data.stride(), data.dtype, data.is_conj(), data.is_neg()
+        fingerprint = data.data_ptr(), layout, spec
         known = self._known.get(path)
         if known is None or known.fingerprint != fingerprint or known.shard.key in self._sources:
             known = self._describe(tensor, _dense(data, path), path, fingerprint)
@@ -189,13 +182,10 @@ class Capturer:
 
 
 def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
-    """Return the chunks (tensor shards) that this rank stores, and their end offset in its snapshot buffer.
+    """Return the chunks that this rank stores, and their end offset. ``nodes`` names each rank's node.
 
     Replicated tensors are deduplicated: one rank per node keeps a copy in memory, and one node writes it to
     disk. The assignment is deterministic, so the ranks agree on it without communicating.
-
-    Args:
-        nodes: the node name of each rank.
     """
     chunks: dict[str, Chunk] = {}
     held, written = Counter[Any](), Counter[Any]()

@@ -48,19 +48,13 @@ def needs_mirror(capture: Capture, nodes: Sequence[str]) -> bool:
 
 
 class Mirroring:
-    """Requests this rank's copies, and turns their outcomes into votes.
-
-    Args:
-        nodes: the node of each rank.
-
-    Attributes:
-        newest: the newest snapshot that all ranks have mirrored.
-    """
+    """Requests this rank's copies, and turns their outcomes into votes. ``nodes`` names each rank's node."""
 
     def __init__(self, link: MirrorLink, ranks: RankGroup, nodes: Sequence[str]) -> None:
         self._link, self._ranks, self._nodes = link, ranks, nodes
         self._neighbors = [rank for rank, node in enumerate(nodes) if node == nodes[ranks.rank]]
         self.newest: Mirrored | None = None
+        """The newest snapshot that all ranks have mirrored."""
         self._sending: Mirrored | None = None
         self._outcome: CopyOutcome | None = None
         self._pace = Pace()
@@ -117,10 +111,8 @@ class Mirroring:
 
     def send(self, slot: Slot, snapshot: str) -> None:
         """Have the keeper copy a sealed slot. Runs on the copy thread, and does not block."""
-        keep, reserved = (
-            self.newest.snapshot if self.newest else "",
-            len(self._neighbors) * below_peak_bytes(),
-        )
+        keep = self.newest.snapshot if self.newest else ""
+        reserved = len(self._neighbors) * below_peak_bytes()
         try:
             self._link.copy(slot, snapshot, keep, reserved)
         except OSError as error:

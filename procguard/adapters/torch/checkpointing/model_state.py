@@ -6,7 +6,6 @@ activation checkpointing.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import Any
 
 import torch
@@ -129,11 +128,8 @@ class ModelState:
             for name in names:
                 self.parameters[name].requires_grad_(added[name])
 
-    def _model_state_dict(self) -> OrderedDict[str, Any]:
-        weights: OrderedDict[str, Any] = (
-            self.model.state_dict(keep_vars=True) if self._weights is None else self._weights.state_dict()
-        )
-        return weights
+    def _model_state_dict(self) -> Any:
+        return self.model.state_dict(keep_vars=True) if self._weights is None else self._weights.state_dict()
 
     def _param_group_fqns(self) -> list[list[str]]:
         names = {id(each): name for name, each in reversed(self.parameters.items())}
@@ -151,7 +147,6 @@ class ModelState:
             for prefix in self._ddp_prefixes:
                 if name.startswith(f"{prefix}module."):
                     name = prefix + name.removeprefix(f"{prefix}module.")
-            self._names[key] = ".".join(
-                each for each in name.split(".") if each not in internals.WRAPPER_ATTRS
-            )
+            parts = (each for each in name.split(".") if each not in internals.WRAPPER_ATTRS)
+            self._names[key] = ".".join(parts)
         return self._names[key]

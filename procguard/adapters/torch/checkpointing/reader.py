@@ -9,7 +9,7 @@ import os
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from math import prod
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -61,12 +61,8 @@ class Reader:
 
     @classmethod
     def of_snapshot(cls, snapshot: Snapshot, rank: int) -> Reader:
-        return cls(
-            snapshot.parts,
-            rank,
-            lambda holder: snapshot.by_rank[holder].slot.descriptor,
-            verify_checksums=False,
-        )
+        descriptors = {holder: each.slot.descriptor for holder, each in snapshot.by_rank.items()}
+        return cls(snapshot.parts, rank, descriptors.__getitem__, verify_checksums=False)
 
     @classmethod
     def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
@@ -74,25 +70,21 @@ class Reader:
 
         A file that is already open stays readable if another replica deletes the checkpoint.
         """
-        descriptors: dict[int, int] = {}
 
+        @cache
         def get_fd(holder: int) -> int:
-            if holder not in descriptors:
-                try:
-                    path = directory.dir_of(step) / data_file(holder)
-                    descriptors[holder] = files.enter_context(opened(path, os.O_RDONLY))
-                except FileNotFoundError as error:
-                    raise Damaged(str(error)) from None
-            return descriptors[holder]
+            try:
+                return files.enter_context(opened(directory.dir_of(step) / data_file(holder), os.O_RDONLY))
+            except FileNotFoundError as error:
+                raise Damaged(str(error)) from None
 
         return cls(directory.read(step)[0], rank, get_fd, verify_checksums=True)
 
     def read(self, path: KeyPath, template: Any, model: ModelState) -> Any:
         """Read the entry at ``path`` in the nested state dict, such as ``("model",)``.
 
-        Args:
-            template: the live value of that entry. Loaded DTensors are sharded like their counterparts in it.
-                Parameters and optimizer state are loaded in place.
+        ``template`` is the live value of that entry. Loaded DTensors are sharded like their counterparts in
+        it. Parameters and optimizer state are loaded in place.
         """
         node = self.part.state
         for key in path:
@@ -146,7 +138,7 @@ class Reader:
                 self._read_into(holder, chunk, bytes_of(box))
             else:
                 box.copy_(_narrow_to(self._read_chunk(holder, chunk), spans, chunk.offsets))
-            missing -= prod(box.shape)
+            missing -= box.numel()
         if missing:
             raise Damaged(f"{missing} elements of {node.key!r} are missing")
         return target

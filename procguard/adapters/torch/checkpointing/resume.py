@@ -80,9 +80,8 @@ class Resumption:
             if chosen.snapshot:
                 snapshot = self._snapshots[chosen.snapshot]
                 where = f"the snapshot of step {chosen.step} in memory"
-            outcome = self._ranks.run_on_all_ranks(
-                partial(self._try_read, chosen.step, snapshot, read, files)
-            )
+            attempt = partial(self._try_read, chosen.step, snapshot, read, files)
+            outcome = self._ranks.run_on_all_ranks(attempt)
             problems = self._ranks.gather(outcome if isinstance(outcome, str) else None)
             if not isinstance(outcome, str) and not any(problems):
                 if (newest := max(each.step for each in candidates)) > chosen.step:
@@ -92,9 +91,8 @@ class Resumption:
                     )
                 self._report_rollback(chosen.step)
                 self._warn(f"Resuming from {where}")
-                return Resumed(
-                    *outcome, snapshot.by_rank[self._ranks.rank].slot if snapshot else None, damaged
-                )
+                slot = snapshot.by_rank[self._ranks.rank].slot if snapshot else None
+                return Resumed(*outcome, slot, damaged)
             self._warn(f"Skipping {where}, which is damaged: {next(filter(None, problems))}")
             if snapshot is None:
                 damaged.append(chosen.step)
@@ -138,9 +136,7 @@ class Resumption:
         ]
         if not in_memory and not self._has_spilled:
             self._spill()
-        steps = self._ranks.run_on_all_ranks(
-            partial(self._list_checkpoint_steps, self._directory.steps if rank == 0 else list)
-        )
+        steps = self._ranks.run_on_all_ranks(self._checkpoint_steps)
         return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
 
     def _spill(self) -> None:
@@ -148,8 +144,7 @@ class Resumption:
         snapshots, self._snapshots = list(self._snapshots.values()), {}
         mirrors = self._mirrors
         spill = Spill(self._directory, self._ranks, snapshots if mirrors is not None else [], mirrors or [])
-        spill.run(awaits_any_node=self._is_only_replica)
-        self._lost_step, self._has_spilled = spill.newest_step, True
+        self._lost_step, self._has_spilled = spill.run(awaits_any_node=self._is_only_replica), True
 
     def _report_rollback(self, step: int) -> None:
         if self._lost_step > step and self._is_only_replica:  # otherwise, a peer may still heal this replica
@@ -158,9 +153,9 @@ class Resumption:
                 "without a node that was lost or could not write its part"
             )
 
-    def _list_checkpoint_steps(self, steps: Callable[[], list[int]]) -> list[int]:
+    def _checkpoint_steps(self) -> list[int]:
         try:
-            return steps()
+            return self._directory.steps() if self._ranks.rank == 0 else []
         except OSError as error:
             raise UsageError(f"cannot use checkpoint_dir {str(self._directory.path)!r}: {error}") from None
 

@@ -100,6 +100,11 @@ class _SnapshotHandle(NamedTuple):
             return False
         return True
 
+    def read(self) -> tuple[Part, ReadChunk]:
+        if not self.is_sealed() or (held := self.buffer.slot.read_sealed()) is None:
+            raise CheckpointError("the state changed while it was copied")
+        return held.metadata.part, held.read
+
 
 class Snapshotter:
     """Takes one rank's snapshots and writes its checkpoints. The constructor is a collective call.
@@ -171,17 +176,11 @@ class Snapshotter:
                     self._resources.callback(self._mirror_link.close)
             except OSError as error:
                 _log.warning("Snapshots will not outlive this process: %s", error)
-        nodes, sessions, paths, can_mirror = zip(
-            *ranks.gather(
-                [link and link.node, uuid4().hex[:16], self.directory.path.name, bool(self._mirror_link)]
-            ),
-            strict=True,
-        )
-        if len(set(paths)) > 1:
+        offer = [link and link.node, uuid4().hex[:16], self.directory.path.name, bool(self._mirror_link)]
+        nodes, sessions, paths, can_mirror = zip(*ranks.gather(offer), strict=True)
+        if len(names := sorted(set(paths))) > 1:
             self._resources.close()
-            raise UsageError(
-                f"checkpoint_dir differs between ranks ({sorted(set(paths))}); use one directory"
-            )
+            raise UsageError(f"checkpoint_dir differs between ranks ({names}); use one directory")
         self._session = sessions[0]
         if not all(can_mirror):
             self._mirror_link = None
@@ -189,9 +188,8 @@ class Snapshotter:
         places = sorted(filter(None, {*nodes, TrainerSettings.read().job_key}))
         self._job = job or Job("a job with one replica", tuple(places or [self._session]))
         self._link = link if all(nodes) else None
-        # A snapshot stores each replicated tensor once per node, so that under ``procguard-run`` every node
-        # can resume from its own memory. Without ``procguard-run``, snapshots do not survive a restart, so
-        # per-node copies are useless. In that case, treat all ranks as one node to store just one copy.
+        # A snapshot stores each replicated tensor once per node, so that every node can resume from its own
+        # memory. Without ``procguard-run``, snapshots do not survive a restart, so a single copy is enough.
         self._nodes = nodes if self._link else ("",) * ranks.size
         self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
         if self._link is None:
@@ -257,9 +255,8 @@ class Snapshotter:
             return None
         mirroring = Mirroring(self._mirror_link, self._ranks, self._nodes)
         step = resumed.reader.part.step if resumed and resumed.slot else -1
-        kept = mirroring.find_mirrored(
-            [each for each in snapshots_in(self._slots) if each.step <= step], mirrors
-        )
+        not_newer = [each for each in snapshots_in(self._slots) if each.step <= step]
+        kept = mirroring.find_mirrored(not_newer, mirrors)
         is_wanted = self._is_only_replica and self._options.num_buffers(survives_restart=True) > 1
         if not mirroring.pair(self._session, kept, is_wanted=is_wanted):
             return None
@@ -323,9 +320,8 @@ class Snapshotter:
         if resumed is not None and resumed.slot is not None and unused < len(order):
             copied: Future[None] = Future()
             copied.set_result(None)
-            self._newest = _SnapshotHandle(
-                resumed.reader.part.step, self._buffers[order[-1]], copied, time.time()
-            )
+            buffer = self._buffers[order[-1]]
+            self._newest = _SnapshotHandle(resumed.reader.part.step, buffer, copied, time.time())
         age_s = max(0.0, time.time() - self._disk.newest[1]) if self._disk.newest else 0.0
         every = self._options.snapshot_every if self._link else 0
         self._schedule = Schedule(
@@ -375,10 +371,8 @@ class Snapshotter:
     def vote(self, step: int | None, *, is_writer: bool = True, wants_stop: bool = False) -> None:
         """Start the all-reduce in which the ranks decide whether to snapshot, checkpoint or stop.
 
-        Args:
-            step: the step number, or None if this rank discarded the step. A rank that discarded the step
-                still takes part in the all-reduce.
-            is_writer: whether this replica is responsible for writing checkpoints.
+        ``step`` is None if this rank discarded the step. The rank then still takes part in the all-reduce.
+        ``is_writer`` is whether this replica is responsible for writing checkpoints.
         """
         self._num_votes += 1
         if step is None:
@@ -466,9 +460,7 @@ class Snapshotter:
             try:
                 buffer.allocate(part.chunks, end, partial(spare_bytes, len(self._neighbors)), pins)
             except MemoryError as error:
-                _log.warning(
-                    "A snapshot buffer of rank %d does not fit in memory: %s", self._ranks.rank, error
-                )
+                _log.warning("A snapshot buffer of rank %d does not fit in memory: %s", part.rank, error)
                 buffer.release()
                 return False
         now, later = [], []
@@ -480,8 +472,7 @@ class Snapshotter:
             else:
                 now.append((view, data))
         # The background copy overlaps with the next forward pass, so it is unsafe for tensors that the
-        # forward pass modifies. When a buffer is first used, those tensors may not be known yet, so copy
-        # everything synchronously.
+        # forward pass modifies. When a buffer is first used, those may not be known yet.
         if blocking or is_new:
             now, later = now + later, []
         Copy(now).run()
@@ -491,9 +482,8 @@ class Snapshotter:
         mirroring = self._mirroring if mirror else None
         if mirroring is not None:
             mirroring.begin(part.snapshot, step)
-        finish = partial(
-            self._seal, copy, self._versions if later else [], buffer.slot, index, end, mirroring
-        )
+        versions = self._versions if later else []
+        finish = partial(self._seal, copy, versions, buffer.slot, index, end, mirroring)
         self._in_flight = _SnapshotHandle(step, buffer, self._copier.submit(finish), time.time())
         return True
 
@@ -527,20 +517,13 @@ class Snapshotter:
         self, step: int, taken: _SnapshotHandle | None, work: Callable[[Write, Part, ReadChunk], None]
     ) -> Write:
         """Start writing a snapshot to disk, or the live tensors if ``taken`` is None."""
-
-        def from_snapshot(write: Write) -> None:
-            assert taken is not None
-            if not taken.is_sealed() or (held := taken.buffer.slot.read_sealed()) is None:
-                raise CheckpointError("the state changed while it was copied")
-            work(write, held.metadata.part, held.read)
-
         write = self._write = Write(self.directory, step, self._options.keep_checkpoints)
         self._is_writing_live_tensors = taken is None
         if taken is None:
             part, read = self._read_live(step)
             write.start(lambda write: work(write, part, read))
         else:
-            write.start(from_snapshot)
+            write.start(lambda write: work(write, *taken.read()))
         return write
 
     def _read_live(self, step: int) -> tuple[Part, ReadChunk]:
@@ -627,11 +610,8 @@ class Snapshotter:
             # previous snapshot.
             self._votes()
         max_wait_s = FINAL_STALL_S if wait_for_ranks and step is not None else 0.0
-        if (
-            step is not None
-            and self._last_commit_vote
-            and (self._newest is None or self._newest.step != step)
-        ):
+        has_snapshot = self._newest is not None and self._newest.step == step
+        if step is not None and self._last_commit_vote and not has_snapshot:
             index = self._schedule.next_buffer()
             if index is not None and self._begin_snapshot(step, self._buffers[index], blocking=True):
                 self.wait()

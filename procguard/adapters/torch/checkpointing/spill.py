@@ -34,11 +34,7 @@ class _Holding(NamedTuple):
 
 
 class Spill:
-    """Collective. On each node, only the first rank passes its snapshots and mirrors.
-
-    Attributes:
-        newest_step: the newest step of which any snapshot was found, complete or not.
-    """
+    """Collective. On each node, only the first rank passes its snapshots and mirrors."""
 
     def __init__(
         self,
@@ -50,26 +46,24 @@ class Spill:
         self._directory, self._ranks = directory, ranks
         self._own = {each.name: each for each in snapshots}
         self._mirrors = {each.name: each for each in mirrors}
-        self.newest_step = 0
 
-    def run(self, *, awaits_any_node: bool) -> None:
-        """Publish the newest snapshot that can be completed.
+    def run(self, *, awaits_any_node: bool) -> int:
+        """Publish the newest snapshot that can be completed. Return the newest step found, complete or not.
 
-        Args:
-            awaits_any_node: if no node has a snapshot, wait for any node that is still writing its own.
+        With ``awaits_any_node``, if no node has a snapshot, wait for any node that is still writing its own.
         """
         gathered = self._ranks.gather([self._describe(each) for each in self._own.values()])
         by_name: dict[str, list[_Holding]] = {}
         for holding in (_Holding(*each) for node in gathered for each in node):
             by_name.setdefault(holding.name, []).append(holding)
-            self.newest_step = max(self.newest_step, holding.step)
         if not by_name and awaits_any_node:
-            self.newest_step = self._on_rank_0(self._await_any_node)
+            return self._on_rank_0(self._await_any_node)
         for holdings in sorted(
             by_name.values(), key=lambda each: (any(node.is_suspect for node in each), -each[0].step)
         ):
             if self._publish(holdings):
-                return
+                break
+        return max((each.step for holdings in by_name.values() for each in holdings), default=0)
 
     def _describe(self, snapshot: Snapshot) -> _Holding:
         mirror = self._mirrors.get(snapshot.name)
