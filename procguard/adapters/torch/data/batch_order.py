@@ -56,9 +56,7 @@ class BatchOrder(NamedTuple):
     ) -> list[int]:
         """Return the dataset indices of the batch at ``place``.
 
-        Args:
-            epoch_slice: overrides the default order. ``epoch_slice(epoch, start, stop)`` must return that
-                slice of the epoch's dataset indices.
+        ``epoch_slice(epoch, start, stop)`` overrides the default order, and returns that slice of an epoch.
         """
         start, found = self.batch_index(place) * self.batch_size, list[int]()
         while len(found) < self.batch_size:
@@ -90,10 +88,7 @@ class ReadAhead:
     """An endless batch sampler that makes a ``DataLoader`` prefetch the batches this rank is likely to need.
 
     The prediction assumes that the set of replicas stays the same. After a misprediction, call ``seek``.
-
-    Args:
-        samples: returns the dataset indices of the batch at a position.
-        after: returns the next batch's position, given the current position and the number of replicas.
+    ``samples`` and ``after`` work like the methods of ``BatchOrder``.
     """
 
     def __init__(

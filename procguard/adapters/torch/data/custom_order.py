@@ -37,10 +37,7 @@ class _Epoch(NamedTuple):
 
 
 class CustomOrder:
-    """Gives random access to a sampler's output in any epoch.
-
-    Args:
-        batch_size: None if ``sampler`` is a batch sampler.
+    """Gives random access to a sampler's output in any epoch. Pass ``batch_size=None`` for a batch sampler.
 
     Attributes:
         batch_size: for a batch sampler, the size of the largest batch in the first epoch.
@@ -62,11 +59,8 @@ class CustomOrder:
                     "itself; pass a sampler over the whole dataset"
                 )
         self._length = len(sampler)
-        self._is_lazy = (
-            type(sampler) is RandomSampler
-            and self._sampler.replacement
-            and self._length > LAZY_LENGTH_THRESHOLD
-        )
+        has_replacement = type(sampler) is RandomSampler and self._sampler.replacement
+        self._is_lazy = has_replacement and self._length > LAZY_LENGTH_THRESHOLD
         if self._is_lazy and batch_size is not None:
             self.batch_size, self.size, self.has_equal_batches = batch_size, self._length, True
             self._checksum = zlib.crc32(repr(self._slice(0, 0, LAZY_BLOCK_SIZE)).encode())
@@ -104,13 +98,9 @@ class CustomOrder:
     def _slice(self, epoch: int, first: int, end: int) -> list[int]:
         if self._is_lazy:
             end, size = min(end, self._length), len(self._sampler.data_source)
-            seeds = [
-                [self._seed, epoch, block]
-                for block in range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
-            ]
-            drawn = np.concatenate(
-                [np.random.RandomState(each).randint(size, size=LAZY_BLOCK_SIZE) for each in seeds]
-            )
+            blocks = range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
+            generators = (np.random.RandomState([self._seed, epoch, block]) for block in blocks)
+            drawn = np.concatenate([each.randint(size, size=LAZY_BLOCK_SIZE) for each in generators])
             return list(map(int, drawn[first % LAZY_BLOCK_SIZE :][: end - first]))
         indices: list[int] = self._epoch(epoch).indices[first:end].tolist()
         return indices

@@ -28,7 +28,8 @@ def generator_seed(loader: DataLoader[Any]) -> int | None:
 class EpochPermutations(Protocol):
     """A permutation of the dataset indices for each epoch."""
 
-    def of_epoch(self, epoch: int, first: int, end: int) -> list[int]: ...
+    def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
+        """Return ``permutation[first:end]`` for ``epoch``."""
 
 
 class DistributedOrder(NamedTuple):
@@ -38,7 +39,6 @@ class DistributedOrder(NamedTuple):
     seed: int
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
-        """Return ``permutation[first:end]`` for ``epoch``."""
         indices: list[int] = _permutation(self.size, self.seed + epoch)[first:end].tolist()
         return indices
 
@@ -59,7 +59,6 @@ class GeneratorOrder:
         self._epochs: dict[int, torch.Tensor] = {}
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
-        """Return ``permutation[first:end]`` for ``epoch``."""
         if epoch not in self._epochs and epoch < self._next_epoch:
             self._generator.manual_seed(self._seed)
             self._next_epoch, self._epochs = 0, {}

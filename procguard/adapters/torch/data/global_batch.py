@@ -14,8 +14,6 @@ from procguard.errors import UsageError
 
 
 class GlobalBatch(NamedTuple):
-    """A global batch, whose size is measured in shares."""
-
     shares: int
 
     @classmethod

@@ -97,11 +97,9 @@ class IndexedSource:
 
     def _request(self, place: BatchPosition) -> list[int]:
         order, indices = self.sampler.order, self.sampler.samples(place)
-        return (
-            [derived_seed(order.seed, 0, order.batch_index(place)), *indices]
-            if self._seeds_batches
-            else indices
-        )
+        if not self._seeds_batches:
+            return indices
+        return [derived_seed(order.seed, 0, order.batch_index(place)), *indices]
 
 
 class _SeededDataset:

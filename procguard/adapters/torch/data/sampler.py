@@ -41,21 +41,16 @@ class DistributedSampler(TorchSampler):
         num_replicas: int | None = None,
         **kwargs: Any,
     ) -> None:
-        rank, size = _resolve_rank_and_size(group_rank, num_replicas)
+        is_known = dist.is_available() and dist.is_initialized()
+        if group_rank is None:
+            group_rank = dist.get_rank() if is_known else int(os.environ.get("RANK", "0"))
+        if num_replicas is None:
+            num_replicas = dist.get_world_size() if is_known else int(os.environ.get("WORLD_SIZE", "1"))
         _check("replica_rank", replica_rank, "num_replica_groups", num_replica_groups)
-        _check("group_rank", rank, "num_replicas", size)
-        self.global_rank = rank + size * replica_rank
-        self.global_world_size = size * num_replica_groups
+        _check("group_rank", group_rank, "num_replicas", num_replicas)
+        self.global_rank = group_rank + num_replicas * replica_rank
+        self.global_world_size = num_replicas * num_replica_groups
         super().__init__(dataset, num_replicas=self.global_world_size, rank=self.global_rank, **kwargs)
-
-
-def _resolve_rank_and_size(rank: int | None, size: int | None) -> tuple[int, int]:
-    is_known = dist.is_available() and dist.is_initialized()
-    if rank is None:
-        rank = dist.get_rank() if is_known else int(os.environ.get("RANK", "0"))
-    if size is None:
-        size = dist.get_world_size() if is_known else int(os.environ.get("WORLD_SIZE", "1"))
-    return rank, size
 
 
 def _check(what: str, rank: int, count_name: str, count: int) -> None:

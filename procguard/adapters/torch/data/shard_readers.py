@@ -53,8 +53,7 @@ class ShardReaders:
     def read(self, epoch: int, cursor: Cursor, count: int) -> tuple[list[tuple[int, Any]], Cursor | None]:
         """Read up to ``count`` samples at ``cursor``. Call ``seek`` first.
 
-        Returns a list of ``(index in shard, sample)`` and the new cursor, which is None if the shard is
-        exhausted.
+        Returns ``(index in shard, sample)`` pairs and the new cursor, which is None at the end of the shard.
         """
         shard, found = self._open[epoch, cursor.shard], list[tuple[int, Any]]()
         while True:

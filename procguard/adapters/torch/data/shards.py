@@ -71,11 +71,7 @@ class Shards:
         return deepcopy(member)
 
     def probe(self) -> list[Any]:
-        """Check on one shard that the dataset resumes correctly, and return the samples that were read.
-
-        Raises:
-            UsageError: the shard yields different samples after a resume, or the dataset is empty.
-        """
+        """Check that the dataset has samples and that one shard resumes correctly. Return what was read."""
         for shard in range(self.count):
             stream = ShardStream(self, 0, shard, 0, b"")
             blocks = [stream.read(PROBE_BLOCK_SIZE) for _ in range(PROBE_BLOCKS)]
@@ -109,7 +105,8 @@ class ShardStream:
         self._shards, self._epoch, self._block = shards, epoch, block
         self._index = shards.index(epoch, shard)
         self._has_ended = False
-        saved = _decode(state) if state else {}
+        source: Any = io.BytesIO(state)
+        saved = decode(source.readinto, len(state), len(state)) if state else {}
         with seeded(derived_seed(shards.seed, epoch, self._index)):
             dataset = shards.dataset(self._index)
             if hasattr(dataset, "set_epoch"):
@@ -158,15 +155,6 @@ def _is_sharded(dataset: Any) -> bool:
 
 def _is_stateful(owner: Any) -> bool:
     return hasattr(owner, "state_dict") and hasattr(owner, "load_state_dict")
-
-
-def _decode(state: bytes) -> Any:
-    source = io.BytesIO(state)
-
-    def read_into(view: memoryview) -> None:
-        source.readinto(view)
-
-    return decode(read_into, len(state), len(state))
 
 
 def _equal(one: Any, other: Any) -> bool:

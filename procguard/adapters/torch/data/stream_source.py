@@ -1,8 +1,7 @@
 """Reads an ``IterableDataset`` for ``ElasticLoader``. The read position advances only when a step commits.
 
-Several shards are read concurrently, each in a slot called a *lane* (see ``stream_plan``). In each step, the
-ranks read their lanes and exchange the new shard positions. When a shard runs out, its lane moves to the next
-shard. The ranks keep reading and exchanging positions until the global batch is full.
+In each step, the ranks read their lanes (see ``stream_plan``) and exchange the new shard positions, until the
+global batch is full.
 """
 
 from __future__ import annotations
@@ -38,10 +37,7 @@ class StreamSchedule(BatchSchedule):
     """A ``BatchSchedule`` that takes the current epoch from the stream's read position."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """The next step's number and starting position.
-
-    After a manual reset of the stream, the number is None, which matches any step.
-    """
+    """The next step's number and starting position. A manual reset stores None, which matches any step."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
@@ -124,7 +120,8 @@ class StreamSource:
         if self._last_read_attempt != step:
             self._last_read_attempt, self._samples = step, {}
             self.begin_pass()
-            if not self._is_warmup_step():
+            is_warmup = not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
+            if not is_warmup:
                 self._read_step_samples()
         samples = [sample for _, sample in self._assigned(place)]
         order = self.sampler.order
@@ -133,26 +130,17 @@ class StreamSource:
             samples = [spare[(step + i) % len(spare)] for i in range(order.batch_size)]
         # Copy dict samples, because ``collate_fn`` may remove keys that a retry needs.
         samples = [sample.copy() if isinstance(sample, dict) else sample for sample in samples]
-        with (
-            seeded(derived_seed(order.seed, 0, order.batch_index(place)))
-            if self._seed_collate_fn
-            else nullcontext()
-        ):
+        seed = derived_seed(order.seed, 0, order.batch_index(place)) if self._seed_collate_fn else None
+        with nullcontext() if seed is None else seeded(seed):
             batch = self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
         return internals.pin_memory(batch) if self._loader.pin_memory and torch.cuda.is_available() else batch
 
     def begin_pass(self) -> None:
         """In a new epoch, restart non-persistent ``DataLoader`` workers so that they see dataset changes."""
-        if (
-            self._epoch != self.sampler.epoch
-            and self._loader.num_workers
-            and not self._loader.persistent_workers
-        ):
+        restarts_workers = self._loader.num_workers and not self._loader.persistent_workers
+        if restarts_workers and self._epoch != self.sampler.epoch:
             self._readers.reset()
         self._epoch = self.sampler.epoch
-
-    def _is_warmup_step(self) -> bool:
-        return not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
 
     def sample_ids(self, place: BatchPosition) -> list[int]:
         return [identifier for identifier, _ in self._assigned(place)]
@@ -204,11 +192,8 @@ class StreamSource:
         size = len(self.sampler.step_shares) * order.share_size
         lanes = min(size, self._open_shards or size // order.batch_size)
         plan = self._plan(lanes, size)
-        places = [
-            BatchPosition(share, part)
-            for share in self.sampler.own_shares
-            for part in range(order.batches_per_step)
-        ]
+        parts = range(order.batches_per_step)
+        places = [BatchPosition(share, part) for share in self.sampler.own_shares for part in parts]
         local_indices = {number for place in places for number in self._global_batch_indices(place)}
         used_shards: set[Key] = set()
         empty_rounds = 0
@@ -263,9 +248,7 @@ class StreamSource:
         If several ranks read one lane, the rank that consumes the first sample publishes the lane's position.
         """
         epoch, _, cursors = plan.position
-        reads = {
-            lane: numbers for lane, numbers in plan.reads.items() if not local_indices.isdisjoint(numbers)
-        }
+        reads = {lane: numbers for lane, numbers in plan.reads.items() if local_indices.intersection(numbers)}
         for lane in reads:
             self._readers.seek(epoch, cursors[lane])
             used_shards.add((epoch, cursors[lane].shard))
@@ -298,11 +281,9 @@ class Update(NamedTuple):
     """Whether the shard had fewer samples than requested."""
     is_finished: bool
     block: int
-    """The block (a run of consecutive samples) that holds the shard's first unread sample."""
     offset: int
-    """The number of samples already used from ``block``."""
     state: bytes
-    """The dataset's encoded state at the start of ``block``. Empty if this read did not enter a new block."""
+    """The last three fields of the lane's new ``Cursor``. ``state`` is empty if the block is unchanged."""
 
 
 def exchange(
