@@ -1,9 +1,8 @@
 """Detects replicas whose training state has diverged, by comparing checksums.
 
-Each replica appends its checksum to the ``data`` field of its quorum request. The lighthouse (the quorum
-server) and every replica then run the same comparison, so they agree on which replicas must *heal*, that is,
-load their state from a peer. Replicas that are behind or send no checksum are not compared. A release without
-checksum support ignores the appended checksum.
+Each replica appends its checksum to the ``data`` field of its quorum request. The lighthouse and every
+replica then run the same comparison, so they agree on which replicas must heal. Replicas that are behind or
+send no checksum are not compared. An earlier release ignores a line that it does not know.
 
 There are two kinds of check:
 

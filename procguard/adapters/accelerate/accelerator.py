@@ -25,7 +25,7 @@ from procguard.adapters.torch.loop.guesses import schedule_counts_batches
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole, saving_whole
-from procguard.adapters.torch.setup.options import DEFAULT_TIMEOUT, SetupOptions
+from procguard.adapters.torch.setup.options import SetupOptions
 from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume_from, staged
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.torch.wrappers.prepared import unknown_parameter_error
@@ -95,6 +95,7 @@ class Accelerator(accelerate.Accelerator):
         self._options |= {"seed_micro_batches": seed_micro_batches} | (loader or {})
         self._options |= {"min_replica_size": min_replica_size, "checkpoint_dir": checkpoint_dir}
         self._options |= manager or {}
+        self._setup = SetupOptions.parse(self._options)
         self._modules: list[Any] = []
         self._prepared_optimizers: list[Any] = []
         self._prepared_schedulers: list[Any] = []
@@ -136,7 +137,7 @@ class Accelerator(accelerate.Accelerator):
         Normally, these are the replicas that contributed batches to the last step. With
         ``global_batch_size``, all steps have the same size, so the value is always ``replicas``.
         """
-        is_fixed = self._options["global_batch_size"] is not None
+        is_fixed = self._setup.global_batch_size is not None
         return self._replicas if is_fixed else max(1, self.manager.num_participants())
 
     @property
@@ -197,7 +198,7 @@ class Accelerator(accelerate.Accelerator):
         else:
             reason = f"its length of {length} does not fit whole epochs of the unprepared loader"
         launched = TrainerSettings.read().num_replica_groups or 1
-        if self._replicas > 1 or (launched > 1 and fits and self._options["global_batch_size"] is None):
+        if self._replicas > 1 or (launched > 1 and fits and self._setup.global_batch_size is None):
             _log.warning(
                 "Assuming schedule_counts=%r for %s, because %s. Pass schedule_counts to Accelerator",
                 counts,
@@ -240,9 +241,7 @@ class Accelerator(accelerate.Accelerator):
         if self._manager is not None or self._train_loader is None or not trained:
             return
         parts = self.gradient_accumulation_steps
-        SetupOptions(data={"global_batch_size": self._options["global_batch_size"]}).check_accumulation(
-            "gradient_accumulation_steps", parts
-        )
+        self._setup.check_accumulation("gradient_accumulation_steps", parts)
         for scheduler in self._prepared_schedulers:
             self._set_rate(scheduler)
         seed = self.dataloader_config.data_seed
@@ -467,7 +466,7 @@ class Accelerator(accelerate.Accelerator):
             for scheduler in self._prepared_schedulers:
                 if not self._manager.should_stop():
                     scheduler.warn_if_unfinished()
-            self._writer.finish(self._options.get("timeout", DEFAULT_TIMEOUT))
+            self._writer.finish(self._setup.timeout)
             self._has_ended = True
             # Wait for all ranks, because the first rank to leave reports the whole replica as finished.
             self.wait_for_everyone()

@@ -1,8 +1,7 @@
 """All code that depends on Lightning's private API: its loops, progress counters, callbacks and loggers.
 
-A replica that has fallen behind *heals* by loading the state of an up-to-date peer. Lightning expects to
-restore its progress counters only before training begins, but healing happens in the middle of a step. Each
-counter is therefore set to the peer's value at the start of the step, plus the local increments since then.
+Lightning expects to restore its progress counters only before training, but a heal happens within a step.
+Each counter is therefore set to the peer's value at the start of the step, plus the local increments since.
 """
 
 from __future__ import annotations

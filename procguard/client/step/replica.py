@@ -1,8 +1,6 @@
 """The ``Manager`` methods that a training loop calls within a step: collectives, queries and state hooks.
 
-The base class ``StepDriver`` starts and ends steps. ``Manager`` adds the connection to the *lighthouse*, the
-server that selects the replicas for each step (the *quorum*). A replica that is behind *heals* by loading a
-peer's state. A replica that fails repeatedly is *quarantined*: excluded from quorums.
+The base class ``StepDriver`` starts and ends steps. ``Manager`` adds the connection to the lighthouse.
 """
 
 from __future__ import annotations

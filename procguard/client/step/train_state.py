@@ -1,7 +1,6 @@
 """A replica's training state, step counters and current phase.
 
-The state consists of *parts*: named pairs of ``state_dict`` and ``load_state_dict`` functions. A replica that
-is behind *heals* by loading all parts from a peer.
+The state consists of *parts*: named pairs of ``state_dict`` and ``load_state_dict`` functions.
 
 ``state_dict`` functions may modify the model (FSDP reshards it), so they must not run during a forward or
 backward pass. To send the state to a peer safely, the training loop either pauses while a background thread
@@ -92,14 +91,11 @@ class TrainState:
         return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
 
     def export_progress(self) -> dict[str, int]:
-        """Return the counters with a fixed set of keys, as ``torch.distributed.checkpoint`` requires.
+        """Return the counters in the format of ``Manager.state_dict``, which scripts store themselves.
 
-        The shuffle seed is optional, so it cannot have its own key. It shares the key ``committed_in``:
-
-        - Without a seed, the value is the ID of the quorum that committed the last step. Among replicas at
-          the same step, those with a lower ID heal from one with the highest ID.
-        - With a seed, the value is the seed's bitwise complement, which is negative. The quorum ID is
-          restored as 0, so a restored replica heals from any running peer at the same step.
+        Its keys cannot change, because ``torch.distributed.checkpoint`` rejects a key that a stored
+        checkpoint lacks. A shuffle seed therefore takes the place of ``committed_in``, as its bitwise
+        complement. Only ``load_progress`` knows this, and restores the quorum ID as 0 (unknown).
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved

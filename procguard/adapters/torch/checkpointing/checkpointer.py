@@ -1,7 +1,4 @@
-"""``Checkpointer``: snapshots, checkpoints and automatic resume for a script without a Manager.
-
-A snapshot is a copy of the training state in shared memory. A checkpoint is written to disk from a snapshot.
-"""
+"""``Checkpointer``: snapshots, checkpoints and automatic resume for a script without a Manager."""
 
 from __future__ import annotations
 

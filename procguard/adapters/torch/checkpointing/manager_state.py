@@ -1,7 +1,6 @@
 """Checkpoints the user state that is registered with the Manager, such as schedulers and data loaders.
 
-Each registered pair of save and load functions is called a *part*. A checkpoint stores the parts by name
-under ``state``, and the step and sample counters under ``progress``.
+A checkpoint stores these *parts* by name under ``state``, and the counters under ``progress``.
 """
 
 from __future__ import annotations
@@ -52,11 +51,7 @@ class ManagerState:
         self._unregistered_parts: set[str] = set()
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
-        """Bind this object to the Manager's state.
-
-        ``may_differ`` lists the key paths of replica-local values. These values are not overwritten when
-        loading a checkpoint that another replica wrote.
-        """
+        """Bind to the Manager's state. Another replica's checkpoint does not overwrite ``may_differ``."""
         self._state, self._replica, self._may_differ = state, replica, may_differ
 
     def read(self) -> dict[str, Any]:

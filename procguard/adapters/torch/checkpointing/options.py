@@ -63,14 +63,10 @@ class CheckpointOptions:
         return cls(path, **given)
 
     def num_buffers(self, survives_restart: bool) -> int:
-        """Return how many buffers to allocate for snapshots (in-memory copies of the training state).
+        """Return how many buffers to allocate for snapshots.
 
-        If snapshots survive a restart, as they do under ``procguard-run``, the default is two buffers.
-        Setting ``snapshot_every`` adds a third, so that snapshots stay on schedule while one buffer is being
-        written to disk.
-
-        If snapshots do not survive a restart, they only stage data for asynchronous checkpoints, and at most
-        one buffer is allocated.
+        With ``snapshot_every``, a third buffer keeps snapshots on schedule while one is written to disk.
+        Snapshots that do not survive a restart only stage checkpoints, which takes one buffer.
         """
         default = 2 if self.snapshot_every is None else 3
         wanted = default if self.snapshot_buffers is None else self.snapshot_buffers

@@ -1,7 +1,4 @@
-"""Registers the model and optimizers of ``prepare()`` with the Manager.
-
-The Manager saves registered state in checkpoints, and sends it to peers that heal (recover after a restart).
-"""
+"""Registers the model and optimizers of ``prepare()`` with the Manager, for heals and checkpoints."""
 
 from __future__ import annotations
 
@@ -74,10 +71,7 @@ def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
 def _optimizer_state(
     optimizer: Any, parameters: Sequence[torch.Tensor], num_initial_groups: int
 ) -> dict[str, Any]:
-    """Return the optimizer's state dict, plus the parameter groups that were added after ``prepare()``.
-
-    Each added group is stored as a list of indices into ``parameters``.
-    """
+    """Return the optimizer's state dict, plus the groups added after ``prepare()``, as parameter indices."""
     state: dict[str, Any] = optimizer.state_dict()
     if added := optimizer.param_groups[num_initial_groups:]:
         indices = {id(each): index for index, each in enumerate(parameters)}
@@ -87,10 +81,8 @@ def _optimizer_state(
 
 def _load_optimizer(optimizer: Any, parameters: Sequence[torch.Tensor], state: dict[str, Any]) -> None:
     state = dict(state)
-    added, missing = (
-        state.pop(ADDED_GROUPS_KEY, []),
-        len(state.get("param_groups", ())) - len(optimizer.param_groups),
-    )
+    added = state.pop(ADDED_GROUPS_KEY, [])
+    missing = len(state.get("param_groups", ())) - len(optimizer.param_groups)
     if 0 < missing <= len(added):
         restore_groups(optimizer, [[parameters[index] for index in group] for group in added[-missing:]])
     optimizer.load_state_dict(state)

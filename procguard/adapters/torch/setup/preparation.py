@@ -6,7 +6,6 @@ import os
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
-from itertools import chain
 from typing import Any, Literal
 
 import torch
@@ -136,7 +135,7 @@ def prepare(
     if device.type == "cuda":
         torch.cuda.set_device(device)
     builder.connect_ranks(device)
-    optimized = {id(each) for one in optimizers for group in one.param_groups for each in group["params"]}
+    optimized = set(map(id, _parameters_of(optimizers)))
     trained = [each for each in models if len(models) == 1 or optimized & set(map(id, each.parameters()))]
     layouts = [builder.detect_parallelism(each) for each in trained]
     if len({layout[:2] for layout in layouts}) > 1:
@@ -162,9 +161,8 @@ def prepare(
         )
         manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
-        state = ManagerState(
-            ModelState(whole, saved_optimizer, builder.all_ranks), sampler, dict.fromkeys(covered)
-        )
+        saved = ModelState(whole, saved_optimizer, builder.all_ranks)
+        state = ManagerState(saved, sampler, dict.fromkeys(covered))
         builder.start(manager, state, optimizers, sorted(manager.own_parts), epoch)
         builder.keep_resumed_state(manager, optimizers, manager.script_parts)
         if manager.current_step():
@@ -178,6 +176,10 @@ def prepare(
 
 def _as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, (list, tuple)) else [value]
+
+
+def _parameters_of(optimizers: list[Any]) -> list[torch.Tensor]:
+    return [each for one in optimizers for group in one.param_groups for each in group["params"]]
 
 
 def _like(given: Any, results: list[Any]) -> Any:
@@ -249,10 +251,9 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
     if is_wrapped or any(wrapper_of(each) is not None for each in model.parameters()):
         raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")
     known = {id(parameter) for parameter in model.parameters()}
-    for group in chain.from_iterable(each.param_groups for each in optimizers):
-        for parameter in group["params"]:
-            if id(parameter) not in known:
-                raise unknown_parameter_error(parameter)
+    for parameter in _parameters_of(optimizers):
+        if id(parameter) not in known:
+            raise unknown_parameter_error(parameter)
     devices = {local(parameter).device for parameter in model.parameters()}
     if len(devices) != 1 or any(device.type not in ("cpu", "cuda") for device in devices):
         raise UsageError(

@@ -1,8 +1,4 @@
-"""Atomic checkpoint directories for the trainer integrations.
-
-A checkpoint is written to a staging directory and then renamed, so several replicas can safely save to the
-same path.
-"""
+"""Stages a framework's checkpoint and renames it, so that several replicas can save to the same path."""
 
 from __future__ import annotations
 

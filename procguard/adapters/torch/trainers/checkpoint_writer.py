@@ -55,7 +55,6 @@ class CheckpointWriter:
         return all(all_gather_values(bool(value))) if self.all_ranks else bool(value)
 
     def elect(self) -> None:
-        """Call ``set_replica_rank`` with this replica's index in the current quorum."""
         self._set_replica_rank(WriterElection(self._manager).rank)
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
@@ -73,12 +72,10 @@ class CheckpointWriter:
         Call this before waiting for a quorum, to take over promptly from a writer that has failed. Call it
         again before committing, in case the failure notification arrived in the meantime.
         """
-        if self.pending and self.is_true_on_all_ranks(
-            self._election is not None and self._election.must_write()
-        ):
-            assert self._election is not None
+        election = self._election
+        if self.pending and self.is_true_on_all_ranks(bool(election and election.must_write())) and election:
             self._set_replica_rank(0)
-            self._election.has_written = True
+            election.has_written = True
             pending, self.pending = self.pending, {}
             with self._manager.pause_progress("checkpoint"):
                 for write in pending.values():
