@@ -160,6 +160,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._heal,
             self._healing_state,
             ["callbacks", METRICS_KEY, VALIDATION_METRIC_NAMES_KEY, LOGGER_VERSIONS_KEY],
+            [trainer.lightning_module, *trainer.callbacks],
         )
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         self._writer = CheckpointWriter(self._manager, self._is_written, self._set_replica_index)

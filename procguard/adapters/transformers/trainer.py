@@ -129,7 +129,11 @@ class ProcGuardTrainer(BaseTrainer):
             )
         self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
         self._manager = manager = replica.join(
-            self.args.device, self._heal, self._healing_state, [PROGRESS, CALLBACKS, TOTALS, EPOCHS]
+            self.args.device,
+            self._heal,
+            self._healing_state,
+            [PROGRESS, CALLBACKS, TOTALS, EPOCHS],
+            [self, *self.callback_handler.callbacks],
         )
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._set_replica_index, all_ranks=replica.ranks > 1

@@ -7,9 +7,11 @@ count for themselves. If a wrong guess would change training after a restart, th
 from __future__ import annotations
 
 import ast
+import inspect
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
+from types import CodeType
 from typing import Any
 
 from procguard.adapters.torch import internals
@@ -24,6 +26,8 @@ ASSUMPTIONS = {
     ),
 }
 HAS_COUNTER = "The registered state contains an integer that may be the script's epoch"
+NAN_FUNCTIONS = {"nan_to_num", "nan_to_num_", "isnan", "isinf", "isfinite"}
+FRAMEWORKS = {"torch", "lightning", "transformers", "procguard"}
 EXPLICIT_FORMS = "To make this explicit, count with loader.epochs(n) or manager.steps(n)"
 
 _log = logging.getLogger(__name__)
@@ -113,6 +117,32 @@ class Guesses:
 
 def may_be_epoch_counter(state: Any, epoch: int) -> bool:
     return any(type(each) is int and abs(each - epoch) <= 1 for each in by_path(state).values())
+
+
+def repairs_gradients(hooks: Iterable[object]) -> bool:
+    """Guess whether a method of a Trainer's module or callbacks handles non-finite gradients, and warn if so.
+
+    Such a script needs to see these gradients, so its steps must not be discarded.
+    """
+    classes = [base for each in hooks for base in type(each).__mro__]
+    own = [each for each in classes if each.__module__.partition(".")[0] not in FRAMEWORKS]
+    for method in filter(inspect.isfunction, [value for each in own for value in vars(each).values()]):
+        function = inspect.unwrap(method)
+        names = _names(function.__code__)
+        for helper in filter(inspect.isfunction, [*map(function.__globals__.get, names)]):
+            names |= _names(inspect.unwrap(helper).__code__)
+        if "grad" in names and names & NAN_FUNCTIONS:
+            _log.warning(
+                "%s tests for non-finite gradients, so ProcGuard assumes that it repairs them, and does not "
+                "exclude them. To make this explicit, pass on_nonfinite='exclude' or 'ignore'",
+                function.__qualname__,
+            )
+            return True
+    return False
+
+
+def _names(code: CodeType) -> set[str]:
+    return set(code.co_names).union(*[_names(each) for each in code.co_consts if isinstance(each, CodeType)])
 
 
 def schedule_counts_batches(length: int | None, batches: int | None, batches_per_step: int) -> bool:

@@ -24,6 +24,7 @@ from procguard.adapters.torch.data.worker_signals import with_sigterm_safe_worke
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
 from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.loop.guesses import repairs_gradients
 from procguard.adapters.torch.manager.lone_membership import has_rendezvous_lighthouse
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
@@ -41,6 +42,7 @@ class ReplicaBuilder:
 
     def __init__(self, arguments: dict[str, Any]) -> None:
         self.options = SetupOptions.parse(arguments)
+        self._may_guess_nonfinite = "on_nonfinite" not in arguments
         self.rank, self.ranks = 0, 1
         self.parallelism = Parallelism(0, 1)
         self._saved: ManagerState | None = None
@@ -65,10 +67,22 @@ class ReplicaBuilder:
         self.parallelism = Parallelism(*actual)  # a framework may load data before it has the model
 
     def join(
-        self, device: torch.device, load: Any, save: Any, replica_local_keys: Sequence[str]
+        self,
+        device: torch.device,
+        load: Any,
+        save: Any,
+        replica_local_keys: Sequence[str],
+        hooks: Sequence[object] = (),
     ) -> TrainingManager:
-        """Join the job. Healing overwrites the ``replica_local_keys``, but state checks ignore them."""
+        """Join the job.
+
+        Args:
+            replica_local_keys: state that healing overwrites, but that state checks ignore.
+            hooks: the script's objects whose methods a framework calls.
+        """
         arguments = self.options.manager_arguments()
+        if self._may_guess_nonfinite and repairs_gradients(hooks):
+            arguments["on_nonfinite"] = "ignore"
         arguments.update(rank=self.rank, world_size=self.ranks)
         if not arguments.get("pg"):
             arguments["pg"] = ProcessGroupNCCL() if device.type == "cuda" else ProcessGroupGloo()
