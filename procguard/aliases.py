@@ -121,6 +121,11 @@ RENAMED = {
     "guard.stop_signals": {"Terminal.look": "poll"},
     "utils.logger": {"written_log": "log_output"},
     # Modules that still have their path
+    "adapters.torch.loop": {
+        "Share": "Contribution",
+        "share_of": "contribution_of",
+        "lacks_step": "backward_must_start_step",
+    },
     "agent.agent": {"LocalElasticAgent.told_to_all": "failure_message"},
     "client.step.replica": {"Replica.hears_of_peers": "receives_peer_failures"},
     "guard.recovery.state": {"StateManager.update_if_kept": "update_if_saved"},
@@ -144,6 +149,14 @@ def keep_old_names(module_name: str) -> None:
             _link_methods(getattr(module, class_name), name, new)
         else:
             setattr(module, name, getattr(module, new))
+
+
+def reexport(module_name: str, targets: tuple[str, ...]) -> None:
+    """Add the public names of ``targets`` to a module, and then its old names."""
+    for target in reversed(targets):
+        contents = vars(import_module(f"procguard.{target}"))
+        vars(sys.modules[module_name]).update({key: each for key, each in contents.items() if key[0] != "_"})
+    keep_old_names(module_name)
 
 
 def _link_methods(base: Any, old: str, new: str) -> None:
@@ -182,10 +195,7 @@ class _AliasLoader(Loader):
             # Both paths name one module, so that setting a constant through the old path takes effect.
             sys.modules[module.__name__] = import_module(f"procguard.{self._targets[0]}")
             return
-        for target in reversed(self._targets):
-            contents = vars(import_module(f"procguard.{target}"))
-            vars(module).update({name: value for name, value in contents.items() if name[0] != "_"})
-        keep_old_names(module.__name__)
+        reexport(module.__name__, self._targets)
 
 
 def find_alias(name: str) -> ModuleSpec | None:

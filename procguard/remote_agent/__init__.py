@@ -1,4 +1,4 @@
-"""The launcher (``procguard-worker``) runs one worker on behalf of a remote supervisor, the guard.
+"""The remote agent (``procguard-worker``) runs one worker on behalf of a remote supervisor, the guard.
 
 * ``core``: the state machine that reacts to worker events, commands and timeouts. Read it first.
 * ``launcher``: connects the state machine to a process manager and a health monitor.

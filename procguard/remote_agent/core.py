@@ -1,13 +1,13 @@
-"""The launcher's state machine: takes events and returns *effects* (actions to perform), without I/O.
+"""The remote agent's state machine: takes events and returns *effects* (actions to perform), without I/O.
 
-The launcher runs one worker on behalf of a remote supervisor, the guard. Only one of them is responsible for
+The agent runs one worker on behalf of a remote supervisor, the guard. Only one of them is responsible for
 restarting a failed worker:
 
 * Normally the guard restarts the worker, because a restart may affect other workers and their tasks.
-* If the guard is unreachable for a full heartbeat timeout, or has recovery disabled, the launcher restarts
+* If the guard is unreachable for a full heartbeat timeout, or has recovery disabled, the agent restarts
   the worker itself, using the same restart policy.
 
-The guard's commands must not be lost or duplicated. The launcher therefore persists each command before
+The guard's commands must not be lost or duplicated. The remote agent therefore persists each command before
 acknowledging it, and keeps the result until the guard confirms receipt.
 """
 
@@ -40,9 +40,9 @@ from procguard.process.restart_policy import RestartHistory, RestartPolicy, deci
 EVENTS_WAITING_MAX = 1_000
 """The maximum number of events buffered while the guard is unreachable. The oldest are dropped first."""
 GUARD_RESTART_TIMEOUT_S = 300.0
-"""How long the launcher waits for a reachable guard to restart a failed worker.
+"""How long the remote agent waits for a reachable guard to restart a failed worker.
 
-After that, the launcher assumes that the guard wants the worker to stay down.
+After that, the remote agent assumes that the guard wants the worker to stay down.
 """
 SIGNAL_INTERRUPTED_ERROR = "the launcher was restarted; the signal may not have been sent"
 _FINAL_STOP_REASONS = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
@@ -50,7 +50,7 @@ _FINAL_STOP_REASONS = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTD
 
 
 class LauncherRecord(BaseModel):
-    """The state that persists across launcher restarts. Fields added by newer versions are ignored."""
+    """The state that persists across remote agent restarts. Fields added by newer versions are ignored."""
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
@@ -83,7 +83,7 @@ class LauncherRecord(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class LauncherStarted:
-    """The launcher has started. ``adopted`` is True if the previous launcher's worker is still running."""
+    """The agent has started. ``adopted`` is True if the previous agent's worker is still running."""
 
     adopted: bool
 
@@ -110,7 +110,7 @@ class GuardAnswered:
 
 @dataclass(frozen=True, slots=True)
 class RegistrationLost:
-    """The guard rejected a heartbeat, so the launcher must register again."""
+    """The guard rejected a heartbeat, so the remote agent must register again."""
 
     epoch: int
 
@@ -125,7 +125,7 @@ class CommandDone:
 
 @dataclass(frozen=True, slots=True)
 class ShuttingDown:
-    """The launcher is shutting down and will stop its worker."""
+    """The remote agent is shutting down and will stop its worker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +156,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class StartWorker:
-    """``number`` is the guard's command number, or None if the launcher initiated the start."""
+    """``number`` is the guard's command number, or None if the remote agent initiated the start."""
 
     delay_s: float
     environment: Mapping[str, str]
@@ -193,7 +193,7 @@ Effect: TypeAlias = Save | StartWorker | StopWorker | SignalWorker | Log
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """A worker failure that is waiting to be handled by the guard or the launcher."""
+    """A worker failure that is waiting to be handled by the guard or the remote agent."""
 
     at: float
     delay_s: float | None
@@ -203,7 +203,7 @@ class _Failure:
     stopped_by_guard: bool = False
     """Whether the guard stopped the worker in order to restart it, for example at an operator's request.
 
-    If so, the launcher expects a start command, even from a guard that has automatic recovery disabled.
+    If so, the remote agent expects a start command, even from a guard that has automatic recovery disabled.
     """
 
 
@@ -211,7 +211,7 @@ class LauncherCore:
     """The state machine for one worker.
 
     Args:
-        record: the state saved by the previous launcher, or a new record.
+        record: the state saved by the previous remote agent, or a new record.
         jitter: returns a random number in [0, 1).
 
     Attributes:
@@ -251,7 +251,7 @@ class LauncherCore:
                 self._on_command_done(event)
             case ShuttingDown():
                 self._shutting_down, self._failure = True, None
-                # After a graceful shutdown, the next launcher should rerun even a finished worker.
+                # After a graceful shutdown, the next remote agent should rerun even a finished worker.
                 self._update_record(finished=False)
         self._recover_if_needed(now)
         effects, self._effects = self._effects, []
@@ -261,7 +261,7 @@ class LauncherCore:
 
     @property
     def guard(self) -> Registered | None:
-        """The guard's registration response, or None if the launcher must register."""
+        """The guard's registration response, or None if the remote agent must register."""
         return self._guard
 
     @property
@@ -295,7 +295,7 @@ class LauncherCore:
         return min(self._last_response_at + self._timeout_s, self._failure.at + GUARD_RESTART_TIMEOUT_S)
 
     def heartbeat(self, worker: WorkerReport, wait_s: float) -> Heartbeat | None:
-        """Return the next heartbeat, or None if the launcher must register first."""
+        """Return the next heartbeat, or None if the remote agent must register first."""
         if self._guard is None:
             return None
         return Heartbeat(
@@ -346,7 +346,7 @@ class LauncherCore:
     def _on_worker_failed(self, event: RemoteEvent, now: float) -> None:
         """Add a failure to the local restart history, even if the guard handles the restart.
 
-        The guard may be unreachable at the next failure, and the launcher then needs the full history.
+        The guard may be unreachable at the next failure, and the remote agent then needs the full history.
         """
         history = RestartHistory(self.record.restarts_due, self.record.failures_in_a_row)
         decision = decide_restart(history, self._policy, now, self._jitter())
@@ -408,7 +408,7 @@ class LauncherCore:
         else:
             is_final = command.reason in _FINAL_STOP_REASONS
             # The guard may die between the stop and start commands of a restart. Record a failure, so that
-            # the launcher starts the worker in that case.
+            # the remote agent starts the worker in that case.
             self._failure = None if is_final else _Failure(now, 0.0, stopped_by_guard=True)
             self._update_record(wanted=not is_final)
             self._effects.append(StopWorker(command.reason, command.because, command.force, epoch, number))

@@ -1,7 +1,7 @@
-"""The HTTP client with which a launcher (``procguard-worker``) talks to its remote supervisor, the guard.
+"""The HTTP client with which a remote agent (``procguard-worker``) talks to its remote supervisor, the guard.
 
 The connection is persistent. If the server has closed it, the request is retried once on a new connection,
-which is safe because all launcher requests are idempotent. Every request has a timeout, which detects
+which is safe because all remote agent requests are idempotent. Every request has a timeout, which detects
 half-open connections. Proxy environment variables are ignored.
 """
 
@@ -76,8 +76,8 @@ class GuardLink:
         """Send a request, and parse the response as ``response_type``.
 
         Raises:
-            NotRegistered: the guard does not know this launcher.
-            Conflict: another launcher has this worker ID.
+            NotRegistered: the guard does not know this remote agent.
+            Conflict: another remote agent has this worker ID.
             GuardUnreachable: a timeout or another transient error. Retry the request.
             UsageError: a permanent error. The message suggests a fix.
         """

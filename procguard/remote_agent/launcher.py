@@ -58,7 +58,7 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 INITIAL_REGISTRATION_TIMEOUT_S = 1.0
-"""How long the launcher waits for the guard to accept or reject the worker ID before starting the worker."""
+"""How long the agent waits for the guard to accept or reject the worker ID before starting the worker."""
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
 REJECTED_RETRY_S = 5.0
@@ -84,13 +84,13 @@ class Launcher:
 
     Args:
         config: the worker's settings.
-        directory: the state directory. A restarted launcher uses it to find and adopt its running worker.
+        directory: the state directory. A restarted remote agent uses it to find and adopt its running worker.
         autostart: start the worker immediately, unless it was stopped earlier.
         zombie_detection: treat a worker as failed if it is a "zombie": still running, but idle for too long.
         exit_reporter: reports the worker's exits to the lighthouse.
 
     Raises:
-        UsageError: another launcher is using ``directory``, or a setting is invalid.
+        UsageError: another remote agent is using ``directory``, or a setting is invalid.
         StateError: the directory cannot be used.
     """
 
@@ -131,7 +131,7 @@ class Launcher:
         self._report_due = threading.Event()
         self._last_error = ""
         self._conflict_since = inf
-        """When the guard first reported that another launcher has this worker ID. ``inf`` if it has not."""
+        """When the guard first reported that another agent has this worker ID. ``inf`` if it has not."""
         self._exit_code = 0
 
     def run(self) -> int:
@@ -266,7 +266,7 @@ class Launcher:
             self._report_result_when_done(future, start.epoch, start.number)
 
     def _report_start_failure(self, future: Future[bool]) -> None:
-        """Report the error if a start that the launcher initiated has failed.
+        """Report the error if a start that the remote agent initiated has failed.
 
         Such a start has no command result, so the guard receives the error as a failure event.
         """
@@ -280,7 +280,7 @@ class Launcher:
     def _report_result_when_done(self, future: Future[bool], epoch: int, number: int | None) -> None:
         """If the guard requested this start or stop, report the outcome when ``future`` completes.
 
-        ``number`` is the sequence number of the guard's command, or None if the launcher acted on its own.
+        ``number`` is the sequence number of the guard's command, or None if the agent acted on its own.
         ``epoch`` is the guard's generation number, which changes each time the guard restarts.
         """
         if number is None:
@@ -351,7 +351,7 @@ class Launcher:
             adopted=status.adopted,
             rss_bytes=usage.rss_bytes if usage else None,
             cpu_percent=usage.cpu_percent if usage else None,
-            number=time.monotonic_ns(),  # a sequence number that keeps increasing across launcher restarts
+            number=time.monotonic_ns(),  # a sequence number that keeps increasing across agent restarts
         )
 
     # --- the guard
@@ -449,10 +449,10 @@ class Launcher:
                 pause_s, is_done = RETRY_S_MAX, is_last
 
     def _stop_if_replaced(self, error: Conflict) -> None:
-        """Shut down if another launcher has taken this worker ID, so that the worker does not run twice.
+        """Shut down if another remote agent has taken this worker ID, so that the worker does not run twice.
 
-        The other launcher may already be dead, in which case the guard frees the ID after one heartbeat
-        timeout. This launcher therefore shuts down only after the conflict has lasted for two timeouts.
+        The other remote agent may already be dead, in which case the guard frees the ID after one heartbeat
+        timeout. This remote agent therefore shuts down only after the conflict has lasted for two timeouts.
         """
         now = time.monotonic()
         self._conflict_since = min(self._conflict_since, now)

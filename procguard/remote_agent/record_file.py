@@ -1,4 +1,4 @@
-"""Persists the state of a launcher (the process that runs one remote worker) across its restarts.
+"""Persists the state of a remote agent across its restarts.
 
 A file lock prevents two launchers from running the same worker.
 """
@@ -24,7 +24,7 @@ class RecordFile:
     """Stores a ``LauncherRecord`` in ``directory``, which is created if necessary.
 
     Raises:
-        UsageError: another launcher has locked the directory.
+        UsageError: another remote agent has locked the directory.
         StateError: the directory cannot be used.
     """
 
@@ -64,7 +64,7 @@ class RecordFile:
     def write(self, record: LauncherRecord) -> None:
         """Replace the record atomically.
 
-        A write error is logged once and not raised. Unsaved changes are lost if the launcher is killed.
+        A write error is logged once and not raised. Unsaved changes are lost if the remote agent is killed.
         """
         try:
             replace_file(self._path, record.model_dump_json(exclude_defaults=True).encode())

@@ -10,6 +10,7 @@ import json
 import re
 import subprocess
 import sys
+import tarfile
 from importlib import import_module
 
 import pytest
@@ -128,3 +129,23 @@ def test_old_module_paths_can_be_imported_in_a_new_interpreter():
 def test_importing_a_nonexistent_module_raises_module_not_found_error():
     with pytest.raises(ModuleNotFoundError, match=r"procguard\.core\.missing"):
         import_module("procguard.core.missing")
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_every_module_path_of_the_last_release_can_be_imported():
+    pytest.importorskip("torch")
+    with tarfile.open(RECORDS / "ddb7537c" / "source.tar.xz") as archive:
+        paths = [
+            re.fullmatch(r"(?:\./)?(procguard/.*?)(/__init__)?\.py", each) for each in archive.getnames()
+        ]
+    names = [each[1].replace("/", ".") for each in paths if each]
+    moved = [each for each in names if not list(REPOSITORY.glob(each.replace(".", "/") + ".py"))]
+    needs_more = ("accelerate", "lightning", "transformers", "torchft")
+    assert "procguard.adapters.torch.ddp" in moved
+    for name in moved:
+        if not name.endswith(needs_more):
+            import_module(name)
+    assert import_module("procguard.adapters.torch.ddp") is import_module(
+        "procguard.adapters.torch.gradients.ddp"
+    )
+    assert import_module("procguard.adapters.torch.loop").Share.__name__ == "Contribution"

@@ -1,3 +1,3 @@
-"""Detects replicas that diverge or train on the same data."""
+"""Detects replicas that diverge or train on the same data. Read ``verifier`` first."""
 
 from __future__ import annotations
