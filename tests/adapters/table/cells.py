@@ -8,13 +8,14 @@ from collections.abc import Callable
 from contextlib import closing
 from enum import Enum
 from functools import partial
+from threading import Event
 from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
 
 from procguard.snapshots import keeper
-from tests.adapters.table.runs import Record, Run
+from tests.adapters.table.runs import TIMEOUT, Record, Run
 from tests.adapters.table.task import STEPS, STEPS_PER_EPOCH, Recipe, reference
 
 EXPLICIT_FORM = re.compile(r"loader\.epochs\(|manager\.steps\(")
@@ -25,6 +26,8 @@ EARLY, BOUNDARY, MIDDLE = 2, 2 * STEPS_PER_EPOCH, 2 * STEPS_PER_EPOCH + 1
 class Promise(Enum):
     EXPLICIT = "right, and no run warns about the loop"
     RIGHT = "right, with or without a warning"
+    RIGHT_WHILE_UNFINISHED = "right, or warned about in the first run if the job had finished"
+    """For a loop that asks for an epoch before it checks whether any is left."""
     AMBIGUOUS = "right, or the first run warns and names the explicit form"
 
 
@@ -45,6 +48,10 @@ class Slice(NamedTuple):
     start: int
     stop: int
     end: str = "finished"
+
+
+def hints_in(record):
+    return [text for text in record.warnings if EXPLICIT_FORM.search(text)]
 
 
 def discard(at, script, directory, job):
@@ -82,12 +89,46 @@ def heal(at, script, directory, job):
     with closing(job()) as replicas:
         start = partial(replicas.start, script, replicas=2, min_replica_size=2)
         survivor, crashed = start(0), start(1, fault="crash", at=at)()
+        if script.promise is Promise.AMBIGUOUS and hints_in(crashed):
+            return [Slice(crashed, 0, at, "crashed")]  # a loop that outlasts its peer would wait for a quorum
         restarted = start(1, seed=1)()
         slices = [Slice(crashed, 0, at, "crashed"), Slice(restarted, at, STEPS)]
         # After an error in the restarted replica, the survivor would wait until its timeout.
         return [*slices, Slice(survivor(), 0, STEPS)] if restarted.end == "finished" else slices
 
 
+def join(caught_up_at, joins_at, script, directory, job):
+    """A second replica catches up with a running job, which advances during that replica's rehearsal.
+
+    The first replica repeats those two steps until the second one is there. The batch size must be fixed.
+    """
+    is_running, has_caught_up, may_join = Event(), Event(), Event()
+
+    def first_may_step(run):
+        if len(run.record.steps) == caught_up_at:
+            is_running.set()
+            return has_caught_up.is_set()
+        if len(run.record.steps) == joins_at:
+            may_join.set()
+            return len(run.find_manager().members()) == 2
+        return True
+
+    def second_may_step(run):
+        has_caught_up.set()
+        return may_join.wait(TIMEOUT.total_seconds())
+
+    with closing(job()) as replicas:
+        first = replicas.start(script, 0, replicas=2, may_step=first_may_step)
+        assert is_running.wait(TIMEOUT.total_seconds())
+        second = replicas.start(script, 1, replicas=2, seed=1, may_step=second_may_step)()
+        assert second.end == "finished", second.end
+        return [Slice(first(), 0, STEPS), Slice(second, joins_at, STEPS)]
+
+
+JOINS = {
+    "join_in_same_epoch": partial(join, BOUNDARY, MIDDLE),
+    "join_in_later_epoch": partial(join, STEPS_PER_EPOCH + 1, MIDDLE),
+}
 RESTARTS = {
     "discard_last_step_of_epoch": partial(discard, BOUNDARY - 1),
     "resume_in_first_epoch": partial(resume, [EARLY]),
@@ -133,10 +174,12 @@ def difference(slices, recipe):
 
 def check(script, restart, directory, job):
     """Run one cell. ``job()`` returns the ``Threads`` or ``Processes`` for a job with several replicas."""
-    slices = RESTARTS[restart](script, directory / "checkpoints", job)
+    slices = (RESTARTS | JOINS)[restart](script, directory / "checkpoints", job)
     problem = difference(slices, script.recipe)
-    hints = [[text for text in each.record.warnings if EXPLICIT_FORM.search(text)] for each in slices]
-    if script.promise is Promise.AMBIGUOUS and hints[0]:
+    hints = [hints_in(each.record) for each in slices]
+    is_past_end = script.promise is Promise.RIGHT_WHILE_UNFINISHED and restart == "rerun_finished_job"
+    if (script.promise is Promise.AMBIGUOUS or is_past_end) and hints[0]:
+        assert difference(slices[:1], script.recipe) is None
         assert len(set(hints[0])) == len(hints[0]), f"the first run repeated a warning: {hints[0]}"
     elif problem is not None:
         pytest.fail(f"{problem}\nExpected: {script.promise.value}\nWarnings: {hints}", pytrace=False)

@@ -83,7 +83,7 @@ def epochs_with_peeks(body):
 def epochs_with_enumerate(body):
     for epoch in body.loader.epochs(EPOCHS):
         for index, batch in body.loader.enumerate():
-            assert epoch * STEPS_PER_EPOCH + index == body.manager.current_step()
+            assert index == body.manager.current_step() % STEPS_PER_EPOCH
             body.train(batch, epoch)
         body.end_epoch()
 
@@ -188,7 +188,7 @@ def while_checks_epoch_first(body):
         one_epoch(body, body.loader.epoch)
 
 
-@loop(Promise.RIGHT, has_epoch=False)
+@loop(Promise.RIGHT_WHILE_UNFINISHED, has_epoch=False)
 def while_checks_epoch_last(body):
     while True:
         results = [body.train(batch, None) for batch in body.loader]

@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 import threading
+import time
 import traceback
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,7 @@ from tests.adapters.table import task
 from tests.adapters.torch.jobs import Job
 
 TIMEOUT = timedelta(seconds=60)
+POLL_S = 0.02
 MAX_FORWARD_PASSES = 20 * task.STEPS
 
 
@@ -42,10 +44,11 @@ class Run:
     """Gives a script its model and options, and injects a fault once this run has made ``at`` updates.
 
     A script must set ``find_manager``. Only faults use it, so observing a script does not affect it.
+    ``may_step(run)`` is called in each forward pass. If it returns False, the step is abandoned.
     """
 
-    def __init__(self, *, replicas=1, seed=0, fault=None, at=None, **options):
-        self.replicas, self._fault, self._at = replicas, fault, at
+    def __init__(self, *, replicas=1, seed=0, fault=None, at=None, may_step=lambda run: True, **options):
+        self.replicas, self._fault, self._at, self._may_step = replicas, fault, at, may_step
         self.options = options | {"timeout": TIMEOUT, "quorum_timeout": TIMEOUT}
         self.batch_size = task.STEP_SIZE // replicas // int(os.environ.get("WORLD_SIZE", "1"))
         self.model = task.Model(seed, lambda: self._on_forward())  # noqa: PLW0108 - copies share the run
@@ -64,6 +67,10 @@ class Run:
             self.find_manager().request_stop()  # takes effect after the next step
 
     def _on_forward(self):
+        if not self._may_step(self):
+            self.find_manager().abandon_step()
+            time.sleep(POLL_S)
+            return
         self._forward_passes += 1
         assert self._forward_passes < MAX_FORWARD_PASSES, "the loop does not end"
         if len(self.record.steps) == self._at and self._fault == "crash":
@@ -104,13 +111,13 @@ class Threads:
     """Runs the replicas of one job in threads."""
 
     def __init__(self, lighthouse):
-        # Monitor processes would take most of the time. A replica that shuts down closes its connections.
-        self._job = {"lighthouse_addr": lighthouse, "job_id": uuid.uuid4().hex, "proactive_recovery": False}
+        self._job = {"lighthouse_addr": lighthouse, "job_id": uuid.uuid4().hex}
         self._pool, self._runs = ThreadPoolExecutor(2), []
 
     def start(self, script, replica, **options):
         """Start a replica, and return a function that waits for its ``Record``."""
-        run = Run(replica_id=str(replica), **self._job, **options)
+        # Monitor processes would take most of the time. A replica that shuts down closes its connections.
+        run = Run(replica_id=str(replica), proactive_recovery=False, **self._job, **options)
         self._runs.append(run)
         return self._pool.submit(run.execute, script).result
 

@@ -10,9 +10,9 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from tests.adapters.table import with_prepare
-from tests.adapters.table.cells import MAIN_RESTARTS, RESTARTS, cells, check
+from tests.adapters.table.cells import JOINS, MAIN_RESTARTS, RESTARTS, cells, check
 from tests.adapters.table.runs import Processes, Threads
-from tests.adapters.table.with_prepare import BODY_SCRIPTS, LOOP_SCRIPTS
+from tests.adapters.table.with_prepare import BODY_SCRIPTS, JOIN_SCRIPTS, LOOP_SCRIPTS
 from tests.forkserver import ForkServer
 
 WITH_TWO_RANKS = (
@@ -37,7 +37,10 @@ def marks(restart):
 
 
 @pytest.mark.parametrize(
-    ("script", "restart"), cells(LOOP_SCRIPTS, RESTARTS, marks) + cells(BODY_SCRIPTS, MAIN_RESTARTS, marks)
+    ("script", "restart"),
+    cells(LOOP_SCRIPTS, RESTARTS, marks)
+    + cells(BODY_SCRIPTS, MAIN_RESTARTS, marks)
+    + cells(JOIN_SCRIPTS, JOINS, marks),
 )
 def test_cell(script, restart, tmp_path, lighthouse):
     check(script, restart, tmp_path, partial(Threads, lighthouse))

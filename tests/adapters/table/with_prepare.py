@@ -8,6 +8,7 @@ import torch
 
 from procguard.adapters.torch import prepare
 from tests.adapters.table import task
+from tests.adapters.table.cells import Promise
 from tests.adapters.table.loops import LOOPS, script
 from tests.adapters.table.runs import run_forked
 from tests.forkserver import serve
@@ -79,6 +80,24 @@ class Accumulation(Usual):
             self.optimizer.zero_grad()
 
 
+class GlobalBatch(Usual):
+    def __init__(self, run):
+        optimizer = run.optimizer()
+        self.scheduler = task.decay(optimizer)
+        self.prepare(run, optimizer, global_batch_size=task.STEP_SIZE)
+
+    def train(self, batch, epoch):
+        self.optimizer.zero_grad()
+        count = self.loader.sampler.batches_in_step
+        for number in range(count):
+            (self.model(self.loader.take() if number else batch, epoch) / count).backward()
+        return self.update()
+
+
+class GlobalBatchEpochScheduler(GlobalBatch):
+    decay = "epoch"
+
+
 class Scaler(Usual):
     def __init__(self, run):
         self.scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=2)
@@ -120,6 +139,14 @@ BODIES = (
 )
 LOOP_SCRIPTS = [script("prepare", name, Usual) for name in LOOPS]
 BODY_SCRIPTS = [script("prepare", name, body) for body in BODIES for name in ("epochs", "range_from_zero")]
+JOIN_SCRIPTS = [
+    *(
+        script("prepare", name, GlobalBatch)
+        for name, each in LOOPS.items()
+        if each.promise is not Promise.AMBIGUOUS
+    ),
+    *(script("prepare", name, GlobalBatchEpochScheduler) for name in ("epochs", "range_from_zero")),
+]
 
 if __name__ == "__main__":
     serve(partial(run_forked, LOOP_SCRIPTS + BODY_SCRIPTS))
