@@ -86,11 +86,11 @@ def snapshot(at, script, directory, job):
 
 def heal(at, script, directory, job):
     """Crash one of two replicas in the step after ``at``, and restart it while the other one waits."""
+    if script.promise is Promise.AMBIGUOUS and hints_in(alone := Run(fault="crash", at=at).execute(script)):
+        return [Slice(alone, 0, at, "crashed")]  # a loop that outlasts its peer would wait for a quorum
     with closing(job()) as replicas:
         start = partial(replicas.start, script, replicas=2, min_replica_size=2)
         survivor, crashed = start(0), start(1, fault="crash", at=at)()
-        if script.promise is Promise.AMBIGUOUS and hints_in(crashed):
-            return [Slice(crashed, 0, at, "crashed")]  # a loop that outlasts its peer would wait for a quorum
         restarted = start(1, seed=1)()
         slices = [Slice(crashed, 0, at, "crashed"), Slice(restarted, at, STEPS)]
         # After an error in the restarted replica, the survivor would wait until its timeout.
