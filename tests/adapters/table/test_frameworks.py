@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import closing
-from functools import partial
 
 import pytest
 
@@ -42,5 +41,8 @@ def marks(restart):
 
 
 @pytest.mark.parametrize(("script", "restart"), cells(with_frameworks.SCRIPTS, RESTARTS, marks))
-def test_cell(script, restart, tmp_path, forkserver, lighthouse):
-    check(script, restart, tmp_path, partial(Processes, forkserver, lighthouse, tmp_path))
+def test_cell(script, restart, tmp_path, request):
+    def job():  # the fork server imports the frameworks again, so start it only for a heal
+        return Processes(*map(request.getfixturevalue, ("forkserver", "lighthouse")), tmp_path)
+
+    check(script, restart, tmp_path, job)

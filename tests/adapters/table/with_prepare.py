@@ -149,4 +149,5 @@ JOIN_SCRIPTS = [
 ]
 
 if __name__ == "__main__":
+    task.sgd(task.Model().parameters())  # imports torch._dynamo, which would take each child seconds
     serve(partial(run_forked, LOOP_SCRIPTS + BODY_SCRIPTS))
