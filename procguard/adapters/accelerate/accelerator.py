@@ -198,7 +198,7 @@ class Accelerator(accelerate.Accelerator):
         else:
             reason = f"its length of {length} does not fit whole epochs of the unprepared loader"
         launched = TrainerSettings.read().num_replica_groups or 1
-        if self._replicas > 1 or (launched > 1 and fits and self._setup.global_batch_size is None):
+        if self._replicas > 1 or (launched > 1 and fits):
             _log.warning(
                 "Assuming schedule_counts=%r for %s, because %s. Pass schedule_counts to Accelerator",
                 counts,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from itertools import count, islice
+from itertools import count, cycle, islice
 from types import SimpleNamespace
 
 import pytest
@@ -169,6 +169,25 @@ def counts_its_batches(manager, loader, train):
             train(next(batches))
 
 
+def counts_its_steps(manager, loader, train):
+    step = 0
+    for _ in range(EPOCHS):
+        for batch in loader:
+            train(batch)
+            step += 1
+
+
+def peeks_with_break(manager, loader, train):
+    for _ in loader:
+        break
+    logs_inside_range(manager, loader, train)
+
+
+def takes_in_range(manager, loader, train):
+    for _ in range(STEPS):
+        train(loader.take())
+
+
 def warnings(caplog):
     return [each for each in caplog.messages if "loader.epochs(n)" in each and "assumes" in each]
 
@@ -188,7 +207,17 @@ def test_a_resumed_loop_ends_with_the_weights_of_plain_pytorch(loop, num_warning
     torch.testing.assert_close(run(loop, tmp_path), plain())
 
 
-@pytest.mark.parametrize("loop", [logs_before_range, leaves_epochs_early, counts_its_batches])
+@pytest.mark.parametrize(
+    "loop",
+    [
+        logs_before_range,
+        leaves_epochs_early,
+        counts_its_batches,
+        counts_its_steps,
+        peeks_with_break,
+        takes_in_range,
+    ],
+)
 def test_a_loop_that_would_resume_differently_warns_once_in_its_first_run(loop, tmp_path, caplog):
     torch.testing.assert_close(run(loop, tmp_path), plain())
     assert len(warnings(caplog)) == 1
@@ -204,3 +233,27 @@ def test_a_model_can_be_prepared_again_after_shutdown_while_the_old_wrapper_is_a
         manager.shutdown()
     torch.testing.assert_close(net.state_dict(), plain())
     loss_of(kept[0][1], [0]).backward()
+
+
+def test_cycling_the_loader_warns(tmp_path, caplog):
+    run(lambda manager, loader, train: [train(each) for each in islice(cycle(loader), BATCHES)], tmp_path)
+    assert caplog.text.count("itertools.cycle(loader)") == 1
+
+
+def test_a_forward_pass_after_the_update_does_not_cut_an_iteration_of_steps_short(tmp_path):
+    def rate_after(stop_at):
+        net = Net()
+        sgd = torch.optim.SGD(net.parameters(), 0.01)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, 0.5)
+        manager, model, optimizer, _ = prepare(net, sgd, None, checkpoint_dir=tmp_path)
+        with suppress(SystemExit):
+            for step in manager.steps(4):
+                update(model, optimizer, torch.arange(2))
+                if step == stop_at:
+                    manager.request_stop()
+                print(loss_of(model, torch.arange(2)))
+                scheduler.step()
+            manager.shutdown()
+        return sgd.param_groups[0]["lr"]
+
+    assert rate_after(stop_at=1) > rate_after(stop_at=None) == 0.01 * 0.5**4

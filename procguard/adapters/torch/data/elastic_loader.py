@@ -211,7 +211,7 @@ class ElasticLoader:
             internals.is_advanced_by_call(),
         )
         is_loop = not by_next or next_call_is_loop()
-        if not by_next and getattr(manager, "has_peers", False):
+        if not by_next and self._loop.driver is not None and self._loop.driver.can_restart:
             self._loop.guesses.check_for_enumerate(self._iterator())
         is_peek = not is_loop and position.counting is Counting.MANAGED and position.has_looped
         if is_peek or getattr(manager, "is_shut_down", False):

@@ -82,6 +82,10 @@ class LoopDriver:
     def ends_with_peer(self) -> bool:
         return self._position.is_managed and self._position.peer_has_finished(self._committed_step())
 
+    @property
+    def can_restart(self) -> bool:
+        return bool(self._manager.has_peers or self._manager.has_checkpoints)
+
     def must_end(self) -> bool:
         self._manager.exit_if_stopped()
         if self.ends_with_peer and not self._has_reported_end:
@@ -176,6 +180,9 @@ class LoopDriver:
             self._guesses.on_irregular_passes()
         if self.loop_state is not None:
             self.loop_state.step_ended(committed=committed)
+            is_first = committed and self._position.commits == 1
+            if is_first and self.can_restart and not (self._position.is_managed or self._position.has_looped):
+                self._guesses.on_commit_without_pass()
         if committed and self._position.peer_has_finished(self._committed_step() - 1):
             _log.warning(
                 "Another replica finished at step %d, but this one continues. Count with loader.epochs(n) "

@@ -11,6 +11,7 @@ import inspect
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
+from itertools import cycle
 from types import CodeType
 from typing import Any
 
@@ -21,8 +22,8 @@ from procguard.client.healing.state_tree import by_path
 ASSUMPTIONS = {
     Counting.FROM_JOB: "the loop continues at the job's epoch on its own, and skips no epoch for it",
     Counting.FROM_ZERO: (
-        "the loop counts epochs from 0, and gives it an empty pass for each completed epoch. A step counter "
-        "begins again unless it is registered"
+        "the loop counts epochs from 0, and gives it an empty pass for each completed epoch. The code around "
+        "those passes runs, and a counter begins again unless it is registered"
     ),
 }
 HAS_COUNTER = "The registered state contains an integer that may be the script's epoch"
@@ -79,7 +80,10 @@ class Guesses:
             reason = HAS_COUNTER
         else:
             counting = Counting.FROM_ZERO
-            reason = "The script loops with while, on its own count" if isinstance(loop, ast.While) else ""
+            if isinstance(loop, ast.While):
+                reason = "The script loops with while, on its own count"
+            elif any(map(_has_own_position, [loop, *_running_loops()])):
+                reason = "The script's loop has a counter of its own, or can end early"
         if reason and not is_told:
             self._assume(reason, ASSUMPTIONS[fixed or counting])
         return counting
@@ -102,10 +106,21 @@ class Guesses:
                 "the script keeps track of the steps that it has already trained",
             )
 
+    def on_commit_without_pass(self) -> None:
+        headers = [each.iter if isinstance(each, ast.For) else each.test for each in _running_loops()]
+        if headers and not self.reads and all(ast.unparse(each).startswith("range(") for each in headers):
+            self._assume("The script counts its steps with range()", "it is meant to train them all again")
+
     def check_for_enumerate(self, iterator: object) -> None:
         if iterator is not None and not self._has_checked_for_enumerate:
             self._has_checked_for_enumerate = True
-            if any(type(each) is enumerate for each in internals.referrers(iterator)):
+            wrappers = set(map(type, internals.referrers(iterator)))
+            if cycle in wrappers:
+                self.warn(
+                    "itertools.cycle(loader) repeats the batches of its first pass, which differ after a "
+                    "restart. Count with manager.steps(n), and call loader.take() for each batch"
+                )
+            if enumerate in wrappers:
                 _log.warning(
                     "The index of enumerate(loader) begins again after a restart and counts discarded steps. "
                     "If it decides anything but logging, write: for i, batch in loader.enumerate()"
@@ -174,6 +189,27 @@ def next_call_is_loop() -> bool:
 
 def _calls(node: ast.AST, name: str) -> list[ast.Call]:
     return [each for each in ast.walk(node) if isinstance(each, ast.Call) and ast.unparse(each.func) == name]
+
+
+def _running_loops() -> list[ast.For | ast.While]:
+    """Return the loops of the innermost function that is running any, innermost first."""
+    for statements, _ in internals.script_statements():
+        if loops := [each for each in statements if isinstance(each, (ast.For, ast.While))]:
+            return loops
+    return []
+
+
+def _has_own_position(loop: ast.stmt | None) -> bool:
+    """Return whether ``loop`` can end early, or increments a variable that it never resets."""
+    nodes = [] if loop is None else list(ast.walk(loop))
+    reset = {ast.unparse(target) for each in nodes if isinstance(each, ast.Assign) for target in each.targets}
+    increments = [
+        each for each in nodes if isinstance(each, ast.AugAssign) and ast.unparse(each.value) == "1"
+    ]
+    handled = [each for node in nodes if isinstance(node, ast.ExceptHandler) for each in node.body]
+    return any(isinstance(each, (ast.Break, ast.Return)) and each not in handled for each in nodes) or any(
+        ast.unparse(each.target) not in reset for each in increments
+    )
 
 
 def _epoch_loop() -> tuple[ast.For | ast.While | None, Mapping[str, Any]]:

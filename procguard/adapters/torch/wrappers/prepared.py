@@ -93,7 +93,9 @@ class PreparedModel(DistributedDataParallel):
         super()._on_gradient(parameter)
 
     def _before_forward(self) -> None:
-        if self._sampler is None and not self._manager.is_in_step():
+        # A step may exit or save, so a forward pass that only logs must not start one in mid-iteration.
+        is_begun_elsewhere = self._sampler is not None or loop_of(self._manager).position.is_in_iteration
+        if not (is_begun_elsewhere or self._manager.is_in_step()):
             begin_step(self._manager)
 
     def _is_accumulating(self) -> bool:
