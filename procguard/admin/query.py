@@ -176,7 +176,10 @@ def as_json(value: Any) -> Any:
     if isinstance(value, IntEnum):
         return value.name.lower()
     if isinstance(value, (Cause, Divergence)):
-        return {**_fields(value), "words": str(value)}
+        stated = {
+            key: each for key, each in _fields(value).items() if (key, each) != ("leave_reason", "unstated")
+        }
+        return {**stated, "words": str(value)}
     if isinstance(value, Snapshot):
         return {**_fields(value), "counters": {counter.name: counter.value for counter in value.counters}}
     if hasattr(value, "_fields"):

@@ -9,6 +9,9 @@ from __future__ import annotations
 import json
 import multiprocessing
 import os
+import subprocess
+import sys
+from functools import wraps
 from itertools import pairwise
 from random import Random
 
@@ -22,6 +25,7 @@ from procguard.adapters.torch import ElasticLoader  # noqa: E402
 from procguard.adapters.torch.data.stream_plan import Position, Report, StepPlan  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
 from tests.adapters.torch.lockstep import DEADLINE_S, Lockstep  # noqa: E402
+from tests.lighthouse.running import REPOSITORY  # noqa: E402
 
 
 class Numbers(IterableDataset):
@@ -97,6 +101,22 @@ def test_shard_read_plans_use_each_sample_once_per_epoch_in_1000_random_runs():
         assert_exactly_once(steps, lengths, 2)
 
 
+def in_new_interpreter(test):
+    """Simulated replicas fork their workers off the main thread, which can crash after other tests."""
+
+    @wraps(test)
+    def run(*args, **kwargs):
+        if "IS_NEW_INTERPRETER" in os.environ:
+            test(*args, **kwargs)
+            return
+        name = os.environ["PYTEST_CURRENT_TEST"].removesuffix(" (call)")
+        command = [sys.executable, "-m", "pytest", "-q", "-pno:cacheprovider", name]
+        environ = os.environ | {"IS_NEW_INTERPRETER": "1"}
+        subprocess.run(command, cwd=REPOSITORY, env=environ, check=True, timeout=300)
+
+    return run
+
+
 def job_of(dataset, batch_size=2, workers=0, **options):
     """Return a simulated job in which each replica reads ``dataset`` through an ``ElasticLoader``."""
 
@@ -137,6 +157,7 @@ def test_a_surviving_replica_continues_a_failed_peers_shard_without_rereading_it
     assert Numbers.reads - before <= 64
 
 
+@in_new_interpreter
 def test_the_shuffled_order_does_not_depend_on_the_number_of_loader_workers_or_replicas():
     """The order does change from one epoch to the next."""
     options = {"global_batch_size": 6, "shuffle_buffer": 5}
@@ -166,6 +187,7 @@ def test_a_stream_resumes_from_the_saved_loader_state_and_rejects_missing_or_mis
 
 
 @pytest.mark.parametrize("workers", [0, 1])
+@in_new_interpreter
 def test_no_sample_is_lost_or_repeated_after_a_read_error_or_a_loader_worker_crash(tmp_path, workers):
     class Flaky(Numbers):
         def __iter__(self):
@@ -188,6 +210,7 @@ def test_no_sample_is_lost_or_repeated_after_a_read_error_or_a_loader_worker_cra
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork")
+@in_new_interpreter
 def test_a_multiprocessing_child_exits_cleanly_while_its_loader_workers_are_still_running():
     def train():
         jobs.append(job_of(Numbers([100]), workers=1))
