@@ -6,6 +6,8 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from procguard.adapters.torch.internals import last_phase
+
 LENGTH_BITS_MAX = 32
 SMALLEST_LAST_FACTOR = 1e-30
 """An exponential decay has no end, although it underflows to zero. Its last positive factor is below this."""
@@ -20,9 +22,9 @@ def schedule_length(scheduler: Any) -> int | None:
 
 
 def _length_in(state: Mapping[str, Any]) -> int | None:
-    if state.get("_milestones") and state.get("_schedulers"):  # SequentialLR
-        last = _length_in(state["_schedulers"][-1])
-        return None if last is None else int(state["_milestones"][-1]) + last
+    if (phase := last_phase(state)) is not None:
+        last = _length_in(phase[1])
+        return None if last is None else phase[0] + last
     # A LinearLR or ConstantLR that raises the rate is a warmup, and training is meant to outlast it.
     decays = "power" in state or state.get("end_factor", 1) < state.get("start_factor", 1)
     length = state.get("total_steps") or state.get("T_max") or (decays and state.get("total_iters"))

@@ -75,6 +75,13 @@ def nested_schedulers(scheduler: Any) -> list[Any]:
     return list(vars(scheduler).get("_schedulers", ()))
 
 
+def last_phase(state: Mapping[str, Any]) -> tuple[int, Mapping[str, Any]] | None:
+    """For the state dict of a ``SequentialLR``, return the first step and the state of its last scheduler."""
+    if not (state.get("_milestones") and state.get("_schedulers")):
+        return None
+    return int(state["_milestones"][-1]), state["_schedulers"][-1]
+
+
 def set_last_lr(scheduler: Any, rates: list[Any]) -> None:
     scheduler._last_lr = rates
 

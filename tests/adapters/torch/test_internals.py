@@ -81,6 +81,7 @@ def test_optimizers_schedulers_and_scalers():
     inner = [schedulers.ConstantLR(optimizer), schedulers.ExponentialLR(optimizer, 0.5)]
     assert internals.nested_schedulers(schedulers.ChainedScheduler(inner)) == inner
     assert internals.nested_schedulers(schedulers.SequentialLR(optimizer, inner, [1])) == inner
+    assert internals.last_phase(schedulers.SequentialLR(optimizer, inner, [3]).state_dict())[0] == 3
     internals.set_last_lr(plateau := schedulers.ReduceLROnPlateau(optimizer), [0.25])
     assert plateau.get_last_lr() == [0.25]
 
