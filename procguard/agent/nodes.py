@@ -127,6 +127,7 @@ def join_job(
             keep_alive_s=found.keep_alive_s,
             is_shared=is_shared,
             home=home if plan.mode is Mode.STATIC else None,
+            may_move=True,
             waits_as_spare=plan.mode is Mode.DIRECTORY,
             environ=environment if is_shared else {},  # an embedded lighthouse has no authentication keys
         )

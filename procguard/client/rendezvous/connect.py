@@ -38,6 +38,7 @@ def connect(
     keep_alive_s: float = 0.0,
     is_shared: bool = True,
     home: Address | None = None,
+    may_move: bool = False,
     waits_as_spare: bool = False,
     environ: Mapping[str, str] = os.environ,
 ) -> LighthouseRendezvous:
@@ -53,6 +54,7 @@ def connect(
         keep_alive_s: a lower bound on the heartbeat timeout of every node in the run. 0 sets no bound.
         is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique.
         home: the address at which node 0 starts the lighthouse. Its host is also node 0's ``MASTER_ADDR``.
+        may_move: whether another node can take over a lighthouse that is not shared.
         waits_as_spare: whether to wait beyond ``join_timeout_s`` while the run is full.
 
     Raises:
@@ -86,6 +88,7 @@ def connect(
         master_port,
         join_timeout_s,
         connect_timeout_s,
+        needs_node_0=not (is_shared or may_move or home),
         home=home,
         keep_alive_s=keep_alive_s,
         replica=_replica_group_of_run(settings, run_id),

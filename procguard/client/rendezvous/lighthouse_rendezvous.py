@@ -71,6 +71,8 @@ class NodeOptions(NamedTuple):
     join_timeout_s: float = 600.0
     connect_timeout_s: float = 60.0
     """How long the lighthouse may be unresponsive before it is considered unreachable."""
+    needs_node_0: bool = False
+    """Whether every round must include node 0, wherever the lighthouse is."""
     home: Address | None = None
     """Where node 0 starts the lighthouse. Until it has moved from there, every round must include node 0."""
     keep_alive_s: float = 0.0
@@ -146,7 +148,8 @@ class LighthouseRendezvous:
                     if home is not None and not joined.nodes[0].node_rank:
                         joined = joined._replace(master_addr=home.host)
                         break
-                    if home is None or Address(*current_address(home.host, home.port)) != home:
+                    is_at_home = home is not None and Address(*current_address(home.host, home.port)) == home
+                    if not (is_at_home or (self._options.needs_node_0 and joined.nodes[0].node_rank)):
                         break
                 while not self._session.cancel_reason:
                     self._raise_if_join_failed(began_at)
