@@ -21,7 +21,7 @@ from tests.lighthouse.running import Lighthouse, free_ports
 
 PROGRAM = """\
 import os, sys, time
-name, start = sys.argv[1], os.environ["TORCHELASTIC_RESTART_COUNT"]
+name, start = os.environ.get("NODE_NAME") or sys.argv[1], os.environ["TORCHELASTIC_RESTART_COUNT"]
 line = " ".join(os.environ[key] for key in ("RANK", "WORLD_SIZE", "TORCHELASTIC_RESTART_COUNT"))
 with open(name, "a") as file:
     file.write(line + "\\n")
@@ -173,7 +173,8 @@ def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_l
 ) -> None:
     port = master_port()
     job = Job(run, tmp_path, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
-    agents = [job.agent(str(rank), f"--node-rank={rank}") for rank in (1, 0)]
+    # The nodes run one command. With different arguments and no job ID, they would warn of a possible mix-up.
+    agents = [run(PROGRAM, *job._options, f"--node-rank={rank}", NODE_NAME=rank) for rank in "10"]
     for name in "01":
         job.wait_for_starts(name, f"{name} 2 0")
     job.touch("end")
