@@ -178,7 +178,8 @@ def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_l
     for name in "01":
         job.wait_for_starts(name, f"{name} 2 0")
     job.touch("end")
-    assert [agent.communicate()[1] for agent in agents] == ["", ""]
+    of_node_1, (of_node_0,) = (agent.communicate()[1].splitlines() for agent in agents)
+    assert of_node_1 == [] and of_node_0.startswith("procguard-run: The job depends on this node")
     assert [agent.returncode for agent in agents] == [0, 0]
 
 
