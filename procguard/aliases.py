@@ -94,6 +94,8 @@ MOVED = {
     # Release ddb7537c
     "client.checkpoint": "client.healing",
     "launcher": "remote_agent",
+    "adapters.torch.checkpointing.options": "snapshots.options",
+    "adapters.torch.checkpointing.writing": "snapshots.writing",
     **{
         f"{parent}.{module}": f"{parent}.{package}.{module}"
         for (parent, package), modules in _GROUPED.items()

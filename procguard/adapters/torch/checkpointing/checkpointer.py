@@ -18,7 +18,6 @@ from torch import nn
 
 from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
@@ -33,6 +32,7 @@ from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
+from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
 
 _log = logging.getLogger(__name__)
 

@@ -14,13 +14,13 @@ from ipaddress import ip_address
 from typing import Any
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
-from procguard.adapters.torch.checkpointing.options import CheckpointOptions
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.env import TrainerSettings
 from procguard.snapshots.format import Job
+from procguard.snapshots.options import CheckpointOptions
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
 BLOCKED_POLLS = 3

@@ -33,10 +33,8 @@ from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, 
 from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.mirroring import CONSEQUENCE, Mirroring, needs_mirror
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.checkpointing.options import CheckpointOptions
 from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
-from procguard.adapters.torch.checkpointing.writing import DiskStatus, Write
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.healing.device import QueuedWork
 from procguard.env import TrainerSettings, Variable
@@ -47,9 +45,11 @@ from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
 from procguard.snapshots.format import Chunk, Damaged, Job, Part
 from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.mirrors.link import MirrorLink
+from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.owners import Ownership, check_owner
 from procguard.snapshots.schedule import Schedule, Vote
 from procguard.snapshots.slots import PIECE_BYTES, Index, Slot, Snapshot, snapshots_in
+from procguard.snapshots.writing import DiskStatus, Write
 from procguard.system.threads import JobThread
 
 STALL_S = 30.0

@@ -20,7 +20,6 @@ from torch import nn
 
 from procguard.adapters.torch.checkpointing.manager_checkpoints import ManagerCheckpoints
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
-from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values
@@ -43,6 +42,7 @@ from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
+from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100

@@ -8,10 +8,10 @@ from datetime import timedelta
 from difflib import get_close_matches
 from typing import Any, TypedDict, cast
 
-from procguard.adapters.torch.checkpointing.options import CheckpointOptions
 from procguard.client.manager import Manager
 from procguard.env import OnNonfinite
 from procguard.errors import UsageError
+from procguard.snapshots.options import CheckpointOptions
 
 DEFAULT_TIMEOUT = timedelta(minutes=10)
 """A collective must outlast a peer's evaluation or save. Crashes are detected independently."""
