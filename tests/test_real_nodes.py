@@ -91,7 +91,11 @@ def test_replicas_train_if_each_host_name_is_loopback_on_its_own_host(start_host
     ("names", "options"),
     [
         (Names.DEBIAN, STATIC),
-        (Names.DEBIAN, ("--nnodes=2", "--rdzv-backend=c10d", "--rdzv-endpoint=node-0", "--rdzv-id=x")),
+        pytest.param(
+            Names.DEBIAN,
+            ("--nnodes=2", "--rdzv-backend=c10d", "--rdzv-endpoint=node-0", "--rdzv-id=x"),
+            marks=pytest.mark.chaos,
+        ),
         (
             Names.NONE,
             ("--nnodes=2", "--rdzv-backend=procguard", f"--rdzv-endpoint={address(2)}", "--rdzv-id=x"),

@@ -186,6 +186,7 @@ def test_a_stream_resumes_from_the_saved_loader_state_and_rejects_missing_or_mis
         job_of(Numbers([9] * 3)).replica(0).loader.load_state_dict(saved)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 @in_new_interpreter
 def test_no_sample_is_lost_or_repeated_after_a_read_error_or_a_loader_worker_crash(tmp_path, workers):
@@ -210,6 +211,7 @@ def test_no_sample_is_lost_or_repeated_after_a_read_error_or_a_loader_worker_cra
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork")
+@pytest.mark.slow
 @in_new_interpreter
 def test_a_multiprocessing_child_exits_cleanly_while_its_loader_workers_are_still_running():
     def train():

@@ -202,6 +202,7 @@ def test_nodes_whose_checkpoint_directories_are_not_shared_do_not_train_separate
     assert not (tmp_path / "job.steps").exists()
 
 
+@pytest.mark.slow
 def test_jobs_that_start_together_on_one_host_each_get_their_own_lighthouse(run, tmp_path):
     rates = {f"job{at}": 1 + at for at in range(3)}
     jobs = [run(REPLICA, "--replicas=2", arguments=(name, str(rate))) for name, rate in rates.items()]
@@ -214,7 +215,7 @@ def test_jobs_that_start_together_on_one_host_each_get_their_own_lighthouse(run,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [["--replicas=2"], []])
+@pytest.mark.parametrize("mode", [["--replicas=2"], pytest.param([], marks=pytest.mark.chaos)])
 def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_first(run, tmp_path, mode):
     options = *mode, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
 
@@ -233,7 +234,7 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [["--replicas=2"], []])
+@pytest.mark.parametrize("mode", [["--replicas=2"], pytest.param([], marks=pytest.mark.chaos)])
 def test_a_node_that_joined_another_job_warns_and_leaves_once_its_own_node_0_starts(run, tmp_path, mode):
     options = *mode, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
 

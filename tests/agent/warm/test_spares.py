@@ -52,6 +52,7 @@ def is_gone(process):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [True, False], ids=["replicas", "one world"])
 def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, replicas):
     (tmp_path / "site-packages").mkdir()

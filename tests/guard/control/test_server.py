@@ -290,8 +290,8 @@ def test_client_that_never_reads_its_responses_is_disconnected_without_blocking_
         silent.send(STATUS * 50)
         assert harness.client().request(TASKS)["ok"] is True
         until(lambda: not harness.server._connections, "idle connections are dropped")
-        with pytest.raises(ConnectionError):
-            silent.send(STATUS)
+        with pytest.raises(ConnectionError):  # the server forgets a connection just before it closes it
+            until(lambda: silent.send(STATUS), "the connection is closed")
 
 
 def test_longest_idle_client_is_evicted_at_the_connection_limit(harness: Harness) -> None:

@@ -62,6 +62,7 @@ def test_the_launcher_learns_the_directory_even_if_the_lighthouse_is_unreachable
         raise UsageError("no lighthouse")
 
     monkeypatch.setenv("PROCGUARD_DIRECTORY_REPORT", str(tmp_path / "report"))
+    (tmp_path / "report").with_suffix(keeper.READY_SUFFIX).touch()  # the launcher has read the lease
     monkeypatch.setattr("procguard.adapters.torch.manager.training_manager.TrainingManager._join", join)
     monkeypatch.chdir(tmp_path)
     with closing(keeper.SnapshotKeeper()) as node, pytest.raises(UsageError, match="no lighthouse"):

@@ -107,6 +107,7 @@ def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollbac
     assert "Going back from step 7 to step 0" in runs.logs()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2], ids=["only node", "one of two nodes"])
 def test_a_resume_waits_for_a_leaving_node_with_a_slow_disk(runs, make_keeper, monkeypatch, size):
     keepers = [make_keeper() for _ in range(size)]
@@ -149,6 +150,7 @@ def test_a_replica_that_cannot_train_saves_although_another_was_the_writer(
     runs.assert_trained(saved)
 
 
+@pytest.mark.slow
 def test_the_status_command_shows_the_age_of_the_mirrors(runs, make_keeper):
     with lighthouse(*PATIENT) as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0, "NUM_REPLICA_GROUPS": 1}
@@ -203,7 +205,11 @@ def test_procguard_run_hands_over_its_shard_when_a_worker_exits_with_code_94(run
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("words", "mirrors"), [(FSDP, True), (FSDP[1:], False)], ids=["fsdp", "ddp"])
+@pytest.mark.parametrize(
+    ("words", "mirrors"),
+    [(FSDP, True), pytest.param(FSDP[1:], False, marks=pytest.mark.chaos)],
+    ids=["fsdp", "ddp"],
+)
 def test_procguard_run_saves_when_the_other_node_is_killed_and_no_round_can_form(runs, words, mirrors):
     require_fsdp2()
     with two_launchers(runs, *words, nnodes=2, fault="hang", mirrors=mirrors) as nodes:
