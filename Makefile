@@ -9,6 +9,9 @@ READY := $(VENV)/.ready
 TORCH_READY := $(VENV)/.torch-ready
 INTEGRATIONS_READY := $(VENV)/.integrations-ready
 COMPILED := $(VENV)/.compiled
+ALL_COMPILED := $(VENV)/.all-compiled
+# Large modules that only the tests' subprocesses import, or that PyTorch imports on first use.
+LATE_IMPORTS := torch._dynamo, torch.distributed.checkpoint, torch.distributed.fsdp, torch.distributed.run
 # The pip arguments that install PyTorch, for example with the --index-url of a CPU-only build.
 TORCH ?= torch==2.13.0
 TORCH_VERSIONS ?= 2.6 2.7 2.8 2.9 2.10 2.11 2.12 2.13 2.14
@@ -36,14 +39,14 @@ test: $(COMPILED)
 .PHONY: nemesis release-check
 
 # Adds the slow tests, the frameworks, torchft, the browser, Slurm and promtool, and fails if one is missing.
-test-all: $(INTEGRATIONS_READY)
+test-all: $(ALL_COMPILED)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=all
 
 # Only what test-all adds to test.
-test-rest: $(INTEGRATIONS_READY)
+test-rest: $(ALL_COMPILED)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=rest
 
-test-integrations: $(INTEGRATIONS_READY)
+test-integrations: $(ALL_COMPILED)
 	$(BIN)/python -m pytest -q $(PARALLEL) --part=integrations
 
 # The built wheel, in temporary environments. The first run downloads about 3 GB for the oldest PyTorch.
@@ -134,6 +137,7 @@ $(CUDA)/.ready: pyproject.toml
 	test -x $(CUDA)/bin/python || $(PYTHON) -m venv $(CUDA)
 	$(CUDA)/bin/python $(PIP_INSTALL) torch==2.14.1 hypothesis pytest pytest-xdist \
 		--editable '.[lightning,transformers]'
+	-$(CUDA)/bin/python -c 'import $(LATE_IMPORTS), procguard.adapters.lightning, procguard.adapters.transformers'
 	touch $@
 
 # The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
@@ -193,6 +197,11 @@ $(TORCH_READY):
 # A collection error is left for the test run to report.
 $(COMPILED): $(TORCH_READY) $(READY)
 	-$(BIN)/python -m pytest --collect-only --part=core >/dev/null
+	-$(BIN)/python -c 'import $(LATE_IMPORTS), sklearn.datasets'
+	touch $@
+
+$(ALL_COMPILED): $(INTEGRATIONS_READY)
+	-$(BIN)/python -m pytest --collect-only --part=all >/dev/null
 	touch $@
 
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.

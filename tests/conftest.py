@@ -46,6 +46,15 @@ def pytest_configure(config):
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 
 
+@pytest.fixture(autouse=True)
+def no_checkpoints_in_the_clone(request):
+    """Git ignores this directory, which is the default of Lightning and of the examples."""
+    directory = request.config.rootpath / "checkpoints"
+    existed = os.path.exists(directory)
+    yield
+    assert existed or not os.path.exists(directory), f"this test, or a concurrent one, created {directory}"
+
+
 def pytest_unconfigure() -> None:
     _runtime.cleanup()
 

@@ -106,7 +106,7 @@ def test_readme_example_trains_its_linear_model_to_the_expected_weights(lighthou
     ("keyword", "step_count"), [("loader.epoch", 80), ("batches_per_step", 100), ("global_batch_size", 100)]
 )
 def test_each_training_guide_loop_runs_the_expected_steps_and_reaches_the_expected_weights(
-    lighthouse, keyword, step_count
+    lighthouse, keyword, step_count, tmp_path, monkeypatch
 ):
     """The model learns to predict the sum of its inputs, so every weight must be close to 1.
 
@@ -114,6 +114,7 @@ def test_each_training_guide_loop_runs_the_expected_steps_and_reaches_the_expect
     """
     from procguard.adapters.torch import prepare
 
+    monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     features, model = torch.randn(256, 4), torch.nn.Linear(4, 1)
     dataset = torch.utils.data.TensorDataset(features, features.sum(1, keepdim=True))

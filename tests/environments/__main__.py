@@ -31,6 +31,11 @@ TESTS = {
     ],
     "newest": ["tests/environments/core.py", "tests/wire", "tests/config"],
 }
+IMPORTS = {
+    "oldest": "torch._dynamo, procguard.adapters.lightning, procguard.adapters.transformers",
+    "newest": "procguard",
+}
+"""Compiled before the tests, whose processes would otherwise all do that concurrently."""
 
 
 def run(*command, **options):
@@ -119,7 +124,8 @@ def passes(directory, name, pytest_arguments):
     command = [python, "-m", "pytest", *options, *TESTS[name], *pytest_arguments]
     set_writable(prefix, False)
     try:
-        ran = subprocess.run(command, cwd=directory / "clone", env=environ, check=False, **identity)
+        for words in ([python, "-c", f"import {IMPORTS[name]}"], command):
+            ran = subprocess.run(words, cwd=directory / "clone", env=environ, check=False, **identity)
     finally:
         set_writable(prefix, True)
     return ran.returncode == 0

@@ -78,7 +78,6 @@ def batches() -> Any:
 def trainer(directory: Path, **arguments: Any) -> Any:
     options = {
         "callbacks": [ModelCheckpoint(directory, save_last=True, every_n_train_steps=1)],
-        "default_root_dir": directory,
         "enable_progress_bar": False,
         "enable_model_summary": False,
         "logger": False,
