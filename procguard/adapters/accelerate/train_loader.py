@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -12,6 +14,8 @@ from procguard.adapters.torch.loop.guesses import may_be_epoch_counter
 from procguard.adapters.torch.loop.position import Counting
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.errors import UsageError
+
+_log = logging.getLogger(__name__)
 
 
 class TrainLoader:
@@ -36,13 +40,27 @@ class TrainLoader:
         self._next_epoch = 0
         self._uses_epochs_iterator = self._is_told_epoch = self._has_looped = self._has_loaded_state = False
         self._registered_state: Callable[[], Any] = list
+        self._iterator: Callable[[], Any] = lambda: None
+        self._rates: tuple[list[Any], list[float]] | None = None
+        """The result of ``_read_rates`` just before the code that a restarted script repeats."""
 
     def connect(self, elastic: ElasticLoader, registered_state: Callable[[], Any]) -> None:
         self._elastic, self._registered_state = elastic, registered_state
+        order = elastic.sampler.order
+        batches = -(-order.dataset_size // (order.batch_size * order.group_world_size * self._replicas))
+        syncs_at_end = self._accelerator.gradient_state.sync_with_dataloader
+        if syncs_at_end and batches % order.batches_per_step and not elastic.is_streaming:
+            _log.warning(
+                "An epoch has %d batches per rank, which gradient_accumulation_steps=%d does not divide. "
+                "Accelerate would end it with a smaller step, but ProcGuard fills that step from the next "
+                "epoch, so the job may have fewer steps. To fix their number, count with manager.steps(n)",
+                batches,
+                order.batches_per_step,
+            )
 
     def on_state_loaded(self) -> None:
         """The script has called ``load_state``, so it restores its own counters too."""
-        self._has_loaded_state = True
+        self._has_loaded_state, self._rates = True, None
         self.set_epoch(self.epoch)
 
     @property
@@ -101,8 +119,10 @@ class TrainLoader:
     def epochs(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but skips completed epochs and ends early if training is asked to stop."""
         self._uses_epochs_iterator = True
+        loop_of(self._accelerator.manager).driver.on_counted_loop()
         while self.epoch < count and not self._has_stopped():
             self.set_epoch(self.epoch)
+            self._rates = self._read_rates()
             yield self.epoch
 
     def _has_stopped(self) -> bool:
@@ -110,15 +130,30 @@ class TrainLoader:
         return bool(self._accelerator.manager.should_stop())
 
     def __iter__(self) -> Iterator[Any]:
+        batches = self._batches()
+        self._iterator = weakref.ref(batches)
+        return batches
+
+    def _batches(self) -> Iterator[Any]:
         accelerator, elastic = self._accelerator, self.elastic
-        if loop_of(accelerator.manager).position.uses_steps:
+        loop = loop_of(accelerator.manager)
+        if loop.position.uses_steps:
             self._next_epoch = elastic.epoch
-        elif not (self._uses_epochs_iterator or self._has_loaded_state):
+        elif loop.driver.can_restart:
+            loop.guesses.check_wrappers(self._iterator(), uses_steps=False, has_enumerate=False)
+            self._warn_if_rates_changed()
+        if not (loop.position.uses_steps or self._uses_epochs_iterator or self._has_loaded_state):
             self._warn_if_ambiguous()
         epoch = min(self._next_epoch, elastic.epoch)  # repeat an epoch that the loop left unfinished
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
         while self._must_finish_step or (elastic.epoch == epoch and not self._has_stopped()):
+            if elastic.sampler.is_serving_step() and elastic.sampler.has_all_batches:
+                raise UsageError(
+                    "the training loader's last batch was not trained on; call accelerator.backward(loss) "
+                    "and optimizer.step() for each batch. To only look at the data, read loader.source, as "
+                    "in next(iter(loader.source))"
+                )
             accelerator.begin_step()  # may heal, which can change the epoch
             if elastic.epoch != epoch:
                 if not self._uses_epochs_iterator:
@@ -132,6 +167,19 @@ class TrainLoader:
             yield batch
             # Healing during a failed step can move this replica to a later epoch than the script's loop.
             self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
+        self._rates = self._read_rates()
+
+    def _read_rates(self) -> tuple[list[Any], list[float]]:
+        """Return the positions of the prepared schedulers, and the learning rates."""
+        schedulers = [each.scheduler for each in self._accelerator._prepared_schedulers]
+        groups = [group for each in self._accelerator._prepared_optimizers for group in each.param_groups]
+        positions = [getattr(each, "last_epoch", None) for each in schedulers]
+        return positions, [float(group.get("lr") or 0) for group in groups]
+
+    def _warn_if_rates_changed(self) -> None:
+        before, self._rates = self._rates, None
+        if before is not None and before[0] == (now := self._read_rates())[0] and before != now:
+            loop_of(self._accelerator.manager).guesses.on_rate_changed()
 
     def _warn_if_ambiguous(self) -> None:
         manager = self._accelerator.manager

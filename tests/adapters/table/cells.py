@@ -147,6 +147,7 @@ MAIN_RESTARTS = (
     *("discard_last_step_of_epoch", "resume_mid_epoch", "resume_at_boundary"),
     *("heal_mid_epoch", "heal_at_boundary"),
 )
+RESUMES = ("resume_in_first_epoch", "resume_mid_epoch", "resume_at_boundary")
 
 
 def cells(scripts, restarts, marks=lambda restart: ()):

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.adapters.table.cells import Promise, Script
-from tests.adapters.table.task import EPOCHS, STEPS, STEPS_PER_EPOCH, Recipe
+from tests.adapters.table.task import EPOCHS, STEPS, STEPS_PER_EPOCH, Recipe, reference
 
 
 class Loop(NamedTuple):
@@ -23,15 +23,17 @@ class Loop(NamedTuple):
 
 
 LOOPS: dict[str, Loop] = {}
+PAIRED_LOOPS: dict[str, Loop] = {}
+"""Loops that go wrong only with a particular body, or only after a resume."""
 
 
-def loop(promise, *, has_epoch=True):
-    return lambda function: LOOPS.setdefault(function.__name__, Loop(function, promise, has_epoch))
+def loop(promise, *, has_epoch=True, table=LOOPS):
+    return lambda function: table.setdefault(function.__name__, Loop(function, promise, has_epoch))
 
 
 def script(front_end, loop_name, body_class, promise=None):
     """Combine a loop and a body. ``promise`` replaces the one that ``prepare()`` makes for the loop."""
-    run_loop, usual_promise, has_epoch = LOOPS[loop_name]
+    run_loop, usual_promise, has_epoch = (LOOPS | PAIRED_LOOPS)[loop_name]
 
     def train(run):
         body = body_class(run)
@@ -223,3 +225,37 @@ def while_checks_a_local_step(body):
             done += body.train(batch, None)
             if done == STEPS:
                 break
+
+
+@loop(Promise.AMBIGUOUS, table=PAIRED_LOOPS)
+def two_loops_over_epochs(body):
+    for epoch in body.loader.epochs(1):
+        for batch in body.loader:
+            body.train(batch, epoch)
+    body.end_epoch()
+    for epoch in body.loader.epochs(EPOCHS):
+        one_epoch(body, epoch)
+
+
+@loop(Promise.AMBIGUOUS, table=PAIRED_LOOPS)
+def epochs_with_a_peek_at_the_end(body):
+    for epoch in body.loader.epochs(EPOCHS):
+        for batch in body.loader:
+            body.train(batch, epoch)
+        for _ in body.loader:
+            break
+        body.end_epoch()
+
+
+@loop(Promise.AMBIGUOUS, table=PAIRED_LOOPS)
+def range_with_zip(body):
+    for epoch in range(EPOCHS):
+        for index, batch in zip(range(STEPS), body.loader, strict=False):
+            body.train(batch, epoch + body.manager.batches_committed() % STEPS_PER_EPOCH - index)
+
+
+@loop(Promise.AMBIGUOUS, has_epoch=False, table=PAIRED_LOOPS)
+def while_with_own_data(body):
+    batches, _ = reference(Recipe())
+    while body.manager.current_step() < STEPS:
+        body.train(batches[body.manager.current_step()], None)

@@ -13,8 +13,9 @@ pytest.importorskip("transformers")
 from accelerate.state import AcceleratorState, GradientState
 
 from tests.adapters.table import with_frameworks
-from tests.adapters.table.cells import RESTARTS, cells, check
-from tests.adapters.table.runs import Processes
+from tests.adapters.table.cells import RESTARTS, RESUMES, cells, check, hints_in
+from tests.adapters.table.loops import script as make_script
+from tests.adapters.table.runs import Processes, Run
 from tests.forkserver import ForkServer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
@@ -40,9 +41,24 @@ def marks(restart):
     return () if restart in USUAL_RESTARTS else pytest.mark.chaos
 
 
-@pytest.mark.parametrize(("script", "restart"), cells(with_frameworks.SCRIPTS, RESTARTS, marks))
+@pytest.mark.parametrize(
+    ("script", "restart"),
+    cells(with_frameworks.SCRIPTS, RESTARTS, marks) + cells(with_frameworks.RESUME_SCRIPTS, RESUMES),
+)
 def test_cell(script, restart, tmp_path, request):
     def job():  # the fork server imports the frameworks again, so start it only for a heal
         return Processes(*map(request.getfixturevalue, ("forkserver", "lighthouse")), tmp_path)
 
     check(script, restart, tmp_path, job)
+
+
+def test_accelerate_warns_once_if_a_step_would_span_two_epochs():
+    record = Run().execute(make_script("accelerate", "epochs", with_frameworks.UnevenAccumulation))
+    assert record.end == "finished"
+    (warning,) = hints_in(record)
+    assert "gradient_accumulation_steps=2" in warning
+
+
+def test_accelerate_rejects_a_peek_and_names_the_loader_that_allows_it():
+    record = Run().execute(make_script("accelerate", "range_after_a_peek", with_frameworks.Usual))
+    assert "UsageError" in record.end and "next(iter(loader.source))" in record.end

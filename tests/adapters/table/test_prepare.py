@@ -10,9 +10,9 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from tests.adapters.table import with_prepare
-from tests.adapters.table.cells import JOINS, MAIN_RESTARTS, RESTARTS, cells, check
+from tests.adapters.table.cells import JOINS, MAIN_RESTARTS, RESTARTS, RESUMES, cells, check
 from tests.adapters.table.runs import Processes, Threads
-from tests.adapters.table.with_prepare import BODY_SCRIPTS, JOIN_SCRIPTS, LOOP_SCRIPTS
+from tests.adapters.table.with_prepare import BODY_SCRIPTS, JOIN_SCRIPTS, LOOP_SCRIPTS, RESUME_SCRIPTS
 from tests.forkserver import ForkServer
 
 WITH_TWO_RANKS = (
@@ -40,6 +40,7 @@ def marks(restart):
     ("script", "restart"),
     cells(LOOP_SCRIPTS, RESTARTS, marks)
     + cells(BODY_SCRIPTS, MAIN_RESTARTS, marks)
+    + cells(RESUME_SCRIPTS, RESUMES, marks)
     + cells(JOIN_SCRIPTS, JOINS, marks),
 )
 def test_cell(script, restart, tmp_path, lighthouse):

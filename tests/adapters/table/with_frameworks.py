@@ -66,6 +66,15 @@ class EpochScheduler(Usual):
     decay = "epoch"
 
 
+class ManualDecay(EpochScheduler):
+    def end_epoch(self):
+        self.optimizer.param_groups[0]["lr"] *= 0.9
+
+
+class UnevenAccumulation(Usual):
+    options = Usual.options | {"gradient_accumulation_steps": 2}
+
+
 class Accumulation(Usual):
     parts, options = 2, Usual.options | {"gradient_accumulation_steps": 2}
 
@@ -177,6 +186,12 @@ SCRIPTS = [
         accumulation={"num_train_epochs": EPOCHS, "parts": 2},
         global_batch={"max_steps": STEPS, "parts": 2, "global_batch_size": STEP_SIZE},
     ),
+]
+RESUME_SCRIPTS = [
+    script("accelerate", "epochs", ManualDecay),
+    script("accelerate", "range_from_zero", ManualDecay, Promise.AMBIGUOUS),
+    script("accelerate", "two_loops_over_epochs", ManualDecay),
+    script("accelerate", "range_with_zip", Usual),
 ]
 
 if __name__ == "__main__":

@@ -133,6 +133,28 @@ class PassedEpochScheduler(PassedScheduler):
     decay = "epoch"
 
 
+class ManualDecay(Usual):
+    decay, scheduler = "epoch", None
+
+    def __init__(self, run):
+        self.prepare(run, run.optimizer())
+
+    def end_epoch(self):
+        self.optimizer.param_groups[0]["lr"] *= 0.9
+
+
+class SchedulerAfterZeroGrad(Usual):
+    def prepare(self, run, optimizer):
+        self.manager, self.model, self.optimizer, _ = prepare(run.model, optimizer, None, **run.options)
+        run.find_manager = lambda: self.manager
+
+    def train(self, batch, epoch):
+        self.model(batch, epoch).backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.scheduler.step()
+
+
 BODIES = (
     *(ZeroGradLast, MethodBeforeZeroGrad, Accumulation, Scaler),
     *(EpochScheduler, LateEpochScheduler, PassedScheduler, PassedEpochScheduler),
@@ -146,6 +168,14 @@ JOIN_SCRIPTS = [
         if each.promise is not Promise.AMBIGUOUS
     ),
     *(script("prepare", name, GlobalBatchEpochScheduler) for name in ("epochs", "range_from_zero")),
+]
+RESUME_SCRIPTS = [
+    script("prepare", "epochs", ManualDecay),
+    script("prepare", "range_from_zero", ManualDecay),
+    script("prepare", "two_loops_over_epochs", ManualDecay),
+    script("prepare", "epochs_with_a_peek_at_the_end", EpochScheduler),
+    script("prepare", "range_with_zip", Usual),
+    script("prepare", "while_with_own_data", SchedulerAfterZeroGrad),
 ]
 
 if __name__ == "__main__":

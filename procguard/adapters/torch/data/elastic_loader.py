@@ -212,7 +212,7 @@ class ElasticLoader:
         )
         is_loop = not by_next or next_call_is_loop()
         if not by_next and self._loop.driver is not None and self._loop.driver.can_restart:
-            self._loop.guesses.check_for_enumerate(self._iterator())
+            self._loop.guesses.check_wrappers(self._iterator(), uses_steps=position.uses_steps)
         is_peek = not is_loop and position.counting is Counting.MANAGED and position.has_looped
         if is_peek or getattr(manager, "is_shut_down", False):
             yield from self.original if start is None else enumerate(self.original, start)

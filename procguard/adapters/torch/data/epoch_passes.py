@@ -28,12 +28,14 @@ class EpochPasses:
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the job's current epoch until ``count`` epochs are complete or training stops."""
         schedule, manager, has_warned = self._schedule, self._manager, False
+        if self._driver:
+            self._driver.on_counted_loop()
         self._position.assume(Counting.MANAGED, schedule.epoch)
         while (epoch := schedule.epoch) < count and not self._has_stopped():
             begun = manager.steps_begun(), schedule.batches_left
             if self._driver and self._driver.resumed:
                 self._driver.resumed.epoch_begins()
-            self._position.begin_epoch()
+            self._position.begin_epoch(epoch)
             try:
                 yield epoch
             finally:

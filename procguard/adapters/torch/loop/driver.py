@@ -54,6 +54,7 @@ class LoopDriver:
 
     def steps(self, count: int) -> Iterator[int]:
         manager, repeats = self._manager, 0
+        self.on_counted_loop()
         self._position.begin_steps()
         while not self._has_reached(count):
             repeats = repeats + 1 if manager.is_in_step() else 0
@@ -73,6 +74,11 @@ class LoopDriver:
                     self._position.end_iteration()
                 self._loop.end_updates()
         manager.verify_final_weights()
+
+    def on_counted_loop(self) -> None:
+        """A loop over ``steps()`` or ``loader.epochs()`` begins."""
+        if self._position.has_trained_outside_loop and self.can_restart:
+            self._guesses.on_later_loop()
 
     def _has_reached(self, step: int) -> bool:
         self._manager.exit_if_stopped()
@@ -126,6 +132,8 @@ class LoopDriver:
                 )
         elif position.counting is Counting.FROM_ZERO and requested is None and position.commits:
             self._guesses.review(has_counter)
+        elif position.is_past_own_epoch(epoch) and self.can_restart:
+            self._guesses.on_second_pass()
         skips = position.skip_pass(epoch, self._committed_step(), requested)
         if skips and self.resumed is not None:
             self.resumed.on_epoch_skipped()

@@ -43,7 +43,7 @@ class Guesses:
 
     def __init__(self) -> None:
         self.reads: set[str] = set()
-        self._has_warned = self._has_checked_for_enumerate = False
+        self._has_warned = self._has_checked_wrappers = False
 
     def on_read(self, getter: str) -> None:
         """Nothing else distinguishes ``range(loader.epoch, n)`` from ``range(n)``."""
@@ -111,20 +111,59 @@ class Guesses:
         if headers and not self.reads and all(ast.unparse(each).startswith("range(") for each in headers):
             self._assume("The script counts its steps with range()", "it is meant to train them all again")
 
-    def check_for_enumerate(self, iterator: object) -> None:
-        if iterator is not None and not self._has_checked_for_enumerate:
-            self._has_checked_for_enumerate = True
-            wrappers = set(map(type, internals.referrers(iterator)))
-            if cycle in wrappers:
-                self.warn(
-                    "itertools.cycle(loader) repeats the batches of its first pass, which differ after a "
-                    "restart. Count with manager.steps(n), and call loader.take() for each batch"
-                )
-            if enumerate in wrappers:
-                _log.warning(
-                    "The index of enumerate(loader) begins again after a restart and counts discarded steps. "
-                    "If it decides anything but logging, write: for i, batch in loader.enumerate()"
-                )
+    def on_rate_changed(self) -> None:
+        self.warn(
+            "The script changes the learning rate between two passes over the loader. ProcGuard assumes that "
+            "this code may run again after a restart. Use a prepared scheduler, or count with "
+            "loader.epochs(n) and change the rate at the end of the epoch"
+        )
+
+    def on_later_loop(self) -> None:
+        self.warn(
+            "The script begins another loop after it has trained. Its bound counts from the start of the "
+            "job, and ProcGuard assumes that the code before it, such as a learning rate decay, may run "
+            "again after a restart. Write one loop over loader.epochs(n) or manager.steps(n), and test its "
+            "index for such changes"
+        )
+
+    def on_second_pass(self) -> None:
+        self.warn(
+            "The script loops over the loader again in an iteration of loader.epochs(n). ProcGuard assumes "
+            "that this begins the next epoch, so a restart there skips the rest of the iteration. To look at "
+            "the data, loop over loader.original"
+        )
+
+    def on_late_scheduler(self) -> None:
+        self.warn(
+            "The script steps a scheduler after zero_grad(), a forward pass or a batch has begun the next "
+            "step. ProcGuard assumes that the call belongs to that step, so a restart may lose it. Call it "
+            "directly after optimizer.step(), or count with manager.steps(n)"
+        )
+
+    def check_wrappers(self, iterator: object, *, uses_steps: bool, has_enumerate: bool = True) -> None:
+        """Warn if an iterator with a position of its own wraps the loader's ``iterator``."""
+        if iterator is None or self._has_checked_wrappers:
+            return
+        self._has_checked_wrappers, found = True, internals.referrers(iterator)
+        if tuples := [each for each in found if type(each) is tuple]:  # zip holds its iterators in one
+            found += internals.referrers(*tuples)
+        wrappers = set(map(type, found))
+        if cycle in wrappers:
+            self.warn(
+                "itertools.cycle(loader) repeats the batches of its first pass, which differ after a "
+                "restart. Count with manager.steps(n), and call loader.take() for each batch"
+            )
+        if zip in wrappers and not uses_steps:
+            self.warn(
+                "The script zips the loader with another iterable. After a restart, ProcGuard assumes that "
+                "the other one may begin again while the loader continues. Combine the data in one dataset, "
+                "or count with manager.steps(n) and select the other item by the step"
+            )
+        if enumerate in wrappers and has_enumerate:
+            _log.warning(
+                "The index of enumerate(loader) begins again after a restart and counts discarded steps. "
+                "If it decides anything but logging, write: for i, batch in loader.enumerate()"
+            )
 
     def _assume(self, reason: str, assumption: str) -> None:
         self.warn(f"{reason}. After a restart, ProcGuard assumes that {assumption}. {EXPLICIT_FORMS}")

@@ -81,6 +81,8 @@ class Position:
         self.uses_steps = self.is_in_iteration = self.has_looped = self.has_deferred = False
         self._missed_epochs = self._open_loops = 0
         self._peer_finished_at: int | None = None
+        self._epoch_start: tuple[int, int] | None = None
+        """The epoch that ``loader.epochs()`` has yielded, and ``commits`` at that time."""
         self._attempt_of_batch: int | None = None
         self._peek: tuple[int, Pass, bool] | None = None
         """The attempt and the pass of a possible peek, and whether ``next()`` fetched it."""
@@ -99,6 +101,15 @@ class Position:
     def is_managed(self) -> bool:
         """Whether ProcGuard counts for the script, and can therefore end its loop."""
         return self.uses_steps or self.counting is Counting.MANAGED
+
+    @property
+    def has_trained_outside_loop(self) -> bool:
+        return self.commits > 0 and not (self.is_in_epoch or self.is_in_iteration)
+
+    def is_past_own_epoch(self, epoch: int) -> bool:
+        """Return whether the running iteration of ``loader.epochs()`` has trained its epoch to the end."""
+        start = self._epoch_start
+        return start is not None and epoch > start[0] and self.commits > start[1]
 
     def peer_has_finished(self, step: int) -> bool:
         return self._peer_finished_at == step
@@ -164,11 +175,13 @@ class Position:
         """Record how the script counts. ``epoch`` is the job's, as in the methods below."""
         self.counting, self._missed_epochs = counting, epoch
 
-    def begin_epoch(self) -> None:
+    def begin_epoch(self, epoch: int) -> None:
         self._open_loops += 1
+        self._epoch_start = epoch, self.commits
 
     def end_epoch(self) -> None:
         self._open_loops -= 1
+        self._epoch_start = None
 
     def skip_pass(self, epoch: int, step: int, requested: int | None) -> bool:
         """Return whether the next pass is empty. ``requested`` is the argument of ``set_epoch``."""

@@ -74,7 +74,7 @@ class DiscoveredState:
         """State dicts from a peer or checkpoint, for schedulers and scalers that are not yet discovered."""
         self._snapshot: _Snapshot | None = None
         self._scaler_snapshots: list[Any] = []
-        self._needs_rollback = self._has_stepped = False
+        self._needs_rollback = self._has_stepped = self._schedules_first = False
         self._synced_last_epochs: dict[str, int] = {}
         """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
         self._unexplained_lr_changes, self._search_threshold = 0, 1
@@ -104,6 +104,15 @@ class DiscoveredState:
     def step_began(self) -> None:
         """Take a snapshot to roll back to if this step is discarded."""
         self._snapshot = self._take_snapshot()
+
+    def before_update(self) -> None:
+        """Warn if a scheduler has stepped too late for the state that was captured when the step began."""
+        position = self._loop.position
+        if self._snapshot is None or position.is_in_iteration or not self._has_advanced(self._snapshot):
+            return
+        self._schedules_first |= not self._has_stepped  # a restarted script repeats such a call
+        if not self._schedules_first and self._loop.driver.can_restart:
+            self._loop.guesses.on_late_scheduler()
 
     def step_ended(self, *, committed: bool) -> None:
         """Record whether the step committed. Call this before the loop updates its ``GradScaler``."""
@@ -202,16 +211,19 @@ class DiscoveredState:
         for group, values in zip(self._groups(), mark.groups, strict=False):
             restore_hyperparameters(group, values)
 
+    def _has_advanced(self, mark: _Snapshot) -> bool:
+        return any(
+            name in mark.schedulers and _last_epoch(each) != mark.schedulers[name].get("last_epoch")
+            for name, each in self._schedulers.items()
+        )
+
     def _may_have_new_scheduler(self) -> bool:
         mark = self._snapshot
         if mark is None or mark.managed_last_epochs != [_last_epoch(each) for each in self._managed]:
             return False
         if set(mark.schedulers) != set(self._schedulers):
             return True
-        if any(
-            _last_epoch(each) != mark.schedulers[name].get("last_epoch")
-            for name, each in self._schedulers.items()
-        ):
+        if self._has_advanced(mark):
             return False
         pairs = zip(self._groups(), mark.groups, strict=False)
         if all(

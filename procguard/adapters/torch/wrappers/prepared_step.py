@@ -66,6 +66,8 @@ class PreparedStep:
         first, so that their updates can be rolled back.
         """
         manager, index = self._manager, self.optimizers.index(optimizer)
+        if not self.has_updates:
+            self.discovered.before_update()
         if self._updates.record_step(index):
             return self._commit(update)
         if self._updates.counts[index] > UPDATES_MAX:
