@@ -35,7 +35,7 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "ctrl_c": ("entrypoints", "system.ctrl_c"),
     # Release ddb7537c
     "adapters.torch.trainer_manager": (
-        "adapters.torch.manager.writer_election",
+        "client.writer_election",
         "adapters.torch.trainers.checkpoint_writer",
         "adapters.torch.trainers.checkpoint_directory",
         "adapters.torch.trainers.evaluation",
@@ -73,9 +73,9 @@ _GROUPED = {
         "running_statistics optimizer kept_gradients"
     ),
     ("adapters.torch", "groups"): (
-        "backends completion futures group nccl payload quorum store rank_group rank_values ranks"
+        "backends completion futures group nccl payload quorum store rank_group rank_values"
     ),
-    ("adapters.torch", "manager"): "training_manager lone_membership",
+    ("adapters.torch", "manager"): "training_manager",
     ("adapters.torch", "model"): "parallelism parameter_groups whole_tensors seeding",
     ("adapters.torch", "setup"): "preparation healed_parts",
     ("adapters.torch", "trainers"): "checkpoint_directory event_files change_summary",
@@ -96,6 +96,11 @@ MOVED = {
     "launcher": "remote_agent",
     "adapters.torch.checkpointing.options": "snapshots.options",
     "adapters.torch.checkpointing.writing": "snapshots.writing",
+    "adapters.torch.lone_membership": "client.membership.lone_membership",
+    "adapters.torch.ranks": "client.ranks",
+    "adapters.torch.manager.lone_membership": "client.membership.lone_membership",
+    "adapters.torch.manager.writer_election": "client.writer_election",
+    "adapters.torch.groups.ranks": "client.ranks",
     **{
         f"{parent}.{module}": f"{parent}.{package}.{module}"
         for (parent, package), modules in _GROUPED.items()

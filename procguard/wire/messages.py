@@ -575,6 +575,10 @@ class HelloWanted(NamedTuple):
     epoch: UInt63
 
 
+SUSPECT_BATCH_FAILURES_MIN = 5
+"""A batch that fails this many times is reported as possibly bad, even without conclusive evidence."""
+
+
 class BadBatch(NamedTuple):
     """A batch that is known or suspected to make a step fail on any replica that processes it."""
 

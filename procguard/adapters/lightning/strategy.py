@@ -37,15 +37,15 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.data.generator_order import generator_seed
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import loop_of
-from procguard.adapters.torch.manager.lone_membership import is_alone
-from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.model.whole_tensors import gather, is_sharded
 from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
 from procguard.adapters.torch.trainers.checkpoint_directory import resume
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
 from procguard.adapters.torch.trainers.evaluation import evaluation
 from procguard.adapters.torch.wrappers.prepared import PreparedModel
+from procguard.client.membership.lone_membership import is_alone
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
+from procguard.client.writer_election import WriterElection
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 

@@ -26,11 +26,11 @@ from procguard.adapters.torch.data.sampler import DistributedSampler
 from procguard.adapters.torch.gradients.ddp import DistributedDataParallel
 from procguard.adapters.torch.gradients.optimizer import Optimizer
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
-from procguard.adapters.torch.groups.ranks import job_rank
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.adapters.torch.setup.preparation import prepare
 from procguard.adapters.torch.wrappers.prepared import PreparedModel
 from procguard.client.manager import Manager, WorldSizeMode
+from procguard.client.ranks import job_rank
 
 __all__ = [
     "CheckpointStatus",

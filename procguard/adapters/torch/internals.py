@@ -143,10 +143,7 @@ def is_called_by_script(function: str) -> bool:
 
 
 def script_statements() -> Iterator[tuple[list[ast.stmt], Mapping[str, Any]]]:
-    """For each outside caller, yield its running statements and its variables, both innermost first.
-
-    There are no statements if the source is unavailable.
-    """
+    """For each outside caller, yield its running statements, if it has source, and its variables."""
     for frame in filterfalse(_is_own, _frames()):
         if not frame.f_code.co_name.endswith("comp>"):  # a comprehension, before Python 3.12
             statements = _statements_at(frame.f_code.co_filename, frame.f_lineno or 0)

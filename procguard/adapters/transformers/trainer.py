@@ -19,7 +19,6 @@ from procguard.adapters.torch import MicroBatches, TrainingManager
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.loop.state import loop_of
-from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.setup.builder import ReplicaBuilder, buffer_keys
 from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, resume, resume_from
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
@@ -36,6 +35,7 @@ from procguard.adapters.transformers.internals import (
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.weights import Weights
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
+from procguard.client.writer_election import WriterElection
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 

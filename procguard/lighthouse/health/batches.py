@@ -14,10 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from procguard.lighthouse.health.attribution import format_replicas
-from procguard.wire.messages import BadBatch, Failure, StepReport, clipped
-
-SUSPECT_BATCH_FAILURES_MIN = 5
-"""A batch that fails this many times is reported as possibly bad, even without conclusive evidence."""
+from procguard.wire.messages import SUSPECT_BATCH_FAILURES_MIN, BadBatch, Failure, StepReport, clipped
 
 
 @dataclass

@@ -36,7 +36,7 @@ from torch.utils.data import DataLoader
 
 from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.lightning.internals import TrainingLoops
-from procguard.adapters.torch.manager import writer_election
+from procguard.client import writer_election
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 

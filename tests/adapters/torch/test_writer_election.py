@@ -22,9 +22,9 @@ if importlib.util.find_spec("torch") is None:
 import numpy as np
 import torch
 
-from procguard.adapters.torch.manager import writer_election
-from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.trainers.evaluation import evaluation
+from procguard.client import writer_election
+from procguard.client.writer_election import WriterElection
 from procguard.wire.messages import Notice
 from tests.client.fakes import KILLED, LEFT, TERMINATED, notice, participant
 

@@ -41,13 +41,13 @@ from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArguments
 
 from procguard.adapters.torch import ProcessGroupGloo
-from procguard.adapters.torch.manager import writer_election
 from procguard.adapters.torch.setup import builder
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import dump_progress, load_progress
 from procguard.adapters.transformers.totals import JobTotals
+from procguard.client import writer_election
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers and torch emit unrelated warnings
 

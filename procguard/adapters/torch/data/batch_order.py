@@ -20,8 +20,6 @@ EPOCH_CACHE_SIZE = 2
 
 
 class BatchPosition(NamedTuple):
-    """The position of one rank's batch in the job's data."""
-
     share: int
     """The index of the share, counted from the start of the job."""
     part: int = 0
@@ -48,16 +46,12 @@ class BatchOrder(NamedTuple):
         return share * self.share_size // self.dataset_size
 
     def batch_index(self, place: BatchPosition) -> int:
-        """Return the job-wide index of this rank's batch at ``place``."""
         return (place.share * self.group_world_size + self.group_rank) * self.batches_per_step + place.part
 
     def samples(
         self, place: BatchPosition, epoch_slice: Callable[[int, int, int], list[int]] | None = None
     ) -> list[int]:
-        """Return the dataset indices of the batch at ``place``.
-
-        ``epoch_slice(epoch, start, stop)`` overrides the default order, and returns that slice of an epoch.
-        """
+        """Return a batch's dataset indices. ``epoch_slice(epoch, start, stop)`` replaces the order."""
         start, found = self.batch_index(place) * self.batch_size, list[int]()
         while len(found) < self.batch_size:
             epoch, first = divmod(start + len(found), self.dataset_size)
@@ -66,7 +60,6 @@ class BatchOrder(NamedTuple):
         return found
 
     def after(self, place: BatchPosition, participants: int) -> BatchPosition:
-        """Predict the position of this rank's next batch, given the number of participating replicas."""
         if place.part + 1 < self.batches_per_step:
             return BatchPosition(place.share, place.part + 1)
         return BatchPosition(place.share + participants)
@@ -88,7 +81,6 @@ class ReadAhead:
     """An endless batch sampler that makes a ``DataLoader`` prefetch the batches this rank is likely to need.
 
     The prediction assumes that the set of replicas stays the same. After a misprediction, call ``seek``.
-    ``samples`` and ``after`` work like the methods of ``BatchOrder``.
     """
 
     def __init__(
@@ -120,8 +112,5 @@ class ReadAhead:
         self._in_flight.clear()
 
     def pop_arrived(self) -> BatchPosition:
-        """Return the position of the batch that the ``DataLoader`` has just yielded. Call once per batch.
-
-        This relies on the ``DataLoader`` yielding batches in the order in which they were requested.
-        """
+        """Call once per batch. Relies on the ``DataLoader`` yielding batches in the order requested."""
         return self._in_flight.popleft()

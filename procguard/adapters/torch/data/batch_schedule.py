@@ -1,8 +1,6 @@
-"""Assigns batches to a rank in each training step. Used by the elastic data loaders.
+"""Assigns batches to a rank. They depend on the quorum, so fetching the first batch starts the step.
 
-A replica normally takes one share per step (see ``batch_order``), and splits it into batches for its ranks.
-With a fixed global batch size, it may get several shares or none. The assignment depends on the quorum, so
-fetching the first batch starts the step.
+A replica takes one share per step (see ``batch_order``), or any number with a fixed global batch size.
 """
 
 from __future__ import annotations
@@ -21,10 +19,9 @@ from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
 NUM_PLACEHOLDERS = 16
-"""The number of placeholder batches to cycle through when a step is retried.
+"""A rank that skips a bad batch still runs backward, on a *placeholder* batch whose gradients are ignored.
 
-A rank that skips a bad batch must still run backward to join the all-reduce. It does so on a *placeholder*
-batch, whose gradients are ignored. The placeholder could be bad too, so each retry uses a different one.
+The placeholder could be bad too, so each retry uses a different one.
 """
 
 _log = logging.getLogger(__name__)
@@ -33,20 +30,14 @@ _log = logging.getLogger(__name__)
 class BatchSchedule:
     """Tracks this rank's batches in the current step. Between steps, it describes the previous step.
 
-    In names, ``place`` means a ``BatchPosition``.
-
     Args:
         data_description: extra text that identifies the data. It must be identical on all replicas.
 
     Attributes:
-        global_batch: splits a fixed global batch among the replicas. None if the size is not fixed.
-        step_places: the positions of this rank's batches.
         step_shares: the shares that all replicas together train on.
         own_shares: the shares that this replica trains on.
-        skips_bad_batches: if a batch causes repeated step failures, skip the batch instead of raising.
         is_abandoned: whether the loop abandoned the current step. If so, the next fetch starts a new step.
-        requested_epoch: the epoch that the script passed to ``set_epoch``. The loader uses this value to
-            detect that the script is repeating a completed epoch.
+        requested_epoch: the argument of ``set_epoch``, which shows that a script repeats a completed epoch.
         contributes: False if this rank is running on placeholder batches.
     """
 
@@ -100,19 +91,14 @@ class BatchSchedule:
 
     @property
     def batches_left(self) -> int:
-        """The number of batches that this rank has yet to fetch in the step."""
         return len(self.step_places) - self._num_fetched
 
     @property
     def has_all_batches(self) -> bool:
-        """Whether this rank has fetched all of its batches for the step."""
         return not self.batches_left
 
     def places(self) -> Iterator[BatchPosition]:
-        """Yield the position of each of this rank's batches, until the end of the epoch.
-
-        A heal may end the iterator early. The next one then yields the rest of the job's epoch.
-        """
+        """Yield this rank's batch positions until the epoch ends, or a heal moves the job to another one."""
         epoch = self.epoch
         while self.is_serving_step() or self.epoch == epoch:
             place = self.take()
@@ -129,17 +115,10 @@ class BatchSchedule:
             loop_of(self.manager).end_updates()
 
     def rewind_step(self) -> None:
-        """Serve the current step's batches again from the start."""
         self._num_fetched = 0
 
     def begin(self) -> None:
-        """Start a step if none is in progress, and assign its batches.
-
-        Raises:
-            UsageError: the previous step committed without fetching all of its batches, or the current step
-                has no batches left.
-            QuorumTimeout: no quorum formed in time.
-        """
+        """Start a step if none is in progress, and assign its batches. Raises if the loop skips any."""
         manager = self.manager
         self.end_updates()
         if not manager.is_in_step():
@@ -160,13 +139,11 @@ class BatchSchedule:
             )
 
     def take(self) -> BatchPosition:
-        """Start a step if none is in progress, and return the position of the next batch."""
         self.begin()
         self._num_fetched += 1
         return self.step_places[self._num_fetched - 1]
 
     def after(self, place: BatchPosition, participants: int) -> BatchPosition:
-        """Predict the position of this rank's next batch, given the number of participating replicas."""
         if self.global_batch is None:
             return self.order.after(place, participants)
         return BatchPosition(self.global_batch.next_share(place.share, participants))
@@ -176,10 +153,7 @@ class BatchSchedule:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
     def is_serving_step(self) -> bool:
-        """Return whether a step is in progress and this rank has fetched a batch for it.
-
-        A step that has not fetched a batch yet does not count, because it may belong to the next epoch.
-        """
+        """A step that has not fetched a batch yet does not count, because it may belong to the next epoch."""
         return (
             self._num_fetched > 0
             and self.manager.is_in_step()

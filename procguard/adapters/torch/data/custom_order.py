@@ -1,7 +1,4 @@
-"""Lets a user's sampler or batch sampler define the sample order of an elastic job.
-
-Every rank runs the sampler with the same seed and stores the whole epoch, so any rank can load any batch.
-"""
+"""Lets a user's sampler define the order. Every rank draws the whole epoch, so that it can load any batch."""
 
 from __future__ import annotations
 
@@ -19,11 +16,7 @@ from procguard.adapters.torch.model.seeding import derived_seed, seeded
 from procguard.errors import UsageError
 
 LAZY_LENGTH_THRESHOLD, LENGTH_MAX = 1 << 28, 1 << 32
-"""Thresholds for ``len(sampler)``.
-
-A ``RandomSampler`` with replacement that is longer than ``LAZY_LENGTH_THRESHOLD`` is evaluated lazily, in
-blocks. Other samplers are limited to ``LENGTH_MAX``, because an epoch must fit in memory.
-"""
+"""An epoch must fit in memory. Only a long ``RandomSampler`` with replacement is drawn lazily, in blocks."""
 LAZY_BLOCK_SIZE = 1 << 12
 
 
@@ -42,9 +35,6 @@ class CustomOrder:
     Attributes:
         batch_size: for a batch sampler, the size of the largest batch in the first epoch.
         size: the number of samples per epoch. For a batch sampler, this is ``len(sampler) * batch_size``.
-
-    Raises:
-        UsageError: the sampler is not reproducible, has no length, or already divides the data among ranks.
     """
 
     def __init__(self, sampler: Any, seed: int, batch_size: int | None) -> None:
@@ -139,7 +129,6 @@ class CustomOrder:
 
 
 def sampler_chain(sampler: Any) -> Iterator[Any]:
-    """Yield ``sampler``, followed by the samplers that it wraps."""
     while sampler is not None:
         yield sampler
         sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))

@@ -205,11 +205,8 @@ class ElasticLoader:
         )
 
     def _batches(self, start: int | None) -> Iterator[Any]:
-        manager, position, by_next = (
-            self.sampler.manager,
-            self._loop.position,
-            internals.is_advanced_by_call(),
-        )
+        manager, position = self.sampler.manager, self._loop.position
+        by_next = internals.is_advanced_by_call()
         is_loop = not by_next or next_call_is_loop()
         if not by_next and self._loop.driver is not None and self._loop.driver.can_restart:
             self._loop.guesses.check_wrappers(self._iterator(), uses_steps=position.uses_steps)
@@ -238,8 +235,7 @@ class ElasticLoader:
     def _peek(self) -> list[Any]:
         places = self.sampler.step_places[self.sampler.batches_in_step - self.sampler.batches_left :]
         for position in places:
-            batch = self._read(position)
-            self._peeked[position] = batch
+            self._peeked[position] = self._read(position)
         return [self._peeked[position] for position in places]
 
     def _read(self, position: BatchPosition) -> Any:

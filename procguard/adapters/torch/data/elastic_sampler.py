@@ -64,11 +64,9 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         self._permutations: EpochPermutations | None = None
 
     def follow(self, seed: int, draw: Callable[[int], EpochPermutations]) -> None:
-        """Follow the shuffling order of another sampler, such as ``DistributedSampler``.
+        """Follow the order of another sampler, such as ``DistributedSampler``.
 
-        Args:
-            seed: the shuffling seed for a new job. A job that is past step 0 keeps its existing seed.
-            draw: ``draw(job_seed)`` must return the random permutations of the dataset, one per epoch.
+        ``draw(job_seed)`` returns its permutations. A job that is past step 0 keeps its seed.
         """
         manager: Any = self.manager
         self._make_permutations = draw

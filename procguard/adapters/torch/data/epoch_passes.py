@@ -26,15 +26,14 @@ class EpochPasses:
         self._position, self._driver = self._loop.position, self._loop.driver
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Yield the job's current epoch until ``count`` epochs are complete or training stops."""
         schedule, manager, has_warned = self._schedule, self._manager, False
         if self._driver:
             self._driver.on_counted_loop()
         self._position.assume(Counting.MANAGED, schedule.epoch)
         while (epoch := schedule.epoch) < count and not self._has_stopped():
             begun = manager.steps_begun(), schedule.batches_left
-            if self._driver and self._driver.resumed:
-                self._driver.resumed.epoch_begins()
+            if self._driver and manager.resumed:
+                manager.resumed.epoch_begins()
             self._position.begin_epoch(epoch)
             try:
                 yield epoch
@@ -59,7 +58,6 @@ class EpochPasses:
             manager.verify_final_weights()
 
     def run_pass(self, *, is_loop: bool, by_next: bool) -> Generator[BatchPosition, None, None]:
-        """Run one pass, and yield the position of each batch in the job's data."""
         schedule, manager, position = self._schedule, self._manager, self._position
         schedule.end_updates()
         if not is_loop and schedule.is_serving_step() and schedule.has_all_batches:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from functools import lru_cache
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader
@@ -23,13 +23,6 @@ def generator_seed(loader: DataLoader[Any]) -> int | None:
     seed, state = generator.initial_seed(), generator.get_state()
     is_unused = torch.equal(state, torch.Generator(generator.device).manual_seed(seed).get_state())
     return seed % SEED_MODULUS if is_unused else zlib.crc32(state.numpy())
-
-
-class EpochPermutations(Protocol):
-    """A permutation of the dataset indices for each epoch."""
-
-    def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
-        """Return ``permutation[first:end]`` for ``epoch``."""
 
 
 class DistributedOrder(NamedTuple):
@@ -78,3 +71,7 @@ class GeneratorOrder:
         # RandomSampler draws and discards a second permutation in each epoch. Advance the generator likewise.
         torch.randperm(self._size, generator=generator, device="cpu")
         return order
+
+
+EpochPermutations = DistributedOrder | GeneratorOrder
+"""``of_epoch(epoch, first, end)`` returns that slice of the epoch's permutation of the dataset indices."""

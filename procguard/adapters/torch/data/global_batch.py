@@ -1,8 +1,7 @@
 """Divides a fixed-size global batch among the live replicas, to implement ``global_batch_size``.
 
-The unit of work is a *share*: one micro-batch for each data-parallel rank of a replica. Replicas get whole
-shares, so all ranks of a replica run the same number of backward passes. Shares are numbered from the start
-of the job. With 8 shares per step, step 1 always trains on shares 8 to 15, however many replicas are alive.
+Replicas get whole shares (see ``batch_order``), so all ranks of a replica run the same number of backward
+passes. With 8 shares per step, step 1 always trains on shares 8 to 15, however many replicas are alive.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Reads the batches of a map-style dataset for ``ElasticLoader``.
-
-``DataLoader`` workers prefetch on the assumption that the set of replicas stays the same. If it changes, the
-prefetched batches that this rank may still need are kept.
-"""
+"""Reads the batches of a map-style dataset. Keeps the prefetched ones that a new quorum may still need."""
 
 from __future__ import annotations
 
@@ -35,10 +31,7 @@ class IndexedSource:
         self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
         self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
         self._iterator_key: tuple[int, int | None] = 0, None
-        """An ``(epoch, shuffling seed)`` key. When it changes, the ``DataLoader`` iterator is recreated.
-
-        With persistent workers or no workers, the first item is always 0, so one iterator serves all epochs.
-        """
+        """The epoch, if workers restart in each, and the shuffling seed. A change recreates the iterator."""
         self._seeds_batches = seed_batches
         self._ahead = ReadAhead(self._request, self.sampler.after)
         copied = {name: getattr(loader, name) for name in COPIED_LOADER_OPTIONS}

@@ -79,7 +79,6 @@ class MicroBatches:
         return self._sum(loss, self.weight)[1]
 
     def _sum(self, value: float | torch.Tensor, factor: float) -> tuple[float, float]:
-        """Average ``value * factor`` within this replica. Return that mean and its sum over all replicas."""
         self._check_step()
         number = (
             float(value.detach() if isinstance(value, torch.Tensor) else value) * factor if factor else 0.0

@@ -1,8 +1,6 @@
 """``DistributedSampler``: gives each rank of each replica group a fixed partition of the training set.
 
-The dataset is partitioned for the maximum number of groups, because repartitioning whenever a group joins or
-leaves would repeat samples. While a group is down, its samples are skipped. The dataset is reshuffled every
-epoch, so other groups can train on those samples later.
+Repartitioning when a group joins or leaves would repeat samples, so a missing group's samples are skipped.
 """
 
 from __future__ import annotations

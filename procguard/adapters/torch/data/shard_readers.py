@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
 from contextlib import suppress
 from copy import copy
+from dataclasses import dataclass, field
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
@@ -28,10 +29,7 @@ Key = tuple[int, int]
 
 
 class ShardReaders:
-    """Reads samples from shards, reopening a shard only to seek outside its buffered blocks.
-
-    Each open shard is read by one worker process, or by this process if the loader's ``num_workers`` is 0.
-    """
+    """Each open shard is read by one worker process, or by this process if ``num_workers`` is 0."""
 
     def __init__(self, shards: Shards, loader: DataLoader[Any]) -> None:
         self._shards, self._loader = shards, loader
@@ -51,10 +49,7 @@ class ShardReaders:
         shard.request(cursor.block)
 
     def read(self, epoch: int, cursor: Cursor, count: int) -> tuple[list[tuple[int, Any]], Cursor | None]:
-        """Read up to ``count`` samples at ``cursor``. Call ``seek`` first.
-
-        Returns ``(index in shard, sample)`` pairs and the new cursor, which is None at the end of the shard.
-        """
+        """After ``seek``, return up to ``count`` indexed samples, and the new cursor or None at the end."""
         shard, found = self._open[epoch, cursor.shard], list[tuple[int, Any]]()
         while True:
             block = shard.block(cursor.block, self._loader.timeout or None)
@@ -71,7 +66,6 @@ class ShardReaders:
             self._close(key)
 
     def reset(self) -> None:
-        """After an error, close all shards and stop the workers. The next ``seek`` restarts them."""
         self._open.clear()
         for worker in self._workers.values():
             worker.kill()
@@ -103,11 +97,7 @@ class ShardReaders:
 
 
 class _WorkerProcess:
-    """An executor with one daemon process.
-
-    A non-daemon process would make the trainer hang at exit, if the trainer was itself started by
-    ``multiprocessing``.
-    """
+    """An executor with one daemon process. Any other would hang a ``multiprocessing`` trainer at exit."""
 
     def __init__(self, context: Any, arguments: tuple[Any, ...]) -> None:
         started: list[Any] = []
@@ -127,22 +117,17 @@ class _WorkerProcess:
             process.kill()
 
 
+@dataclass
 class _OpenShard:
-    def __init__(
-        self,
-        request: Callable[[int], Block | Future[Block]],
-        block: int,
-        prefetch_blocks: int,
-        worker: int | None,
-    ) -> None:
-        self._request, self._prefetch_blocks = request, prefetch_blocks
-        self.worker = worker
-        self.next_block = block
-        self.blocks: dict[int, Block | Future[Block]] = {}
+    fetch: Callable[[int], Block | Future[Block]]
+    next_block: int
+    prefetch_blocks: int
+    worker: int | None
+    blocks: dict[int, Block | Future[Block]] = field(default_factory=dict)
 
     def request(self, number: int) -> None:
-        while self.next_block <= number + self._prefetch_blocks:
-            self.blocks[self.next_block] = self._request(self.next_block)
+        while self.next_block <= number + self.prefetch_blocks:
+            self.blocks[self.next_block] = self.fetch(self.next_block)
             self.next_block += 1
 
     def block(self, number: int, timeout_s: float | None) -> Block:

@@ -28,8 +28,6 @@ PROBE_BLOCKS = 3
 
 
 class Block(NamedTuple):
-    """Consecutive samples of a shard, possibly shuffled."""
-
     samples: list[Any]
     indices: list[int]
     """The position of each sample in its shard."""
@@ -38,11 +36,7 @@ class Block(NamedTuple):
 
 
 class Shards:
-    """The parts of a dataset that can be read independently.
-
-    A dataset with a ``shard(num_shards, index)`` method, as in Hugging Face ``datasets``, is split with that
-    method. A ``ChainDataset`` is split into its members. Any other dataset is a single shard.
-    """
+    """Splits a dataset by a Hugging Face-style ``shard`` method, and a ``ChainDataset`` into its members."""
 
     def __init__(self, dataset: Any, seed: int, shuffle_buffer: int) -> None:
         self.name = type(dataset).__name__
@@ -95,11 +89,7 @@ class Shards:
 
 
 class ShardStream:
-    """Reads the blocks of one shard, starting from a saved state.
-
-    Each block is read with its own seed, so that random transforms and filters give the same result on every
-    rank that reads it.
-    """
+    """Reads one shard. Each block has its own seed, so that random transforms agree on every rank."""
 
     def __init__(self, shards: Shards, epoch: int, shard: int, block: int, state: bytes) -> None:
         self._shards, self._epoch, self._block = shards, epoch, block

@@ -1,14 +1,8 @@
-"""Plans which shards of a streaming dataset supply the samples of each training step. Does no I/O.
+"""Plans which shards of a streaming dataset supply the samples of each step, identically on all ranks.
 
 Several shards are read concurrently, each in a slot called a *lane*. The step's global batch is split evenly
-across the lanes. For example, with 64 samples and 2 lanes, lane 0 supplies samples 0-31 and lane 1 supplies
-samples 32-63. Each rank is assigned its own range of these sample indices. The range stays fixed until
-replicas join or leave, so a rank keeps reading the same lanes from step to step.
-
-If a shard is exhausted before it has supplied its samples, the next shard replaces it in that lane. The ranks
-then read again, until the global batch is full.
-
-Planning is deterministic, so all ranks compute the same plan from the same ``Position``.
+across the lanes, and each rank has a fixed range of it, so a rank keeps reading the same lanes until replicas
+join or leave. The next shard replaces an exhausted one, and the ranks read again until the batch is full.
 """
 
 from __future__ import annotations
@@ -23,9 +17,8 @@ class Cursor(NamedTuple):
     shard: int
     """Index into the epoch's shard order."""
     block: int = 0
-    """The index of the block (a run of consecutive samples in the shard) that holds the sample."""
     offset: int = 0
-    """The sample's index within that block."""
+    """The sample's index within its block (see ``shards``)."""
     state: bytes = b""
     """The dataset's encoded state at the start of that block. Empty for the first block."""
 
@@ -41,8 +34,6 @@ class Position(NamedTuple):
 
 
 class Report(NamedTuple):
-    """The result of reading one lane."""
-
     samples: int
     cursor: Cursor | None
     """The lane's new cursor, or None if its shard is exhausted."""
@@ -51,10 +42,8 @@ class Report(NamedTuple):
 class StepPlan:
     """Plans the reads for one global batch of ``size`` samples.
 
-    Attributes:
-        position: the stream position after the reads completed so far.
-        reads: maps each lane to the global batch indices that it must supply next. Empty once the batch is
-            full.
+    ``position`` follows the completed reads. ``reads`` maps each lane to the indices of the global batch that
+    it must supply next, and is empty once the batch is full.
     """
 
     def __init__(self, position: Position, shards: int, lanes: int, size: int) -> None:

@@ -1,8 +1,4 @@
-"""Reads an ``IterableDataset`` for ``ElasticLoader``. The read position advances only when a step commits.
-
-In each step, the ranks read their lanes (see ``stream_plan``) and exchange the new shard positions, until the
-global batch is full.
-"""
+"""Reads an ``IterableDataset`` by a ``stream_plan``. The read position advances only when a step commits."""
 
 from __future__ import annotations
 
@@ -34,14 +30,11 @@ _log = logging.getLogger(__name__)
 
 
 class StreamSchedule(BatchSchedule):
-    """A ``BatchSchedule`` that takes the current epoch from the stream's read position."""
-
     _committed: tuple[int | None, Position] = (0, Position())
     """The next step's number and starting position. A manual reset stores None, which matches any step."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
-        """Return the number of the next step and the stream position at which it starts."""
         if self._pending is not None and self._pending[0] == self.manager.state_dict()["step"]:
             self._committed = self._pending
         return self._committed
@@ -72,11 +65,7 @@ class StreamSchedule(BatchSchedule):
 
 
 class StreamSource:
-    """Reads and collates this rank's batches.
-
-    ``seed_collate_fn`` seeds the random number generators for each call of ``collate_fn``. See
-    ``ElasticLoader`` for the other arguments.
-    """
+    """Reads and collates this rank's batches. See ``ElasticLoader`` for the arguments."""
 
     def __init__(
         self,
@@ -179,10 +168,7 @@ class StreamSource:
         return [self._samples[number] for number in numbers if number in self._samples]
 
     def _global_batch_indices(self, place: BatchPosition) -> range:
-        """Return the indices of a micro-batch's samples in the global batch.
-
-        Each rank's indices are contiguous, so that the rank reads from few shards.
-        """
+        """Each rank's indices are contiguous, so that the rank reads from few shards."""
         order, shares = self.sampler.order, self.sampler.step_shares
         batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
         return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
@@ -243,10 +229,7 @@ class StreamSource:
     def _read_round(
         self, plan: StepPlan, local_indices: set[int], used_shards: set[Key]
     ) -> dict[int, Update]:
-        """Read the lanes that supply this rank's samples, and return the new lane positions to publish.
-
-        If several ranks read one lane, the rank that consumes the first sample publishes the lane's position.
-        """
+        """Read this rank's lanes, and return the positions of those whose first sample it consumes."""
         epoch, _, cursors = plan.position
         reads = {lane: numbers for lane, numbers in plan.reads.items() if local_indices.intersection(numbers)}
         for lane in reads:
@@ -274,8 +257,6 @@ def _report(before: Cursor, update: Update) -> Report:
 
 
 class Update(NamedTuple):
-    """The result of reading one lane, which is broadcast to all ranks."""
-
     samples: int
     is_short: bool
     """Whether the shard had fewer samples than requested."""
@@ -291,9 +272,8 @@ def exchange(
 ) -> dict[int, Update] | None:
     """All-gather the updates, keyed by lane, across all replicas. Returns None if the step has failed.
 
-    Each rank fills in its own lanes and leaves zeros in the others, so a ``MAX`` all-reduce acts as an
-    all-gather. A replica can take part even if it does not know the read position yet, because it does not
-    need that position to know the number and sizes of the collectives.
+    Each rank fills in its own lanes and leaves zeros in the others, for a ``MAX`` all-reduce. The number and
+    sizes of the collectives do not depend on the read position, which a replica may not know yet.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in local_updates.items():
@@ -322,10 +302,9 @@ def exchange(
 
 
 def _maximum(manager: Any, ranks_per_replica: int, values: torch.Tensor) -> torch.Tensor | None:
-    """All-reduce across the job with ``MAX``, because ``SUM`` would double-count tensor-parallel ranks.
+    """Use ``MAX``, because ``SUM`` would double-count tensor-parallel ranks.
 
-    The values are reduced first across replicas and then within this replica. The second reduction includes
-    an error flag, so that all ranks of the replica return None if any of them has seen a failure.
+    The reduction within the replica includes an error flag, so that all its ranks return None together.
     """
     values = values.to(loop_of(manager).device)
     manager.allreduce(values, "max").wait()

@@ -35,10 +35,7 @@ def _initialize(initialize: Callable[[int], None] | None, worker: int) -> None:
 
 
 def _await_parent(pid: int) -> None:
-    """Exit this worker when the training process sends SIGTERM or dies.
-
-    An orphaned worker would block the restart of training, because the launcher waits for it to exit.
-    """
+    """Exit with the training process too, because the launcher would wait for an orphan before a restart."""
     started_by = os.getppid()
     while os.getppid() == started_by:
         if (received := signal.sigtimedwait({signal.SIGTERM}, POLL_S)) is not None and received.si_pid == pid:

@@ -1,3 +1,1 @@
 """Averages gradients across replicas, and applies them if the step commits. Read ``ddp`` first."""
-
-from __future__ import annotations

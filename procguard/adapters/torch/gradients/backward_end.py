@@ -1,8 +1,4 @@
-"""Runs a callback at the end of the outermost backward pass.
-
-Reentrant activation checkpointing runs a nested backward pass for each segment, and autograd calls queued
-callbacks at the end of whichever pass queued them.
-"""
+"""Runs a callback at the end of the outermost backward pass. Reentrant checkpointing nests the passes."""
 
 from __future__ import annotations
 
@@ -17,8 +13,7 @@ NO_BACKWARD = -1
 
 def after_backward(callback: Callable[[], None]) -> None:
     """From inside a backward pass, run ``callback`` just before the user's ``backward()`` call returns."""
-    # DDP and FSDP write the gradients in their own end-of-backward callbacks, which must run first. Queue a
-    # helper that, when it runs, adds ``callback`` to the very end of the queue.
+    # Queue twice, so that DDP's and FSDP's own callbacks, which write the gradients, run first.
     queue = internals.queue_backward_callback
     queue(partial(queue, partial(_run_or_defer, callback)))
 

@@ -1,11 +1,8 @@
 """Gradient buckets for ProcGuard's DDP wrapper.
 
 As with PyTorch's ``gradient_as_bucket_view=True``, gradients are views of a flat tensor that is reduced in
-place and reused across steps. The flat tensor is reallocated in three cases:
-
-- A reduction was aborted, so the backend may still be writing to the tensor.
-- The training loop still holds a gradient from an earlier backward pass, which must not be overwritten.
-- The parameters are sharded. The bucket then drops the tensor after every reduction, to save memory.
+place and reused across steps. It is reallocated if an aborted reduction may still write to it, or if the loop
+still holds an earlier gradient. With sharded parameters, it is dropped after every reduction to save memory.
 
 Gradients are identified by ``data_ptr``, because user code may replace ``parameter.grad`` or its data.
 """
@@ -32,10 +29,7 @@ class Bucket:
     """Parameters of one dtype on one device, whose gradients are reduced together.
 
     The flat tensor is laid out as ``[gradients | use counts | extras | padding]``.
-
-    Args:
-        tracks_use: whether to count, for each parameter, the ranks that produced a gradient.
-        num_extras: the number of caller-defined scalars to reduce along with the gradients.
+    The use counts exist with ``tracks_use``, and count the ranks that had a gradient for each parameter.
     """
 
     def __init__(
@@ -56,7 +50,6 @@ class Bucket:
         """The views that were assigned to ``parameter.grad``, by parameter index."""
 
     def begin(self) -> None:
-        """Prepare for a backward pass."""
         self._unused, self._version = [], None
         for index, given in self._assigned_grads.items():
             kept = given()
@@ -116,7 +109,6 @@ class Bucket:
         return self.flat[self._extras_offset : self._extras_end]
 
     def use_counts(self) -> torch.Tensor:
-        """Return the per-parameter counts of ranks that had a gradient. Call this after the reduction."""
         assert self.flat is not None
         return self.flat[self._use_counts_offset : self._extras_offset]
 
@@ -174,9 +166,8 @@ class Bucket:
 def keep_freed_memory() -> None:
     """Make glibc cache up to 64 MiB of freed memory instead of returning it to the kernel.
 
-    Every step allocates and frees temporary gradients. Without the cache, page faults cost about 10% of the
-    step time. When a large block (up to 32 MiB) is freed, glibc sets its cache limit to twice the size of
-    that block; see ``M_MMAP_THRESHOLD`` in mallopt(3). An unwritten block uses no physical memory.
+    Without the cache, page faults for temporary gradients cost about 10% of the step time. Freeing a block of
+    up to 32 MiB sets the limit to twice its size (``M_MMAP_THRESHOLD``). An unwritten block uses no memory.
     """
     torch.empty(LARGEST_BLOCK_BYTES, dtype=torch.uint8)
 
@@ -188,12 +179,7 @@ def buckets_of(
     tracks_use: bool = False,
     num_extras: int = 0,
 ) -> list[Bucket]:
-    """Divide the parameters into buckets in the order of the backward pass, last layer first.
-
-    Args:
-        first_bytes: size of the first bucket, which is small so that communication starts early.
-        cap_bytes: size of the other buckets. A larger parameter gets its own bucket.
-    """
+    """Divide the parameters into buckets, last layer first. A parameter above the cap gets its own bucket."""
     buckets: list[list[torch.Tensor]] = []
     kind, free_bytes = None, 0.0
     for parameter in reversed(parameters):
@@ -210,8 +196,7 @@ def buckets_of(
 def pad(buckets: Sequence[Bucket], ranks: int) -> None:
     """Pad the buckets so that each divides evenly among the ranks, and no two have the same size.
 
-    Distinct sizes guard against replicas that send their buckets in different orders. The process group then
-    rejects the all-reduce for its mismatched sizes, instead of adding one layer's gradients to another's.
+    The process group then rejects buckets that replicas send in different orders, instead of mixing layers.
     """
     multiple = ranks * ALIGNMENT
     taken: set[int] = set()
@@ -223,5 +208,4 @@ def pad(buckets: Sequence[Bucket], ranks: int) -> None:
 
 
 def layout_of(parameters: Sequence[torch.Tensor]) -> list[tuple[object, ...]]:
-    """Return each parameter's dtype, device and strides. If these change, the buckets must be rebuilt."""
     return [(parameter.dtype, parameter.device, parameter.stride()) for parameter in parameters]

@@ -49,10 +49,7 @@ FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
 """PyTorch's DDP defaults. The first bucket is small so that communication starts early."""
 TARGET_BUCKET_COUNT, SMALL_BUCKET_MB = 8, 4.0
-"""The number of buckets that ``prepare`` aims for, and the smallest bucket size that it will choose.
-
-The last bucket's all-reduce cannot overlap with backward, so it should be a small fraction of the model.
-"""
+"""``prepare``'s bucket count and minimum size. Keeps the last bucket, which overlaps with nothing, small."""
 MEBIBYTE = 1 << 20
 _owners: Any = WeakTensorKeyDictionary()
 """Maps each parameter to its wrapper. Not a parameter attribute, which would get pickled with it."""
@@ -119,13 +116,9 @@ class DistributedDataParallel(nn.Module):
         ]
         """The references are weak, so that a parameter is freed if the model drops it."""
         self._averaged = [parameter for parameter in parameters if parameter.requires_grad]
-        """The parameters that were trainable at construction or are trainable now.
-
-        The list must not depend on what was trainable in between, because a restarted replica does not know
-        that history and must build the same buckets as its peers.
-        """
+        """Trainable at construction or now. A restarted replica cannot know what was trained in between."""
         self._register_as_owner()
-        loop_of(manager).models.device = compute_device(self._averaged[0])
+        loop_of(manager).device = compute_device(self._averaged[0])
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
         self._bucket_slots: dict[int, tuple[int, int]] = {}
@@ -139,23 +132,12 @@ class DistributedDataParallel(nn.Module):
         self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired in this step
         self._stale = _StaleGradients()
         self._torch_wrappers = ddp_modules(module)
+        # An inner torch DDP overwrites the gradients at the end of the backward pass.
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
-        """Whether to send buckets during the backward pass, rather than after it.
-
-        This is False if ``module`` itself contains a ``torch.nn.parallel.DistributedDataParallel``, because
-        that inner wrapper overwrites the gradients at the end of the backward pass.
-        """
         self._ranks_verified = self._spans_replica
-        self._reduction_finished_step = 0
-        """The value of ``manager.steps_begun()`` when the last reduction finished."""
-        self._reduction_started_step = 0
-        """The value of ``manager.steps_begun()`` when the last reduction started."""
+        self._reduction_started_step = self._reduction_finished_step = 0  # as ``manager.steps_begun()``
         self._gave_gradients_to_frozen = False
-        """Whether the last reduction set ``grad`` on frozen parameters too.
-
-        A healing replica needs those gradients. It may load the peer's state after the backward pass, and
-        that state may unfreeze the parameters before the optimizer step.
-        """
+        """A heal after the backward pass may unfreeze parameters, which then need the averaged gradients."""
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
         self._finite: FiniteCheck | None = None
@@ -216,11 +198,7 @@ class DistributedDataParallel(nn.Module):
         self._finish()
 
     def check_before_commit(self) -> None:
-        """Run the reduction's deferred checks. The Manager calls this.
-
-        Raises:
-            UsageError: the model has gradients that should have been averaged but were not.
-        """
+        """Run the reduction's deferred checks. Raises ``UsageError`` if a gradient was not averaged."""
         self._run_deferred_checks()
         self._check_parameters()
         self._check_ranks()
@@ -255,7 +233,6 @@ class DistributedDataParallel(nn.Module):
                     parameter.grad = None
 
     def averages(self, parameter: torch.Tensor) -> bool:
-        """Return whether the last reduction included this parameter."""
         return id(parameter) in self._bucket_slots
 
     @property
@@ -278,8 +255,7 @@ class DistributedDataParallel(nn.Module):
         self._arrived.add(id(parameter))
         if self._backward_id != internals.current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
-                # Abandon an unfinished reduction from an earlier step. ``forward`` normally does this, but
-                # not under ``torch.compile``.
+                # ``forward`` normally abandons an earlier step's reduction, but not under ``torch.compile``.
                 self._abandon_reduction()
             self._backward_id = internals.current_backward()
             after_backward(self._backward_ended)
@@ -351,10 +327,7 @@ class DistributedDataParallel(nn.Module):
             _owners[parameter] = weakref.ref(self)
 
     def _track_unfrozen_parameters(self) -> None:
-        """Start or stop averaging the initially frozen parameters whose ``requires_grad`` has changed.
-
-        ``_averaged`` must stay in the model's order, because gradients arrive in the reverse of that order.
-        """
+        """``_averaged`` must keep the model's order, because gradients arrive in the reverse of it."""
         frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
         changed = [each for each in frozen if each.requires_grad is not (id(each) in self._bucket_slots)]
         changed = [each for each in changed if wrapper_of(each) in (None, self)]
@@ -380,7 +353,7 @@ class DistributedDataParallel(nn.Module):
         layout = layout_of(self._averaged)
         if layout != self._layout:
             self._layout = layout
-            loop_of(self._manager).models.device = compute_device(self._averaged[0])
+            loop_of(self._manager).device = compute_device(self._averaged[0])
             self._buckets = self._new_buckets()
             self._bucket_slots = {
                 id(parameter): (number, index)
@@ -424,8 +397,7 @@ class DistributedDataParallel(nn.Module):
         if not self.has_reduced():
             self._stale.drop(self._averaged)
         reduction.finish()
-        # Skip stale gradient tracking if the model contains PyTorch's DDP. The tracking relies on gradient
-        # hooks, and PyTorch's DDP sets gradients without firing them.
+        # Tracking stale gradients relies on hooks, which PyTorch's DDP does not fire when it sets gradients.
         if self._spans_replica and not self._torch_wrappers:
             self._stale.on_reduction(self._averaged)
         self._finished_reduction = reduction
@@ -461,17 +433,13 @@ class _StaleGradients:
 
 
 def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
-    """Return the wrapper that averages this parameter's gradient, if any."""
     found = _owners.get(parameter)
     wrapper: DistributedDataParallel | None = found and found()
     return None if wrapper is None or wrapper._is_retired else wrapper
 
 
 def _register_grad_hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
-    """Register a post-accumulate-grad hook, even on a frozen parameter, which may be unfrozen later.
-
-    PyTorch rejects hooks on frozen parameters, so ``requires_grad`` is enabled temporarily.
-    """
+    """A frozen parameter may be unfrozen later. PyTorch rejects a hook on it, so unfreeze it briefly."""
     may_be_trained = parameter.is_floating_point() or parameter.is_complex()  # skip quantized weights
     if may_be_trained and not parameter.is_inference():
         is_trained = parameter.requires_grad

@@ -1,8 +1,4 @@
-"""Gradient accumulation for Accelerate scripts that call ``zero_grad()`` after every micro-batch.
-
-The ``global_batch_size`` option fixes the number of samples per optimizer step. To reach that number, a step
-may span several micro-batches, even if the script was not written for gradient accumulation.
-"""
+"""Lets ``global_batch_size`` accumulate in Accelerate scripts that call ``zero_grad()`` after every batch."""
 
 from __future__ import annotations
 
@@ -23,10 +19,7 @@ class KeptGradients:
         ]
 
     def restore(self) -> None:
-        """Restore the gradients that the loop set to None.
-
-        Raises ``UsageError`` if the loop zeroed the gradients in place instead.
-        """
+        """Restore the gradients that the loop set to None. Raises if it zeroed them in place instead."""
         for parameter, gradient, version in self._kept:
             if internals.version_of(gradient) != version and not gradient.any():
                 raise UsageError(

@@ -1,10 +1,7 @@
 """Chooses the order in which all replicas all-reduce their gradient buckets, like DDP's bucket rebuilding.
 
-The first step of each quorum uses parameter order, and each replica records the order in which its buckets
-become ready. Later steps sort the buckets by their average position across the replicas.
-
-A recovering replica does not need to restore the order. Its arrival starts a new quorum, in which all
-replicas measure the order again. A replica that misses a commit also causes a new quorum.
+The first step of each quorum measures when the buckets become ready, and later steps use the average order.
+A replica that joins or misses a commit causes a new quorum, so the order needs no healing.
 """
 
 from __future__ import annotations

@@ -26,10 +26,7 @@ from procguard.adapters.torch.loop.state import contribution_of, loop_of
 from procguard.errors import CollectiveError
 
 OVERFLOWS_MAX = 5
-"""The number of consecutive ``GradScaler`` overflows after which a replica counts as faulty.
-
-Occasional overflows are normal. Steps in which all replicas overflow do not count.
-"""
+"""Consecutive ``GradScaler`` overflows that make a replica faulty. Steps where all overflow do not count."""
 EXCLUDED, LAST_CHECK_FINITE = 0, 1
 """Indices of the flags in the last bucket. The all-reduce sums each flag over the replicas.
 
@@ -42,11 +39,9 @@ _log = logging.getLogger(__name__)
 
 
 class FiniteCheck:
-    """Checks one model's gradients for non-finite values in each step.
+    """Checks one model's gradients in each step.
 
-    Args:
-        ranks_finish_together: whether all ranks of the replica finish the backward pass together. If not, as
-            with pipeline stages, they cannot agree on an exclusion, and non-finite gradients fail the step.
+    Ranks that do not finish together, such as pipeline stages, cannot agree on an exclusion. The step fails.
     """
 
     def __init__(self, manager: Any, *, ranks_finish_together: bool) -> None:
@@ -55,11 +50,7 @@ class FiniteCheck:
         ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
         self._can_defer = self.exclusion_enabled and (ranks_finish_together or ranks == 1)
         self.defers_allreduce = False
-        """Whether this step's all-reduce is deferred until the backward pass ends.
-
-        All ranks of the replica must agree on this value, because a deferred step runs an extra collective
-        among them.
-        """
+        """Identical on all ranks of the replica, because deferring runs an extra collective among them."""
         self.expects_exclusion = False
         """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
         self._step = -2
@@ -90,10 +81,7 @@ class FiniteCheck:
         return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
 
     def decide_exclusion(self, are_finite: bool | None) -> bool:
-        """Record the check's result, and return whether this replica must send zeros.
-
-        If the gradients should be excluded but cannot be, reports an error to the Manager instead.
-        """
+        """Return whether this replica must send zeros. If it should but cannot, the step fails instead."""
         manager, is_finite = self._manager, are_finite is not False
         self._follows_overflow = self._was_finite is False and not is_finite
         self._was_finite = are_finite
@@ -118,20 +106,14 @@ class FiniteCheck:
         return self._is_excluded
 
     def flags(self, rank: int) -> list[int]:
-        """Return the indices of the flags that this rank sets.
-
-        Flags are summed by the all-reduce and only tested for nonzero, so low-precision dtypes are safe.
-        """
+        """Return the flags that this rank sets. Their sums are only tested for zero, so any dtype is safe."""
         finite_before = self._was_finite is True if self.defers_allreduce else self._finite_before
         return [EXCLUDED] * self._is_excluded + [LAST_CHECK_FINITE + rank] * finite_before
 
     def rescale_factor(self, flags: Sequence[float], rank: int, *, gradients_in_use: bool) -> float:
-        """Return the factor by which to scale the averaged gradients to make up for excluded replicas.
+        """Return the factor that makes up for excluded replicas, given the all-reduced ``flags``.
 
-        Args:
-            flags: the flags after the all-reduce.
-            gradients_in_use: the training loop already has the gradients, so it is too late to rescale them.
-                If a replica was excluded, the step fails instead.
+        If the training loop already has the gradients, it is too late to rescale them, and the step fails.
         """
         manager, self._saw_exclusion = self._manager, bool(flags[EXCLUDED])
         self._overflows = (

@@ -1,7 +1,4 @@
-"""The fault-tolerant ``Optimizer`` wrapper, which starts a step in ``zero_grad`` and commits it in ``step``.
-
-The wrapper subclasses ``torch.optim.Optimizer`` so that learning rate schedulers accept it.
-"""
+"""The fault-tolerant ``Optimizer`` wrapper. It subclasses PyTorch's, so that schedulers accept it."""
 
 from __future__ import annotations
 
@@ -13,6 +10,7 @@ import torch
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, wrapper_of
 from procguard.adapters.torch.loop.state import begin_step, loop_of
+from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.client.healing.shards import local
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
@@ -52,10 +50,7 @@ class Optimizer(torch.optim.Optimizer):
     """
 
     _step_supports_amp_scaling = True
-    """Makes ``GradScaler.step`` always call ``step``, with ``grad_scale`` and ``found_inf`` set.
-
-    Otherwise the scaler would skip the call after an overflow, and the Manager would never finish the step.
-    """
+    """Otherwise ``GradScaler.step`` would skip ``step`` after an overflow, and the step would never end."""
 
     def __init__(
         self, manager: Replica, optim: torch.optim.Optimizer, scheduler: SchedulerLike | None = None
@@ -67,7 +62,7 @@ class Optimizer(torch.optim.Optimizer):
         loop_of(manager).turns.add(self)
         if scheduler is not None:
             _check_schedule(scheduler)
-            register_scheduler(manager, scheduler)
+            loop_of(manager).register(manager, "schedule", scheduler)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
@@ -133,16 +128,12 @@ class Optimizer(torch.optim.Optimizer):
             begin_step(self.manager)
 
     def _is_state_initialization(self) -> bool:
-        """Return whether ``torch.distributed.checkpoint`` is calling ``step`` to create optimizer state.
-
-        It runs ``step`` with zero gradients and a zero learning rate, followed by ``zero_grad``. Neither call
-        belongs to a training step.
-        """
+        """To create state, ``torch.distributed.checkpoint`` steps with a zero rate and zero gradients."""
         if self.optim.state or any(group.get("lr", 1) != 0 for group in self.param_groups):
             return False
         if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
             return False
-        gradients = [p.grad for group in self.param_groups for p in group["params"] if p.requires_grad]
+        gradients = [each.grad for each in parameters_of(self) if each.requires_grad]
         return all(gradient is not None and not local(gradient).any() for gradient in gradients)
 
     def _misuse_message(self) -> str | None:
@@ -172,10 +163,9 @@ class Optimizer(torch.optim.Optimizer):
 
     def _divide_gradients(self, by: torch.Tensor) -> None:
         with torch.no_grad():
-            for group in self.optim.param_groups:
-                for parameter in group["params"]:
-                    if parameter.grad is not None:
-                        local(parameter.grad).div_(by.to(parameter.grad.device))
+            for parameter in parameters_of(self):
+                if parameter.grad is not None:
+                    local(parameter.grad).div_(by.to(parameter.grad.device))
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self.optim.add_param_group(param_group)
@@ -222,8 +212,3 @@ def required_arguments(scheduler: Any) -> list[str]:
     return [
         p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
     ]
-
-
-def register_scheduler(manager: Any, scheduler: SchedulerLike) -> None:
-    """Register a scheduler's state with the Manager, so that recovering replicas load it from a peer."""
-    loop_of(manager).register(manager, "schedule", scheduler)

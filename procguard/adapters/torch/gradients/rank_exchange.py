@@ -36,10 +36,7 @@ class _BucketInFlight:
 
 
 class RankExchange:
-    """Pipelines the buckets of one backward pass. ``group`` is the process group of this replica's ranks.
-
-    On a GPU, all waits happen in a side stream, so that neither the host nor the backward pass blocks.
-    """
+    """Pipelines the buckets of one backward pass. On a GPU, it waits in a side stream, so nothing blocks."""
 
     def __init__(self, group: Any, device: torch.device, waiting: Waiting) -> None:
         self._group, self._waiting = group, waiting
@@ -51,10 +48,7 @@ class RankExchange:
         self._gathers: list[Any] = []
 
     def start(self, flat: torch.Tensor, allreduce_shard: Callable[[torch.Tensor], Any]) -> None:
-        """Start reducing a bucket. Its size must be a multiple of the number of ranks.
-
-        ``allreduce_shard`` starts the cross-replica all-reduce of a shard, and returns its ``Work`` or None.
-        """
+        """``flat`` must divide evenly among the ranks. ``allreduce_shard`` returns a ``Work`` or None."""
         with self._in_side_stream():
             if self._uses_nccl:
                 scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor

@@ -1,8 +1,4 @@
-"""Averages the gradients of one backward pass across replicas, for ProcGuard's DDP wrapper.
-
-All replicas all-reduce their buckets in the same order, regardless of when the gradients become ready. Errors
-caused by a peer are not raised into autograd. They are reported to the Manager, which then discards the step.
-"""
+"""Averages the gradients of one backward pass. All replicas send their buckets in the same order."""
 
 from __future__ import annotations
 
@@ -25,7 +21,10 @@ from procguard.client.step.replica import Replica
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 
 POSITION, FLAGS = 0, 1
-"""Offsets into the extra values at the end of each bucket. See ``Reduction``."""
+"""Offsets into the *extras* at the end of each bucket, which are summed along with the gradients.
+
+``POSITION`` is how late the bucket became ready, for ``LaunchOrder``. The flags are those of ``FiniteCheck``.
+"""
 
 
 class _Readback:
@@ -50,19 +49,7 @@ class _Readback:
 
 
 class Reduction:
-    """The bucketed gradient all-reduce of one backward pass.
-
-    To avoid separate collectives, each bucket ends with a few extra values (*extras*), which are summed along
-    with the gradients:
-
-    - At ``POSITION``: how late in the backward pass the bucket became ready. The replicas derive a common
-      bucket order from these sums.
-    - From ``FLAGS`` on: the flags of ``FiniteCheck``. For example, one flag reports that a replica sent zeros
-      because its gradients were non-finite.
-
-    Args:
-        local_group: if given, buckets are also summed over this process group within the replica.
-    """
+    """The all-reduce of one backward pass. ``local_group`` also sums the buckets within the replica."""
 
     def __init__(
         self,
@@ -89,11 +76,7 @@ class Reduction:
         self._has_failed = False
         self.step = manager.steps_begun()
         self.is_non_participant = False
-        """Whether this replica contributes no gradients, for example while it loads a peer's state.
-
-        A non-participant receives averaged gradients even for its frozen parameters, in case loading the
-        peer's state unfreezes those parameters.
-        """
+        """Whether this replica contributes no gradients, for example while it loads a peer's state."""
         self._quorum_id = 0
         self._order = order
         self._scale = self._replica_weight() / ranks
@@ -105,13 +88,8 @@ class Reduction:
         if check is not None:
             check.begin()
         self._waits_for_backward = check is not None and check.defers_allreduce
-        """Whether all communication waits until backward has ended and the gradients have been checked."""
         self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
-        """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
-
-        The sync may reveal an error, such as non-finite gradients, that must stop every replica from
-        committing. It can thus be postponed only if the Manager waits for all replicas before each commit.
-        """
+        """The GPU-to-host sync may reveal an error, so it can wait only if a barrier precedes each commit."""
         self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
         self._pending_readback: _Readback | None = None
         if not self._waits_for_backward:
@@ -162,7 +140,6 @@ class Reduction:
             self._apply_extras(unread.values(), is_late=True)
 
     def abort(self) -> None:
-        """Abandon an interrupted backward pass."""
         error = RuntimeError("a backward pass was not finished")
         for work in self._works:
             work.give_up(error)
@@ -267,8 +244,7 @@ class Reduction:
         wanted: dict[Hashable, torch.Tensor] = {}
         contributed = not self.is_non_participant
         for number, bucket in enumerate(self._buckets):
-            # Unused parameters normally have their ``.grad`` set to None. Skip this in a warm-up step, where
-            # every parameter looks unused but the training loop still expects gradients.
+            # In a warm-up step, every parameter looks unused, but the training loop still expects gradients.
             if bucket.may_have_unused(contributed=contributed) and not self._manager.is_rehearsing():
                 wanted["uses", number] = bucket.use_counts()
         expects_exclusion = check is not None and check.expects_exclusion

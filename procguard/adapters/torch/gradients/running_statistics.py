@@ -1,8 +1,4 @@
-"""Averages the running statistics of batch norms over the replicas, along with each step's gradients.
-
-Each replica sees different samples. With local statistics, replicas would get different evaluation results,
-and decisions based on them, such as stopping early or keeping a checkpoint, would diverge.
-"""
+"""Averages batch norms' running statistics, so that replicas agree on decisions such as early stopping."""
 
 from __future__ import annotations
 

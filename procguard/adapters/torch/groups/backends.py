@@ -1,7 +1,4 @@
-"""The Gloo backend for cross-replica collectives, and the helpers that it shares with the NCCL backend.
-
-Every blocking call into PyTorch has a timeout. See the ``completion`` module for how collectives are awaited.
-"""
+"""The Gloo backend, and the helpers that it shares with NCCL's. Every blocking call has a timeout."""
 
 from __future__ import annotations
 
@@ -23,20 +20,6 @@ from procguard.adapters.torch.groups.completion import CompletionWatcher, OnComp
 from procguard.adapters.torch.groups.payload import Payload
 from procguard.adapters.torch.groups.quorum import WaitHandles, short_error_message
 from procguard.errors import CollectiveTimeout, ConfigError
-
-DTYPES = (
-    torch.float32,
-    torch.float64,
-    torch.float16,
-    torch.bfloat16,
-    torch.int8,
-    torch.uint8,
-    torch.int32,
-    torch.int64,
-    torch.complex64,
-    torch.complex128,
-)
-"""The dtypes that both Gloo and NCCL can sum. ``Payload`` passes complex values as pairs of reals."""
 
 
 class GlooBackend:
@@ -70,11 +53,7 @@ class GlooBackend:
 
 
 def _all_done(keep_alive: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
-    """Return whether all futures are done.
-
-    ``keep_alive`` holds the tensors being reduced, so that a PyTorch background thread never drops the last
-    reference. Freeing a tensor there can take the GIL, which aborts the process during interpreter shutdown.
-    """
+    """``keep_alive`` stops a PyTorch thread from freeing the tensors, which aborts an exiting interpreter."""
     return all(future.done() for future in futures)
 
 

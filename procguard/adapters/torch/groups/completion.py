@@ -1,15 +1,11 @@
 """Waits for PyTorch collectives to complete, and destroys process group backends safely.
 
-A Python thread polls each operation. Future callbacks are avoided because they run on C++ threads, and taking
-the GIL there during interpreter shutdown aborts the process ("terminate called without an active exception").
-This would happen often: when ranks exit together, each exit fails the others' pending operations.
+A Python thread polls each operation. Future callbacks run on C++ threads, where taking the GIL during
+interpreter shutdown aborts the process, and ranks that exit together fail each other's pending operations.
+So during shutdown, no backend is destroyed, and no PyTorch function that releases the GIL may be called.
 
-An operation that is still pending when its backend is closed is *abandoned*. The backend is kept alive until
-such operations finish, because its destructor would block on them (with Gloo, until their timeout, even after
-``abort``).
-
-During interpreter shutdown, no backend is destroyed, and this module must not call a PyTorch function that
-releases the GIL.
+A closed backend is kept alive until its *abandoned* operations finish, because its destructor would block on
+them (with Gloo, until their timeout, even after ``abort``).
 """
 
 from __future__ import annotations
@@ -35,10 +31,7 @@ POLL_GROWTH = 1.2
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0
-"""How long a collective may run on the GPU before ``CompletionWatcher`` marks the rank as blocked on peers.
-
-The rank is then not mistaken for a hung one. Shorter collectives are assumed to overlap with computation.
-"""
+"""After this long on the GPU, a collective marks the rank as blocked on peers, so it does not look hung."""
 
 _log = logging.getLogger(__name__)
 
@@ -56,17 +49,11 @@ class Operation(NamedTuple):
     get_error: Callable[[], Exception | None]
     on_complete: OnComplete
     is_released: Callable[[], bool]
-    """Whether the backend has released the operation's tensors. Must not release the GIL.
-
-    After a timeout, this may become true later than ``has_ended``.
-    """
+    """Whether the tensors are free, which may follow a timeout by a while. Must not release the GIL."""
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
     are_inputs_ready: Callable[[], bool] = lambda: False
-    """Whether the GPU has finished all earlier work. The ``STALL_S`` timer starts once this is true.
-
-    From then on, any host call that waits for the GPU may be blocked by this operation.
-    """
+    """Whether the GPU has finished all earlier work. From then on, the operation may block any host call."""
 
 
 class CompletionWatcher:
@@ -84,25 +71,17 @@ class CompletionWatcher:
 
     @contextmanager
     def launching(self) -> Iterator[None]:
-        """Keep the backend alive during a block that starts an operation and passes it to ``add``.
-
-        ``close`` can still abort the backend during the block.
-        """
+        """Keep the backend alive, though abortable, while an operation is started and passed to ``add``."""
         with self._launching:
             if self._is_closed:
                 raise RuntimeError("the backend was closed")
             yield
 
     def add(self, operation: Operation) -> None:
-        """Have the watcher's thread call ``operation.on_complete`` when the operation finishes."""
         self._launched.put(operation)
 
     def close(self, abort: Callable[[], None]) -> None:
-        """Stop reporting results, and call ``abort`` on the watcher's thread.
-
-        ``abort`` is a bound method of the backend. Holding it keeps the backend alive until all operations
-        have finished.
-        """
+        """Stop reporting results. The thread calls ``abort``, and holds it to keep the backend alive."""
         self._abort = abort
         self._is_closed = True
         self._launched.put(None)
@@ -165,10 +144,7 @@ def _report_result(operation: Operation) -> None:
 
 
 def wait_briefly(operation: Operation) -> None:
-    """Wait briefly for an operation on the calling thread, and report its result if it finishes.
-
-    For fast collectives, this avoids the latency of a handoff from the watcher's thread.
-    """
+    """Wait on the calling thread, which saves a fast collective the handoff from the watcher's thread."""
     if not operation.has_ended():
         with interpreter_exit.delay():
             operation.wait(BRIEF_WAIT_S)

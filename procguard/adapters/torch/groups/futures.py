@@ -1,8 +1,6 @@
 """Wraps the Manager's futures as ``torch.futures.Future`` objects.
 
-Waiting on one of the Manager's futures enforces a timeout, and reports to the lighthouse that this process is
-blocked in a collective. The wrapper's ``wait`` delegates to the original future to keep both behaviors. The
-other methods, such as ``then`` and ``value``, are inherited from PyTorch.
+``wait`` delegates to the original, which enforces a timeout and reports the wait to the lighthouse.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from procguard.adapters.collective.fenced_group import (
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
 from procguard.adapters.collective.ring import Announcement
-from procguard.adapters.torch.groups.backends import DTYPES, GlooBackend, check_gloo_interfaces
+from procguard.adapters.torch.groups.backends import GlooBackend, check_gloo_interfaces
 from procguard.adapters.torch.groups.completion import Waiting, interpreter_exit, poll_until
 from procguard.adapters.torch.groups.futures import torch_future
 from procguard.adapters.torch.groups.nccl import NcclBackend
@@ -42,11 +42,7 @@ from procguard.adapters.torch.groups.store import await_ranks, missing_ranks, sy
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
-"""How long to wait before raising a connection error.
-
-Raising the error fails the step. If the lighthouse reports a failed peer during the wait, the error is
-dropped, and the Manager continues the same step with a new quorum.
-"""
+"""A connection error fails the step, so it waits this long for a failure notification that would save it."""
 
 
 class TorchWork(GroupWork[TorchQuorum]):
@@ -71,10 +67,7 @@ class TorchWork(GroupWork[TorchQuorum]):
         return super().wait(timeout)
 
     def synchronize(self) -> bool:
-        """Make the current CUDA stream wait for the operation without blocking the host.
-
-        Returns False if that is not possible.
-        """
+        """Make the current CUDA stream wait without blocking the host. Returns False if it cannot."""
         if self._stream_wait is not None:
             self._stream_wait()
         return self._stream_wait is not None
@@ -102,25 +95,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         self._at_exit = partial(_shut_down, weakref.ref(self))
         interpreter_exit.register(self._at_exit)
 
-    # --- backend-specific methods -------------------------------------------------------------------
-
     @abstractmethod
     def _backend(self, store: dist.Store, config: QuorumConfig, timeout_s: float) -> Backend:
         """Create the backend after all ranks have joined the quorum's ring. May block."""
-
-    def _payload(self, buffers: Sequence[Any], op: str, ranks: int, in_place: bool) -> Payload:
-        return Payload(
-            buffers,
-            op,
-            device_type=self.device_type,
-            dtypes=DTYPES,
-            ranks=ranks,
-            pool=self._pool,
-            in_place=in_place,
-            stage_on_cpu=self._stages_cuda,
-        )
-
-    # --- the ProcessGroup interface -----------------------------------------------------------------
 
     def handle(self) -> str:
         """Return the ``host:port`` (``[host]:port`` for IPv6) that peers pass to ``configure``."""
@@ -173,7 +150,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         quorum = self._quorum
         if quorum is None or not quorum.connect_task.future.done():
             raise UsageError("allreduce before configure(); configure the process group first")
-        payload = self._payload(buffers, op, quorum.config.world_size, in_place)
+        payload = Payload(
+            buffers, op, self.device_type, quorum.config.world_size, self._pool, in_place, self._stages_cuda
+        )
         task, is_in_place = Task(payload), payload.is_in_place
         if step is None or quorum.config.world_size == 1:
             waits = quorum.submit(task)
@@ -188,10 +167,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         return self._ring.allreduce([], step=step)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
-        """Convert a standard library future to the future type of this backend, ``torch.futures.Future``."""
         return torch_future(future, value)
-
-    # --- internals ----------------------------------------------------------------------------------
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
         """Launch ``task`` once the previous rank in the ring has announced a matching collective.
@@ -226,8 +202,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def _rendezvous(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Wait for all ranks, then connect the backend. Ranks exchange ``Store`` entries over the ring."""
         config, store = quorum.config, dist.HashStore()
-        # The ring's timeout must exceed the timeouts of ``configure`` and of the collectives, so that the
-        # user sees one of those timeout errors rather than an internal error from the ring.
+        # The ring's timeout is the longest, so that the user sees one of the other timeout errors.
         await_ranks(self._ring, config, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
         store.set_timeout(timeout)
         connected = threading.Event()
@@ -240,8 +215,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
         self._connect_in_background(quorum, connect)
         sync_stores(self._ring, config, store, connected.is_set)
-        # The ring carries both store entries and announcements. To keep the two from interleaving, allow
-        # collectives only after all store entries have been exchanged.
+        # Allow collectives only now, so that their announcements do not interleave with store entries.
         quorum.finish(quorum.connect_task)
 
     def _connect_in_background(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
@@ -275,8 +249,7 @@ class ProcessGroupGloo(TorchProcessGroup):
     _stages_cuda = True
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        # Validate ``GLOO_SOCKET_IFNAME`` before connecting, so that a bad value raises an error in the user's
-        # script. If Gloo rejected the value later, the step would just fail and be retried.
+        # If Gloo rejected a bad ``GLOO_SOCKET_IFNAME`` later, the step would just fail and be retried.
         check_gloo_interfaces()
         super().configure(handles, rank, quorum_id, timeout)
 

@@ -40,10 +40,7 @@ from procguard.system.threads import JobThread
 TORCH_TIMEOUT = timedelta(days=365)
 """Effectively disables PyTorch's timeout, because ProcGuard enforces its own."""
 LAUNCH_GRACE_S = 2.0
-"""How long an abort waits for another thread to finish launching a collective.
-
-A launch takes longer than this only if a peer fails while NCCL is connecting.
-"""
+"""How long an abort waits for a launch, which takes longer only if a peer fails while NCCL is connecting."""
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -59,20 +56,13 @@ process-wide flag that makes the default group's heartbeat monitor kill the proc
 
 _environment_lock = threading.Lock()
 _idle_launchers: list[JobThread] = []
-"""Idle threads for launching collectives.
-
-They are reused because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that created it.
-"""
+"""Reused, because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that created it."""
 _find_dec_pending_event_queries = cache(internals.find_dec_pending_event_queries)
 _log = logging.getLogger(__name__)
 
 
 class NcclBackend:
-    """One nonblocking NCCL communicator.
-
-    Args:
-        barrier: blocks until all ranks have called it. Raises if the quorum is aborted.
-    """
+    """One nonblocking NCCL communicator. ``barrier`` waits for all ranks, and raises if the quorum aborts."""
 
     def __init__(
         self,
@@ -158,8 +148,7 @@ class NcclBackend:
         with interpreter_exit.delay():
             torch.cuda.set_device(self._device)
             if self._communicator_lock.acquire(timeout=LAUNCH_GRACE_S):
-                # The abort takes the lock only to wait for a launch or poll that is in progress. No new one
-                # can start, because the backend is already marked as closed.
+                # This only waits for a running launch or poll. The closed backend starts no new one.
                 self._communicator_lock.release()
             try:
                 self._nccl.abort()

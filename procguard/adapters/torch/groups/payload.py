@@ -1,8 +1,7 @@
 """Copies the input tensors of an all-reduce into flat buffers, one per dtype and device.
 
 Flattening avoids one collective per small tensor. Copying protects the caller's tensors, because a backend
-may keep writing to its buffers long after an abort. Callers that discard their tensors after a failure can
-skip the copy with ``in_place``.
+may keep writing to its buffers long after an abort.
 """
 
 from __future__ import annotations
@@ -19,6 +18,19 @@ from procguard.errors import UsageError
 
 OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": ReduceOp.MIN}
 """Gloo has no AVG, so "avg" maps to SUM. ``Payload`` divides the result afterward."""
+DTYPES = (
+    torch.float32,
+    torch.float64,
+    torch.float16,
+    torch.bfloat16,
+    torch.int8,
+    torch.uint8,
+    torch.int32,
+    torch.int64,
+    torch.complex64,
+    torch.complex128,
+)
+"""The dtypes that both Gloo and NCCL can sum. Complex values are passed as pairs of reals."""
 BufferKey = tuple[torch.dtype, torch.device]
 
 
@@ -43,18 +55,16 @@ class Payload:
         self,
         buffers: Sequence[Any],
         op: str,
-        *,
         device_type: str,
-        dtypes: Sequence[torch.dtype],
         ranks: int,
         pool: BufferPool[torch.Tensor],
-        in_place: bool = False,
-        stage_on_cpu: bool = False,
+        in_place: bool,
+        stage_on_cpu: bool,
     ) -> None:
         if op not in OPS:
             raise UsageError(f"op {op!r} is not known; use one of {', '.join(OPS)}")
         for index, buffer in enumerate(buffers):
-            _validate_buffer(index, buffer, device_type, dtypes, stage_on_cpu)
+            _validate_buffer(index, buffer, device_type, stage_on_cpu)
             if buffer.is_complex() and op in ("max", "min"):
                 raise UsageError(f"buffer {index} is complex, so {op!r} is undefined; use 'sum' or 'avg'")
         self._buffers = list(buffers)
@@ -104,9 +114,7 @@ class Payload:
         return self._buffers
 
 
-def _validate_buffer(
-    index: int, buffer: Any, device_type: str, dtypes: Sequence[torch.dtype], stage_on_cpu: bool
-) -> None:
+def _validate_buffer(index: int, buffer: Any, device_type: str, stage_on_cpu: bool) -> None:
     what = f"buffer {index}"
     if not isinstance(buffer, torch.Tensor):
         raise UsageError(f"{what} is a {type(buffer).__name__}; pass torch tensors")
@@ -117,6 +125,6 @@ def _validate_buffer(
             f"{what} is on {buffer.device}, and this process group reduces on {device_type}; move it there, "
             "or use ProcessGroupGloo for cpu and ProcessGroupNCCL for cuda"
         )
-    if buffer.dtype not in dtypes:
-        known = ", ".join(str(dtype).removeprefix("torch.") for dtype in dtypes)
+    if buffer.dtype not in DTYPES:
+        known = ", ".join(str(dtype).removeprefix("torch.") for dtype in DTYPES)
         raise UsageError(f"{what} has dtype {buffer.dtype}, which cannot be reduced; use one of {known}")

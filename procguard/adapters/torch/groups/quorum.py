@@ -1,11 +1,8 @@
 """Runs the collectives of one quorum on a Gloo or NCCL backend.
 
-A quorum *ends* on an abort, a timeout, a peer failure or a reconfiguration. A *task* is one pending
-collective, with a future for its result.
-
-One thread may try to complete a task while another thread ends the quorum. Both threads try to claim the
-task, and one wins. Only the winner may set the future and write to the caller's tensors. Unless
-``in_place=True``, the backend works on copies, so an aborted collective can safely keep running.
+A quorum *ends* on an abort, a timeout, a peer failure or a reconfiguration. One thread may complete a *task*
+(a pending collective) while another ends the quorum. Only the one that claims the task may set its future and
+write to the caller's tensors.
 """
 
 from __future__ import annotations

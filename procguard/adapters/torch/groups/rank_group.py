@@ -30,12 +30,9 @@ def select_gloo_interface() -> None:
 
 
 class RankGroup:
-    """A Gloo group over the ranks of a replica. Every rank must create this object.
+    """A Gloo group that every rank must create. Collectives raise ``ReplicaGroupLost`` if a rank has failed.
 
-    Collectives raise ``ReplicaGroupLost`` if another rank has failed.
-
-    Args:
-        check: called periodically while waiting for a collective. It can raise to abort the wait.
+    ``check`` is called periodically during a wait, and can raise to abort it.
     """
 
     def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:

@@ -39,10 +39,7 @@ def await_ranks(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta
 def sync_stores(
     ring: RingProcessGroup, config: QuorumConfig, store: Store, is_connected: Callable[[], bool]
 ) -> None:
-    """Copy new entries between the stores of all ranks, until all ranks are connected.
-
-    Raises ``CollectiveError`` if a rank leaves before all ranks are connected.
-    """
+    """Copy new entries between the stores until all ranks are connected. Raises if one leaves before."""
     known: set[str] = set()
     pause_s = POLL_S_MIN
     while True:
@@ -84,10 +81,7 @@ def _keys(store: Store, rank: int) -> list[str]:
 
 
 def missing_ranks(config: QuorumConfig) -> tuple[int, ...]:
-    """List the ranks that have not joined this quorum or do not respond.
-
-    Thread-safe. Blocks for at most ``PROBE_TIMEOUT_S``.
-    """
+    """List the ranks that have not joined this quorum or do not respond in time. Thread-safe."""
     others = [rank for rank in range(config.world_size) if rank != config.rank]
     threads = ThreadPoolExecutor(len(others) or 1)
     answers = {rank: threads.submit(_has_joined, config, rank) for rank in others}
@@ -97,10 +91,7 @@ def missing_ranks(config: QuorumConfig) -> tuple[int, ...]:
 
 
 def _has_joined(config: QuorumConfig, rank: int) -> bool:
-    """Probe a rank with a deliberately invalid handshake.
-
-    Only ranks that have joined this quorum reply, so even a rejection proves that the rank has joined.
-    """
+    """Send an invalid handshake. Only a rank that has joined this quorum replies, even to reject it."""
     try:
         with socket.create_connection(split_handle(config.handles[rank]), PROBE_TIMEOUT_S) as sock:
             greet(sock, Kind.HELLO, replace(config, rank=-1))

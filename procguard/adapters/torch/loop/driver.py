@@ -35,18 +35,12 @@ class LoopState(Protocol):
 
 
 class LoopDriver:
-    """Receives the Manager's events. It is created before the Manager joins the job.
-
-    Attributes:
-        resumed: the ``ResumedState`` between a resume and the end of the first step, or None.
-    """
+    """Receives the Manager's events. It is created before the Manager joins the job."""
 
     def __init__(self, manager: Any, committed_step: Callable[[], int]) -> None:
         self._manager, self._committed_step = manager, committed_step
         self._loop = loop_of(manager)
         self._loop.driver, self._position, self._guesses = self, self._loop.position, self._loop.guesses
-        self.loop_state: LoopState | None = None
-        self.resumed: Any = None
         self._has_reported_end = False
         self._peer_finished = threading.Condition()
 
@@ -121,8 +115,8 @@ class LoopDriver:
             if not position.uses_steps:
                 counting = self._guesses.counting(has_counter, is_told=requested is not None)
             position.assume(counting, epoch)
-            if counting is Counting.FROM_ZERO and self.resumed is not None:
-                self.resumed.on_loop_restarted()
+            if counting is Counting.FROM_ZERO and manager.resumed is not None:
+                manager.resumed.on_loop_restarted()
             if counting is Counting.FROM_ZERO and epoch:
                 _log.warning(
                     "The job has completed %d epochs, so the first %d passes over the loader are empty. To "
@@ -135,8 +129,8 @@ class LoopDriver:
         elif position.is_past_own_epoch(epoch) and self.can_restart:
             self._guesses.on_second_pass()
         skips = position.skip_pass(epoch, self._committed_step(), requested)
-        if skips and self.resumed is not None:
-            self.resumed.on_epoch_skipped()
+        if skips and manager.resumed is not None:
+            manager.resumed.on_epoch_skipped()
         elif skips and manager.steps_begun() and not manager.is_rehearsing():
             # Code such as ``scheduler.step()`` also runs after an empty pass. The Manager undoes its changes
             # only until the first step starts, and a peek starts one.
@@ -144,20 +138,6 @@ class LoopDriver:
         return skips
 
     # --- the Manager's events -----------------------------------------------------------------------
-
-    def on_step_read(self) -> None:
-        self._guesses.on_read("current_step")
-
-    def on_progress_loaded(self) -> None:
-        """The script has called ``load_state_dict``."""
-        self.resumed = None
-        self._guesses.on_load()
-        if self.loop_state is not None:
-            self.loop_state.state_replaced()
-
-    def on_caught_up(self) -> None:
-        """``catch_up`` is about to load a peer's state."""
-        self.resumed = None
 
     def on_peer_finished(self, step: int) -> None:
         """Runs on the failure-handling thread."""
@@ -169,25 +149,21 @@ class LoopDriver:
 
     def before_step(self) -> None:
         self._roll_back()
-        if self.resumed is not None:
-            self.resumed.restore()
-        if self.loop_state is not None:
-            self.loop_state.before_step()
-
-    def on_step_began(self) -> None:
-        if self.loop_state is not None:
-            self.loop_state.step_began()
+        if self._manager.resumed is not None:
+            self._manager.resumed.restore()
+        if self._manager.loop_state is not None:
+            self._manager.loop_state.before_step()
 
     def before_commit(self) -> None:
-        self.resumed = None
+        self._manager.resumed = None
         if self.ends_with_peer:
             self._manager.abandon_step()
 
     def on_step_ended(self, *, committed: bool) -> None:
         if committed and self._position.on_commit():
             self._guesses.on_irregular_passes()
-        if self.loop_state is not None:
-            self.loop_state.step_ended(committed=committed)
+        if self._manager.loop_state is not None:
+            self._manager.loop_state.step_ended(committed=committed)
             is_first = committed and self._position.commits == 1
             if is_first and self.can_restart and not (self._position.is_managed or self._position.has_looped):
                 self._guesses.on_commit_without_pass()
@@ -199,15 +175,11 @@ class LoopDriver:
                 BREAK_HINT,
             )
 
-    def on_training_complete(self) -> None:
-        """Called before the final weights are compared, unless training failed or was stopped."""
-        self._loop.end_updates()
-
     def on_training_ended(self) -> None:
         """Called before the final checkpoint."""
         self._roll_back()
-        if self.loop_state is not None:
-            self.loop_state.undo()
+        if self._manager.loop_state is not None:
+            self._manager.loop_state.undo()
 
     def _roll_back(self) -> None:
         if (step := self._loop.prepared_step()) is not None:

@@ -35,11 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 class Guesses:
-    """The evidence about one script.
-
-    Attributes:
-        reads: the names of the methods by which the script has read or set the job's position.
-    """
+    """The evidence about one script. ``reads`` names the methods by which it has used the job's position."""
 
     def __init__(self) -> None:
         self.reads: set[str] = set()

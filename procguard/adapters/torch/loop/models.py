@@ -10,15 +10,10 @@ from procguard.adapters.torch import internals
 
 
 class Models:
-    """Forwards the step's events to each live wrapper, in order of creation.
-
-    Attributes:
-        device: the device for tensors that are passed to collectives.
-    """
+    """Forwards the step's events to each live wrapper, in order of creation."""
 
     def __init__(self) -> None:
         self._wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self.device: Any = "cpu"
         self._is_registered = self.last_step_committed = False
         self._after_step = threading.local()  # like autograd's counter
 

@@ -33,6 +33,7 @@ class Loop:
         driver: the ``LoopDriver`` of a ``TrainingManager``, or None.
         prepared_step: a weak reference to the ``PreparedStep``, if there are several optimizers.
         data_ranks, contribution: how the loader divides the data among ranks and among replicas.
+        device: the device for tensors that are passed to collectives.
         has_scaler: whether a ``GradScaler`` is in use, so that non-finite gradients are expected.
     """
 
@@ -42,13 +43,10 @@ class Loop:
         self.driver: Any = None
         self.prepared_step: Callable[[], Any] = lambda: None
         self.data_ranks = 1
+        self.device: Any = "cpu"
         self.contribution: Contribution | None = None
         self.has_scaler = False
         self._registered = Counter[str]()
-
-    @property
-    def device(self) -> Any:
-        return self.models.device
 
     def is_between_optimizer_steps(self) -> bool:
         """Return whether there are multiple optimizers and one has already stepped in this iteration."""

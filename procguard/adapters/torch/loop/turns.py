@@ -1,8 +1,7 @@
 """Keeps replicas in sync when a loop alternates between optimizers, each in its own step (a *turn*).
 
-A GAN may train its discriminator in one step and its generator in the next. A restarted replica begins with
-the discriminator, even if its peers are about to train the generator. If the two models had the same shapes,
-their gradients would silently be averaged together.
+A restarted GAN replica begins with the discriminator, even if its peers are about to train the generator. If
+the two models had the same shapes, their gradients would silently be averaged together.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from weakref import ref
 
 import torch
 
+from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.errors import CollectiveMismatch
 
 DISTINCT_TURNS_MAX = 16
@@ -29,18 +29,17 @@ class OptimizerTurns:
 
     def add(self, optimizer: Any) -> None:
         """Register ``optimizer``, replacing any earlier optimizer that shares parameters with it."""
-        own = _parameters(optimizer)
-        kept = [each for each in self._optimizers if (other := each()) and not own & _parameters(other)]
-        self._optimizers = [*kept, ref(optimizer)]
+        own = set(parameters_of(optimizer))
+        alive = [each for reference in self._optimizers if (each := reference()) is not None]
+        self._optimizers = [ref(each) for each in alive if own.isdisjoint(parameters_of(each))]
+        self._optimizers.append(ref(optimizer))
 
     def check(self, manager: Any, optimizer: Any, device: Any) -> None:
         """Fail the step unless all replicas are about to step the same optimizer."""
         if len(self._optimizers) < 2 or manager.errored() is not None or manager.num_participants() < 1:
             return
-        turn = (
-            next((i for i, each in enumerate(self._optimizers) if each() is optimizer), -1)
-            % DISTINCT_TURNS_MAX
-        )
+        index = next((i for i, each in enumerate(self._optimizers) if each() is optimizer), -1)
+        turn = index % DISTINCT_TURNS_MAX
         counts = torch.zeros(DISTINCT_TURNS_MAX, device=device)
         counts[turn] = 1
         manager.allreduce(counts, "sum").wait()
@@ -59,7 +58,3 @@ class OptimizerTurns:
         is_new = self._healed_at is not None and step < self._healed_at + SKIP_TURN_WINDOW_STEPS
         if is_new and isinstance(manager.errored(), CollectiveMismatch):
             manager.sit_out()
-
-
-def _parameters(optimizer: Any) -> set[int]:
-    return {id(each) for group in optimizer.param_groups for each in group["params"]}

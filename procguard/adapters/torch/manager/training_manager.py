@@ -23,14 +23,13 @@ from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.adapters.torch.loop.driver import LoopDriver
+from procguard.adapters.torch.loop.driver import LoopDriver, LoopState
 from procguard.adapters.torch.loop.state import loop_of
-from procguard.adapters.torch.manager.lone_membership import LoneMembership, is_alone
-from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.adapters.torch.verification.verifier import Verifier
 from procguard.client.departure import leave_reason
 from procguard.client.manager import Manager
 from procguard.client.membership.listener_supervisor import FailureObserver
+from procguard.client.membership.lone_membership import LoneMembership, is_alone
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.client.step.catch_up import peers_of
@@ -38,6 +37,7 @@ from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.machine import Round
 from procguard.client.step.train_state import StateFns
 from procguard.client.uncaught import install_exit_hook
+from procguard.client.writer_election import WriterElection
 from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError
 from procguard.exit_codes import STOPPED
@@ -57,6 +57,7 @@ class TrainingManager(Manager):
     Attributes:
         has_peers: False if the job has one replica and no lighthouse.
         own_parts: the keys of the registered state that is ProcGuard's, not the script's.
+        resumed: the ``ResumedState`` between a resume and the end of the first step, or None.
     """
 
     def __init__(self, **arguments: Any) -> None:
@@ -65,6 +66,8 @@ class TrainingManager(Manager):
         self._checkpoints: ManagerCheckpoints | None = None
         self._verifier: Verifier | None = None
         self._driver = LoopDriver(self, self._committed_step)
+        self.loop_state: LoopState | None = None
+        self.resumed: Any = None
         self.own_parts: set[str] = set()
         self._was_main = False
         self._last_committed: Round | None = None
@@ -97,25 +100,9 @@ class TrainingManager(Manager):
 
     # --- the loop's position ------------------------------------------------------------------------
 
-    @property
-    def loop_state(self) -> Any:
-        return self._driver.loop_state
-
-    @loop_state.setter
-    def loop_state(self, hooks: Any) -> None:
-        self._driver.loop_state = hooks
-
-    @property
-    def resumed(self) -> Any:
-        return self._driver.resumed
-
-    @resumed.setter
-    def resumed(self, state: Any) -> None:
-        self._driver.resumed = state
-
     def current_step(self) -> int:
         """See ``Manager.current_step``."""
-        self._driver.on_step_read()
+        loop_of(self).guesses.on_read("current_step")
         return super().current_step()
 
     def steps(self, count: int) -> Iterator[int]:
@@ -298,7 +285,10 @@ class TrainingManager(Manager):
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""
         super().load_state_dict(state_dict)
-        self._driver.on_progress_loaded()
+        self.resumed = None
+        loop_of(self).guesses.on_load()
+        if self.loop_state is not None:
+            self.loop_state.state_replaced()
 
     def await_snapshot(self) -> None:
         """Wait until the background snapshot copy is done, so that the weights are safe to modify."""
@@ -314,7 +304,8 @@ class TrainingManager(Manager):
         if self._saving:
             self._saving.before_step()
         super().start_quorum(allow_heal, shrink_only, timeout)
-        self._driver.on_step_began()
+        if self.loop_state is not None:
+            self.loop_state.step_began()
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
@@ -364,7 +355,7 @@ class TrainingManager(Manager):
 
     def _end_training(self, *, is_complete: bool) -> None:
         if is_complete:
-            self._driver.on_training_complete()
+            loop_of(self).end_updates()
             self.verify_final_weights(min(FINAL_WEIGHTS_CHECK_TIMEOUT, self._options.timeout))
         self._driver.on_training_ended()
         self._stop_verifying()
@@ -387,5 +378,5 @@ class TrainingManager(Manager):
     def _load_early(self, state: dict[str, Any]) -> None:
         if self._checkpoints:
             self._checkpoints.before_heal()
-        self._driver.on_caught_up()
+        self.resumed = None
         super()._load_early(state)

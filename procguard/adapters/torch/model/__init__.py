@@ -1,3 +1,1 @@
 """Inspects a model, its optimizers and the random number generators. Read ``parallelism`` first."""
-
-from __future__ import annotations

@@ -31,10 +31,7 @@ def fsdp_modules(model: nn.Module) -> list[Any]:
 
 
 def fsdp_units(model: nn.Module) -> dict[int, int]:
-    """Map the ``id`` of each parameter to the index of the innermost FSDP module that contains it.
-
-    Gradients usually become ready in descending index order, with those of the root module last.
-    """
+    """Map each parameter's ``id`` to its innermost FSDP module. Gradients arrive in descending order."""
     return {id(each): unit for unit, module in enumerate(fsdp_modules(model)) for each in module.parameters()}
 
 
@@ -68,12 +65,7 @@ def describe(model: nn.Module) -> str:
 
 
 def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
-    """Return this rank's data-parallel rank and size. All ranks of the replica must call this.
-
-    Raises:
-        UsageError: the ranks' models differ, or a gradient would not be averaged over all data-parallel
-            ranks.
-    """
+    """All ranks must call this. Raises if their models differ, or a gradient would not be fully averaged."""
     if ranks == 1:
         return Parallelism(0, 1)
     descriptions = all_gather_values(describe(model))

@@ -1,8 +1,4 @@
-"""Recreates optimizer parameter groups that were added during training, so that saved state can be loaded.
-
-For example, a script that calls ``add_param_group`` at step 100 and resumes at step 200 never makes that
-call, so its optimizer has fewer groups than the checkpoint.
-"""
+"""Lists optimizers' parameters, and recreates the groups that a script added before it was restarted."""
 
 from __future__ import annotations
 
@@ -12,11 +8,12 @@ from typing import Any
 import torch
 
 
-def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:
-    """Add the missing ``groups`` to the optimizer. Call ``load_state_dict`` next to set their options.
+def parameters_of(*optimizers: Any) -> list[torch.Tensor]:
+    return [each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]]
 
-    Also patches ``add_param_group``, so that it is a no-op if the script later adds one of these groups.
-    """
+
+def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:
+    """Add the missing ``groups``, and make the script's own later ``add_param_group`` of each a no-op."""
     optimizer = getattr(optimizer, "optimizer", optimizer)  # unwraps Accelerate's optimizer
     add, restored = optimizer.add_param_group, [set(map(id, group)) for group in groups]
     for group in groups:

@@ -15,7 +15,6 @@ STRIDE = 0x9E3779B1
 
 
 def batch_seed(seed: int, number: int) -> int:
-    """Return the seed for a micro-batch's forward pass, given its index since the start of the job."""
     return (seed * STRIDE + number) % SEED_MODULUS
 
 
@@ -25,14 +24,12 @@ def derived_seed(seed: int, *position: int) -> int:
 
 
 def seed_host(seed: int) -> None:
-    """Seed Python, NumPy and PyTorch's CPU generator."""
     random.seed(seed)
     np.random.seed(seed)
     torch.default_generator.manual_seed(seed)
 
 
 def seed_all(seed: int) -> None:
-    """Seed Python, NumPy, PyTorch's CPU generator, and the current CUDA device if one is in use."""
     seed_host(seed)
     if torch.cuda.is_initialized():
         torch.cuda.manual_seed(seed)

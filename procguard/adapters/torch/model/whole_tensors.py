@@ -1,7 +1,4 @@
-"""Converts between the DTensors of a sharded model and the full tensors of a checkpoint file.
-
-Every conversion is a collective, so all ranks that share the model must take part.
-"""
+"""Converts between DTensors and the full tensors of a checkpoint file. Each conversion is a collective."""
 
 from __future__ import annotations
 
@@ -19,7 +16,6 @@ from procguard.client.healing.shards import is_dtensor
 
 
 def is_sharded(model: nn.Module) -> bool:
-    """Return whether the model uses FSDP2 or tensor parallelism."""
     return bool(fsdp_modules(model)) or any(is_dtensor(each) for each in model.parameters())
 
 

@@ -1,3 +1,1 @@
 """Builds a replica from a script's objects and options. Read ``preparation`` first."""
-
-from __future__ import annotations

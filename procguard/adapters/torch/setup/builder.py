@@ -25,11 +25,11 @@ from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroup
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.guesses import repairs_gradients
-from procguard.adapters.torch.manager.lone_membership import has_rendezvous_lighthouse
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.adapters.torch.model.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.setup.options import DEFAULT_TIMEOUT, SetupOptions
 from procguard.client.healing.shards import is_dtensor
+from procguard.client.membership.lone_membership import has_rendezvous_lighthouse
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
@@ -74,12 +74,7 @@ class ReplicaBuilder:
         replica_local_keys: Sequence[str],
         hooks: Sequence[object] = (),
     ) -> TrainingManager:
-        """Join the job.
-
-        Args:
-            replica_local_keys: state that healing overwrites, but that state checks ignore.
-            hooks: the script's objects whose methods a framework calls.
-        """
+        """State checks ignore ``replica_local_keys``. ``hooks`` are the objects that a framework calls."""
         arguments = self.options.manager_arguments()
         if self._may_guess_nonfinite and repairs_gradients(hooks):
             arguments["on_nonfinite"] = "ignore"
@@ -150,10 +145,7 @@ class ReplicaBuilder:
         essential: Sequence[str],
         epoch: Callable[[], int] | None,
     ) -> bool:
-        """Load the newest state, and enable checkpoints and checks. Returns whether a peer had the state.
-
-        See ``TrainingManager.verify_heals`` for the last three arguments.
-        """
+        """Enable checkpoints and ``verify_heals``, and load the state. Returns whether a peer had it."""
         if manager.has_checkpoints:
             manager.start_checkpoints(state)
         manager.verify_heals(state.model.model, optimizers, essential, epoch)

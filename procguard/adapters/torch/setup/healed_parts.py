@@ -21,14 +21,10 @@ ADDED_GROUPS_KEY = "added_groups"
 def register_parts(
     manager: TrainingManager, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]
 ) -> tuple[Any, list[str]]:
-    """Register the state dicts of the model and all optimizers.
+    """Return the optimizer or ``OptimizerList`` whose state is indexed by name, and the keys that it covers.
 
     A checkpoint indexes optimizer state by parameter name, which allows only one optimizer per parameter. If
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
-
-    Returns:
-        The optimizers whose state is indexed by name (a single optimizer or an ``OptimizerList``), and the
-        registration keys of the model and those optimizers.
     """
     manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()

@@ -14,15 +14,11 @@ from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
-from procguard.adapters.torch.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.gradients.ddp import wrapper_of
-from procguard.adapters.torch.gradients.optimizer import (
-    Optimizer,
-    SchedulerLike,
-    register_scheduler,
-    required_arguments,
-)
+from procguard.adapters.torch.gradients.optimizer import Optimizer, SchedulerLike, required_arguments
+from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.setup.builder import ReplicaBuilder, reshard
 from procguard.adapters.torch.setup.healed_parts import register_parts
 from procguard.adapters.torch.verification.duplicate_data import DuplicateData
@@ -135,7 +131,7 @@ def prepare(
     if device.type == "cuda":
         torch.cuda.set_device(device)
     builder.connect_ranks(device)
-    optimized = set(map(id, _parameters_of(optimizers)))
+    optimized = set(map(id, parameters_of(*optimizers)))
     trained = [each for each in models if len(models) == 1 or optimized & set(map(id, each.parameters()))]
     layouts = [builder.detect_parallelism(each) for each in trained]
     if len({layout[:2] for layout in layouts}) > 1:
@@ -156,9 +152,10 @@ def prepare(
             id(each): wrap(manager, each, layout.local_group, sampler)
             for each, layout in zip(trained, layouts, strict=True)
         }
-        committing, discovered = _wrap_optimizers(
-            manager, [*wrapped.values()], optimizers, schedulers, sampler, duplicates
-        )
+        managed = [each for each, interval in schedulers if each is not None and interval != "manual"]
+        discovered = DiscoveredState(manager, optimizers, managed)
+        shared = PreparedStep(manager, [*wrapped.values()], optimizers, sampler, discovered, duplicates)
+        committing = _wrap_optimizers(manager, optimizers, schedulers, shared)
         manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
         saved = ModelState(whole, saved_optimizer, builder.all_ranks)
@@ -176,10 +173,6 @@ def prepare(
 
 def _as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, (list, tuple)) else [value]
-
-
-def _parameters_of(optimizers: list[Any]) -> list[torch.Tensor]:
-    return [each for one in optimizers for group in one.param_groups for each in group["params"]]
 
 
 def _like(given: Any, results: list[Any]) -> Any:
@@ -209,30 +202,21 @@ def _schedulers_for(
 
 
 def _wrap_optimizers(
-    manager: TrainingManager,
-    models: list[PreparedModel],
-    optimizers: list[Any],
-    schedulers: list[tuple[SchedulerLike | None, str]],
-    sampler: BatchSchedule | None,
-    duplicates: DuplicateData | None,
-) -> tuple[list[PreparedOptimizer], DiscoveredState]:
-    given = [each for each, interval in schedulers if each is not None and interval != "manual"]
-    discovered = DiscoveredState(manager, optimizers, given)
-    shared = PreparedStep(manager, models, optimizers, sampler, discovered, duplicates)
-    wrapped = []
+    manager: TrainingManager, optimizers: list[Any], schedulers: list[tuple[Any, str]], shared: PreparedStep
+) -> list[PreparedOptimizer]:
+    discovered, wrapped = shared.discovered, []
     for optimizer, (scheduler, interval) in zip(optimizers, schedulers, strict=True):
         wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))
         if scheduler is not None and interval == "manual" and not discovered.acts_on_optimizer(scheduler):
-            register_scheduler(manager, scheduler)
+            loop_of(manager).register(manager, "schedule", scheduler)
     discovered.wrappers = wrapped
-    return wrapped, discovered
+    return wrapped
 
 
 def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
     are_modules = models and all(isinstance(each, nn.Module) for each in models)
-    if not (
-        are_modules and optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
-    ):
+    are_optimizers = optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
+    if not (are_modules and are_optimizers):
         kinds = [
             ", ".join(type(each).__name__ for each in given) or "nothing" for given in (models, optimizers)
         ]
@@ -251,7 +235,7 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
     if is_wrapped or any(wrapper_of(each) is not None for each in model.parameters()):
         raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")
     known = {id(parameter) for parameter in model.parameters()}
-    for parameter in _parameters_of(optimizers):
+    for parameter in parameters_of(*optimizers):
         if id(parameter) not in known:
             raise unknown_parameter_error(parameter)
     devices = {local(parameter).device for parameter in model.parameters()}

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from procguard.adapters.torch.groups.rank_values import all_gather_values
-from procguard.adapters.torch.manager.writer_election import WriterElection
 from procguard.client.manager import Manager
+from procguard.client.writer_election import WriterElection
 
 _log = logging.getLogger(__name__)
 

@@ -1,3 +1,1 @@
 """Detects replicas that diverge or train on the same data. Read ``verifier`` first."""
-
-from __future__ import annotations

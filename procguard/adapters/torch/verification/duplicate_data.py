@@ -18,8 +18,7 @@ _log = logging.getLogger(__name__)
 class DuplicateData:
     """Compares fingerprints of the model's inputs and local gradients in steps 1, 2, 4, 8 and so on.
 
-    Gradients alone are not enough: with different dropout seeds, identical batches give different gradients.
-    Inputs alone are not enough: ProcGuard's model wrapper records them, but a loop can bypass the wrapper.
+    It takes both, because dropout changes the gradients, and a loop can bypass the wrapper that sees inputs.
     """
 
     def __init__(self, manager: Any) -> None:

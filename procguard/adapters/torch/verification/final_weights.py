@@ -15,27 +15,23 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.verification.state_difference import tolerance
 from procguard.client.healing.shards import local
 
 SKETCH_BLOCK_NUMEL = 1 << 18
 SNAPSHOT_NUMEL = 8
 CALIBRATION_STEPS, LOAD_THRESHOLD_FACTOR = 3, 10.0
-"""Used to detect a replica that loads a checkpoint after training. Such a replica is not compared.
+"""Detects a replica that loads a checkpoint after training, and therefore is not compared.
 
-A training loop may change the weights outside ``optimizer.step()``, for example by clamping. The first
-``CALIBRATION_STEPS`` steps measure this usual change. After the last step, a change of more than
-``LOAD_THRESHOLD_FACTOR`` times the usual change is treated as a checkpoint load.
+The first steps measure the loop's usual change to the weights outside ``optimizer.step()``, such as clamping.
+A much larger change after the last step counts as a load.
 """
 NONFINITE_SENTINEL = 1e30
 
 
 class FinalWeights:
-    """Compares the parameters of ``optimizers`` across replicas.
-
-    After training, a script may load its best checkpoint on one replica only. That replica is not compared.
-    To detect the load, a hook takes a snapshot of a few parameter values after each optimizer step.
-    """
+    """Compares the parameters of ``optimizers`` across replicas."""
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
         self._names = {id(each): name for name, each in model.named_parameters()}
@@ -56,15 +52,9 @@ class FinalWeights:
         name_filter: Callable[[str], bool],
         steps: int,
     ) -> tuple[list[str], list[str]] | None:
-        """Return two lists of parameter names: those that diverged, and those that differ only by rounding.
-
-        Args:
-            allreduce_max: returns None if the collective fails, in which case this method returns None too.
-            steps: the number of optimizer steps over which rounding errors may have accumulated.
-        """
-        named = {
-            self._names.get(id(each), f"parameter {i}"): each for i, each in enumerate(self._parameters())
-        }
+        """Return the names that diverged and those that differ by rounding. None if the collective fails."""
+        parameters = enumerate(parameters_of(*self._optimizers))
+        named = {self._names.get(id(each), f"parameter {i}"): each for i, each in parameters}
         named = {name: each for name, each in named.items() if name_filter(name)}
         sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
         if named and self._is_unchanged_since_training():
@@ -82,15 +72,9 @@ class FinalWeights:
                 (errors if spread > tolerance(each.dtype, steps) * norm else rounding).append(name)
         return errors, rounding
 
-    def _parameters(self) -> list[torch.Tensor]:
-        return [p for each in self._optimizers for group in each.param_groups for p in group["params"]]
-
     def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
-        """Return the sum of the parameters' version counters, and a copy of a few parameter values.
-
-        The counters reveal in-place changes. The values reveal writes to ``.data``, which the counters miss.
-        """
-        parameters = self._parameters()
+        """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
+        parameters = parameters_of(*self._optimizers)
         trained = [each for each in parameters if each.requires_grad]
         ends = [local(each).detach() for each in (*trained[:1], *trained[-1:])]
         values = [each.as_strided((min(SNAPSHOT_NUMEL, each.numel()),), (1,)).clone() for each in ends]
@@ -100,11 +84,8 @@ class FinalWeights:
         self._last_snapshot = None if torch.compiler.is_compiling() else self._snapshot()
 
     def _calibrate(self, *arguments: object) -> None:
-        if (
-            not torch.compiler.is_compiling()
-            and self._last_snapshot is not None
-            and self._calibrations < CALIBRATION_STEPS
-        ):
+        is_measurable = not torch.compiler.is_compiling() and self._last_snapshot is not None
+        if is_measurable and self._calibrations < CALIBRATION_STEPS:
             self._calibrations += 1
             changes, distance = self._change_since_step()
             self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)

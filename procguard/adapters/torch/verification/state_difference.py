@@ -42,10 +42,7 @@ class Difference(NamedTuple):
 
 
 def tolerance(dtype: torch.dtype, steps: int) -> float:
-    """Return the largest relative difference that rounding errors can explain after ``steps`` updates.
-
-    Replicas apply the same gradients, but may round each update differently. These errors form a random walk.
-    """
+    """Return the largest relative difference that a random walk of ``steps`` rounding errors explains."""
     return min(TOLERANCE_MAX, max(TOLERANCE_MIN, 4 * torch.finfo(dtype).eps * math.sqrt(steps)))
 
 
@@ -61,12 +58,9 @@ def compare(
     should_compare: Callable[[str], bool],
     steps: int,
 ) -> Difference:
-    """Compare two states that were identical ``steps`` optimizer steps ago.
+    """Compare two states that were identical ``steps`` steps ago. ``essential`` lists dotted key prefixes.
 
     In each list of the result, the keys of non-tensor values come before the keys of tensors.
-
-    Args:
-        essential: dotted key prefixes of the state that must match. Differences elsewhere are not errors.
     """
     ours, theirs = by_path(local_state), by_path(peer_state)
     found, prefixes = Difference([], [], [], []), tuple(f".{name}." for name in essential)

@@ -1,3 +1,1 @@
 """The model and optimizers that ``prepare`` returns. Read ``prepared`` first."""
-
-from __future__ import annotations

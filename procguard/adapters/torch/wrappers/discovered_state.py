@@ -1,8 +1,6 @@
-"""Makes LR schedulers and ``GradScaler`` objects fault tolerant without the script registering them.
+"""Heals, saves and rolls back the LR schedulers and ``GradScaler`` objects that a script has not registered.
 
-An optimizer holds no reference to its schedulers, so they are discovered with ``gc.get_referrers``. The
-training loop keeps stepping them as usual. If a step is discarded rather than committed, this module rolls
-back their updates. A heal transfers their state too.
+An optimizer holds no reference to its schedulers, so they are discovered with ``gc.get_referrers``.
 """
 
 from __future__ import annotations
@@ -33,18 +31,12 @@ STATE_DICT_KEY = "discovered"
 SCHEDULER_METHODS = ("step", "state_dict", "load_state_dict")
 PLATEAU_FIELDS = ("best", "num_bad_epochs", "cooldown_counter")
 SEARCH_BACKOFF = 16
-"""The backoff factor of the search for new schedulers.
-
-If the learning rate changes although no known scheduler has stepped, there may be an undiscovered one. But
-some loops set the rate manually in every step, so only the 1st, 16th, 256th, ... change triggers a search.
-"""
+"""Some loops set the rate manually in every step, so only change 1, 16, 256, ... starts a search."""
 
 _log = logging.getLogger(__name__)
 
 
 class _Snapshot(NamedTuple):
-    """Scheduler state dicts and parameter group settings to roll back to."""
-
     schedulers: dict[str, Any]
     groups: list[dict[str, Any]]
     managed_last_epochs: list[Any]
@@ -52,14 +44,9 @@ class _Snapshot(NamedTuple):
 
 
 class DiscoveredState:
-    """Tracks the schedulers and scalers discovered on this rank.
+    """Tracks this rank's scalers and schedulers, except the ``managed_schedulers`` passed to ``prepare()``.
 
-    Args:
-        managed_schedulers: the schedulers that were passed to ``prepare()``. ProcGuard already steps and
-            saves these, so discovery skips them.
-
-    Attributes:
-        wrappers: ProcGuard's optimizer wrappers. A scheduler may refer to a wrapper instead of its optimizer.
+    A scheduler may refer to one of ProcGuard's optimizer ``wrappers`` instead of its optimizer.
     """
 
     def __init__(
@@ -82,15 +69,10 @@ class DiscoveredState:
         manager.loop_state = self
 
     def resumed(self) -> None:
-        """Snapshot the schedulers after resuming from a checkpoint.
-
-        A script may try to fast-forward a scheduler by calling ``step()`` before training continues. The
-        checkpoint has already restored the scheduler's position, so those calls are rolled back.
-        """
+        """Have the first step undo a script's fast-forwarding of a scheduler that is already restored."""
         self._needs_rollback, self._snapshot = True, self._take_snapshot()
 
     def state_replaced(self) -> None:
-        """Drop the snapshot and pending state dicts, because newer state has been loaded."""
         self._snapshot, self._needs_rollback, self._scaler_snapshots = None, False, []
         self._pending_states.clear()
 
@@ -102,7 +84,6 @@ class DiscoveredState:
         self.sync_plateau_schedulers()
 
     def step_began(self) -> None:
-        """Take a snapshot to roll back to if this step is discarded."""
         self._snapshot = self._take_snapshot()
 
     def before_update(self) -> None:
@@ -138,11 +119,7 @@ class DiscoveredState:
                 self._restore_groups(self._snapshot)
 
     def use_scaler(self, scaler: Any) -> None:
-        """Register the scaler that is stepping the optimizer, and load its pending state dict, if any.
-
-        Loading that state dict can change the loss scale. In that case, the current step is discarded,
-        because its gradients were computed with the old scale.
-        """
+        """Register the scaler. If its saved scale differs, this step's gradients are wrong, so discard it."""
         if not any(each is scaler for each in self._scalers):
             scale = scaler.get_scale()
             self._add_scaler(scaler)
@@ -246,11 +223,8 @@ class DiscoveredState:
                     self._snapshot.schedulers[name] = clone_state(each.state_dict())
                     # The new scheduler's constructor reset the learning rates, so restore them.
                     self._restore_groups(self._snapshot)
-        if (
-            not self._scalers
-            and "scaler 1" in self._pending_states
-            and len(scalers := _enabled_scalers()) == 1
-        ):
+        awaits_scaler = not self._scalers and "scaler 1" in self._pending_states
+        if awaits_scaler and len(scalers := _enabled_scalers()) == 1:
             # If several ``GradScaler`` objects are enabled, ``use_scaler`` must identify the right one.
             self._add_scaler(scalers[0])
 
@@ -310,7 +284,6 @@ def _enabled_scalers() -> list[Any]:
 
 
 def _sort_key(scheduler: Any) -> str:
-    """Return a sort key that distinguishes schedulers of the same class by their settings."""
     values = vars(scheduler)
     code = [
         getattr(getattr(each, "__code__", None), "co_firstlineno", 0) for each in values.get("lr_lambdas", ())

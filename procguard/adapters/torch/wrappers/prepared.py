@@ -15,6 +15,7 @@ from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, Whol
 from procguard.adapters.torch.gradients.optimizer import Optimizer, SchedulerLike
 from procguard.adapters.torch.loop.state import begin_step, loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.verification.duplicate_data import DuplicateData
 from procguard.adapters.torch.wrappers.prepared_step import PreparedStep
 from procguard.client.healing.shards import is_dtensor, local
@@ -105,10 +106,7 @@ class PreparedModel(DistributedDataParallel):
 
 
 class ModelCopy(nn.Module):
-    """The result of deep-copying or pickling a ``PreparedModel``: a local model that does no communication.
-
-    It has the same ``state_dict`` keys as the original.
-    """
+    """A deep copy or pickle of a ``PreparedModel``: a local model with the same ``state_dict`` keys."""
 
     def __init__(self, module: nn.Module) -> None:
         super().__init__()
@@ -153,10 +151,8 @@ class PreparedOptimizer(Optimizer):
     def step(self, closure: Any = None) -> bool:
         """Update the weights if the step commits, and return whether it committed.
 
-        With several optimizers, the last one to call ``step`` in an iteration triggers the commit. The
-        earlier optimizers update their weights provisionally, and return True if they did so. These updates
-        are rolled back if the commit fails. The provisional updates are skipped if the step is already known
-        not to commit.
+        With several optimizers, the last one to step commits. The earlier ones return whether they have made
+        a provisional update, which a failed commit rolls back.
         """
         if "found_inf" in self.__dict__ and (scaler := internals.find_caller(GradScaler, "step")) is not None:
             self._prepared_step.discovered.use_scaler(scaler)
@@ -182,9 +178,8 @@ class PreparedOptimizer(Optimizer):
         return self.manager.current_step(), getattr(self.scheduler, "last_epoch", 0)
 
     def _begin_step(self) -> None:
-        is_begun_elsewhere = (
-            self._prepared_step.sampler is not None or loop_of(self.manager).position.is_in_iteration
-        )
+        in_iteration = loop_of(self.manager).position.is_in_iteration
+        is_begun_elsewhere = self._prepared_step.sampler is not None or in_iteration
         if not (is_begun_elsewhere or self.manager.is_in_step()):
             self.manager.exit_if_stopped()  # exit now, before the training loop consumes another batch
             super()._begin_step()
@@ -220,12 +215,10 @@ class PreparedOptimizer(Optimizer):
         return super()._misuse_message()
 
     def _parameters_with_grad(self) -> list[torch.Tensor]:
-        parameters = (each for group in self.param_groups for each in group["params"])
-        return [each for each in parameters if each.grad is not None and each.requires_grad]
+        return [each for each in parameters_of(self) if each.grad is not None and each.requires_grad]
 
 
 def unknown_parameter_error(parameter: torch.Tensor) -> UsageError:
-    """Return the error for a parameter that is in the optimizer but not in any prepared model."""
     return UsageError(
         f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the model passed to "
         "prepare(); pass all trained modules in a list, with single parameters in an nn.ParameterList, and "

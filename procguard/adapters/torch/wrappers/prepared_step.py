@@ -20,21 +20,13 @@ from procguard.errors import CollectiveMismatch, UsageError
 UPDATES_MAX = 1000
 """The maximum number of ``step`` calls on one optimizer within a single training step."""
 DECAY_WARNING_FACTOR = 1e-3
-"""Warn if the learning rate falls below this fraction of its initial value within the first epoch.
-
-Such a fast decay suggests that a per-epoch scheduler is being stepped after every batch.
-"""
+"""A decay to this fraction within the first epoch suggests a per-epoch scheduler that steps per batch."""
 
 _log = logging.getLogger(__name__)
 
 
 class PreparedStep:
-    """The commit logic that all optimizers of one ``prepare`` call share.
-
-    Args:
-        discovered: the learning rate schedulers and gradient scalers found to act on the optimizers.
-        duplicates: checks whether replicas train on identical batches. None disables the check.
-    """
+    """The commit logic that all optimizers of one ``prepare`` call share."""
 
     def __init__(
         self,
@@ -56,15 +48,10 @@ class PreparedStep:
 
     @property
     def has_updates(self) -> bool:
-        """Whether any optimizer has stepped in the current, still uncommitted training step."""
         return bool(self._updates.counts)
 
     def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
-        """Handle one optimizer's ``step`` call. ``update`` applies its weight update.
-
-        The last optimizer to step triggers the commit. The optimizers that step before it are backed up
-        first, so that their updates can be rolled back.
-        """
+        """Handle one optimizer's ``step`` call. ``update`` applies its weight update."""
         manager, index = self._manager, self.optimizers.index(optimizer)
         if not self.has_updates:
             self.discovered.before_update()
@@ -83,7 +70,6 @@ class PreparedStep:
         return True
 
     def end(self) -> None:
-        """At the end of an iteration, commit the step even if some optimizers have not stepped."""
         if self.has_updates and self._manager.is_in_step():
             self._commit(lambda: None)
 
@@ -113,10 +99,7 @@ class PreparedStep:
         return True
 
     def _check_mismatch(self) -> None:
-        """Raise if the replicas repeatedly disagree on which models a step updates.
-
-        Discarding those steps instead would silently skip an optimizer's updates.
-        """
+        """Raise on repeated mismatches. Discarding them would silently skip an optimizer's updates."""
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
             self._mismatches += 1
             # Tolerate the first mismatch. It can also mean that a peer has finished training, and is running

@@ -17,8 +17,6 @@ from procguard.client.healing.shards import local
 
 
 class Backup:
-    """A copy of one optimizer's parameters and state. Its memory is reused from step to step."""
-
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
         self._tensors: list[torch.Tensor] = []
@@ -54,12 +52,10 @@ class Updates:
         self._applied: list[int] = []
 
     def record_step(self, index: int) -> bool:
-        """Record an ``optimizer.step()`` call, and return whether every optimizer has now stepped."""
         self.counts[index] += 1
         return len(self.counts) == len(self._backups)
 
     def back_up(self, index: int) -> None:
-        """Back up an optimizer before its first tentative update in this step."""
         if index not in self._applied:
             self._backups[index].take()
             self._applied.append(index)

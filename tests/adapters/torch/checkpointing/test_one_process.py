@@ -31,8 +31,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from procguard.adapters.torch import Checkpointer, prepare
 from procguard.adapters.torch.checkpointing import snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
-from procguard.adapters.torch.manager.lone_membership import LoneMembership
 from procguard.client import step as step_package
+from procguard.client.membership.lone_membership import LoneMembership
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
 from procguard.snapshots import directory, keeper
 from procguard.snapshots.directory import CheckpointDirectory

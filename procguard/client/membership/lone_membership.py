@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
-from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.group.client import VoteWait
 from procguard.client.options import RUN_JOB_ID
 from procguard.env import TrainerSettings, Variable
-from procguard.lighthouse.health.batches import SUSPECT_BATCH_FAILURES_MIN
 from procguard.wire.messages import (
+    SUSPECT_BATCH_FAILURES_MIN,
     BadBatch,
     Directive,
     Failure,
@@ -43,8 +43,16 @@ def has_rendezvous_lighthouse(settings: TrainerSettings) -> bool:
     return settings.job_id is not None and is_own_job and not settings.group
 
 
+class RankGroup(Protocol):
+    rank: int
+    size: int
+
+    def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:
+        """Start an all-reduce over the replica's ranks, and return a function that waits for the maxima."""
+
+
 class LoneMembership:
-    """A local substitute for ``Membership``. Quorums form immediately, and the ranks vote over Gloo."""
+    """A local substitute for ``Membership``. Quorums form immediately, and the ranks vote directly."""
 
     incarnation = Incarnation(0, 1)
     can_reuse_quorum = can_prefetch_state = is_lighthouse_unreachable = False
@@ -82,7 +90,6 @@ class LoneMembership:
         return Directive(bad_batches=(BadBatch(report.batch, text, is_certain),))
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
-        """Return whether the step commits on all ranks."""
         own = [not commits, self._requested_stop, bool(wait and wait.error)]
         has_failed, stops, had_error = self._ranks.begin_max(own)()
         self._agreed_stop, self._a_rank_had_error = StopScope(stops), bool(had_error)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.adapters.torch.manager.lone_membership import is_alone
+from procguard.client.membership.lone_membership import is_alone
 from procguard.env import TrainerSettings
 
 RENDEZVOUS = {"PROCGUARD_LIGHTHOUSE": "node-0", "PROCGUARD_JOB_ID": "run", "PROCGUARD_RUN_JOB_ID": "run"}
