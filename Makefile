@@ -131,12 +131,15 @@ test-cuda: $(CUDA)/.ready
 	$(CUDA)/bin/python -m tests.cuda -q -n 2 --dist loadfile
 	$(CUDA)/bin/python -m pytest -q tests/adapters/torch/test_internals.py
 
-$(CUDA)/.ready: pyproject.toml
+$(CUDA)/.torch-ready:
 	@$(CHECK_PYTHON)
 	@echo 'Setting up $(CUDA), once. The CUDA build of PyTorch takes about 6 GB.'
 	test -x $(CUDA)/bin/python || $(PYTHON) -m venv $(CUDA)
-	$(CUDA)/bin/python $(PIP_INSTALL) torch==2.14.1 hypothesis pytest pytest-xdist \
-		--editable '.[lightning,transformers]'
+	$(CUDA)/bin/python $(PIP_INSTALL) torch==2.14.1
+	touch $@
+
+$(CUDA)/.ready: pyproject.toml $(CUDA)/.torch-ready
+	$(CUDA)/bin/python $(PIP_INSTALL) hypothesis pytest pytest-xdist --editable '.[lightning,transformers]'
 	-$(CUDA)/bin/python -c 'import $(LATE_IMPORTS), procguard.adapters.lightning, procguard.adapters.transformers'
 	touch $@
 
