@@ -55,7 +55,6 @@ SLOW = {
     "tests/adapters/torch/test_late_restart.py": [],
     "tests/adapters/torch/test_reference.py": [
         "test_weights_match_one_process*[ddp-2-True-*]",
-        "test_weights_match_one_process*[fsdp-2-False-zero_grad first-*]",
         "test_with_a_fixed_global_batch_size_weights_match*[plain-1-5-*]",
     ],
     "tests/adapters/torch/test_scripts.py": ["test_all_replicas_raise_if_their_final_weights_differ*"],
@@ -186,7 +185,7 @@ SLOW = {
         "test_a_replica_with_nan_gradients*",
         "test_the_reachability_check_reports_only*",
     ],
-    "tests/test_healing.py": ["test_a_failed_state_transfer_is_retried*"],
+    "tests/test_healing.py": ["test_a_failed_state_transfer_is_retried*[cut off]"],
     "tests/test_job_with_keys.py": [
         "test_a_job_with_keys_keeps_training*",
         "test_only_an_operator_can_drain*",
@@ -196,7 +195,7 @@ SLOW = {
         "test_a_trainer_killed_mid_step*",
         "test_trainers_survive_a_lighthouse_restart*",
     ],
-    "tests/test_replica_groups.py": ["test_when_one_rank_is_killed*"],
+    "tests/test_replica_groups.py": ["test_when_one_rank_is_killed*[1-9-*]"],
     "tests/test_standing_quorum.py": ["test_peers_lose_no_step_when_a_replica_leaves*"],
     "tests/test_step_memory.py": [],
     "tests/test_stop.py": [],

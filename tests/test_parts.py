@@ -57,6 +57,7 @@ def test_a_slow_file_keeps_only_the_listed_case_in_the_core(case, kind):
         ([], "3 passed, 1 skipped"),
     ],
 )
+@pytest.mark.slow
 def test_the_part_option_selects_tests_and_turns_a_missing_package_skip_into_a_failure(
     tmp_path, monkeypatch, options, summary
 ):

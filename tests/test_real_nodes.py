@@ -80,7 +80,10 @@ def check_training(hosts, directory, command, ranks=2):
 
 @pytest.mark.parametrize(
     ("options", "ranks"),
-    [(("--replicas=2", "--nproc-per-node=2"), 4), (("--replicas=1",), 2)],
+    [
+        (("--replicas=2", "--nproc-per-node=2"), 4),
+        pytest.param(("--replicas=1",), 2, marks=pytest.mark.chaos),
+    ],
     ids=["two ranks per replica", "a replica that spans nodes"],
 )
 def test_replicas_train_if_each_host_name_is_loopback_on_its_own_host(start_hosts, tmp_path, options, ranks):
@@ -96,9 +99,10 @@ def test_replicas_train_if_each_host_name_is_loopback_on_its_own_host(start_host
             ("--nnodes=2", "--rdzv-backend=c10d", "--rdzv-endpoint=node-0", "--rdzv-id=x"),
             marks=pytest.mark.chaos,
         ),
-        (
+        pytest.param(
             Names.NONE,
             ("--nnodes=2", "--rdzv-backend=procguard", f"--rdzv-endpoint={address(2)}", "--rdzv-id=x"),
+            marks=pytest.mark.chaos,
         ),
     ],
     ids=["static", "c10d", "procguard"],

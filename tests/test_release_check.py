@@ -7,6 +7,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY
 from tests.release_check import commands
 
@@ -22,6 +24,7 @@ def test_a_larger_budget_extends_the_nemesis_jobs_of_the_same_seed():
     assert "--checkpoints" in short[0] and "--checkpoints" not in short[1]
 
 
+@pytest.mark.slow
 def test_the_seed_selects_the_tests_that_run_before_the_time_is_used(tmp_path, monkeypatch):
     suite = tmp_path / "test_suite.py"
     suite.write_text("".join(f"def test_{number}(): pass\n" for number in range(50)))

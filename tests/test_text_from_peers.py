@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse
 
 TRAINER = """
@@ -29,6 +31,7 @@ manager.shutdown()
 """
 
 
+@pytest.mark.slow
 def test_a_trainer_log_escapes_control_characters_and_replaces_invalid_utf8():
     """The control character is in a crashed peer's replica ID, and the invalid byte is in a stop reason."""
     with Lighthouse("--port=0", "--log-level=INFO").listening() as lighthouse:

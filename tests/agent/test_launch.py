@@ -49,6 +49,7 @@ def test_elastic_launch_returns_none_for_each_rank_if_the_entrypoint_is_an_execu
     assert elastic_launch(config(tmp_path), sys.executable)("-c", "pass") == {0: None, 1: None}
 
 
+@pytest.mark.slow
 def test_a_worker_failure_raises_child_failed_error_with_its_rank_and_exit_code(tmp_path: Path) -> None:
     with pytest.raises(ChildFailedError, match=r"fail FAILED\. First observed failure on rank 1") as raised:
         elastic_launch(config(tmp_path), fail)("1")
@@ -61,6 +62,7 @@ def test_an_unpicklable_function_is_a_usage_error(tmp_path: Path) -> None:
         elastic_launch(config(tmp_path), lambda: 1)()
 
 
+@pytest.mark.slow
 def test_after_a_worker_fails_the_local_agent_reports_its_rank_and_a_failed_worker_group(
     tmp_path: Path,
 ) -> None:

@@ -259,6 +259,7 @@ def test_parsing_a_malformed_step_report_returns_none(line: bytes) -> None:
 
 
 @pytest.mark.parametrize("is_worker_older", [True, False])
+@pytest.mark.slow
 def test_step_reports_and_timeout_pauses_work_between_different_worker_and_agent_releases(
     run, tmp_path, is_worker_older
 ):
@@ -278,6 +279,7 @@ def test_step_reports_and_timeout_pauses_work_between_different_worker_and_agent
     assert "after step 7" in errors
 
 
+@pytest.mark.slow
 def test_a_hang_with_no_restarts_left_exits_with_1_rather_than_143(run: Run) -> None:
     """Exit code 143 would wrongly suggest that the agent itself received SIGTERM."""
     program = "import time; from procguard.client import report_step; report_step(7); time.sleep(1000)"
@@ -322,6 +324,7 @@ sys.exit(4)
     assert len(starts) == 3
 
 
+@pytest.mark.slow
 def test_a_restarted_worker_that_hangs_before_its_first_step_is_detected_and_fails_the_job(run: Run) -> None:
     program = """\
 import os, time

@@ -319,6 +319,7 @@ def test_an_invalid_option_value_exits_with_2(
 # --- watching
 
 
+@pytest.mark.slow
 def test_watch_reconnects_after_a_lighthouse_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     port = free_ports()

@@ -262,6 +262,7 @@ def test_the_end_of_a_pause_is_reported_again_if_the_agents_socket_was_unavailab
     assert [report.paused for report in agent()] == [1, 0]
 
 
+@pytest.mark.slow
 def test_hang_detection_is_paused_while_torch_compile_is_compiling(agent):
     torch = pytest.importorskip("torch")
     seen = []

@@ -119,6 +119,7 @@ def test_old_module_paths_keep_the_old_names_of_renamed_methods():
     assert pid_file.withdraw is pid_file.remove_temp_file
 
 
+@pytest.mark.slow
 def test_old_module_paths_can_be_imported_in_a_new_interpreter():
     code = "from procguard import status; import " + ", ".join(f"procguard.{name}" for name in ALIASES)
     subprocess.run(

@@ -435,6 +435,7 @@ class CustomAdapter(MockCommunicationAdapter):
         return {"GREETING": f"{self.greeting}, {worker_id}"}
 
 
+@pytest.mark.slow
 def test_a_custom_adapter_is_loaded_by_import_path_and_can_set_worker_environment_variables(
     tmp_path: Path,
 ) -> None:

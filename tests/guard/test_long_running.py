@@ -67,6 +67,7 @@ def test_reload_and_status_work_after_the_guards_working_directory_is_removed(
         assert client.states() == {"a": "running", "b": "running"}
 
 
+@pytest.mark.slow
 def test_failed_and_finished_workers_keep_their_status_after_a_guard_restart(tmp_path):
     workers = [worker("a"), worker("bad", "false", restart="never"), worker("done", "true")]
     with Guard(tmp_path, workers, **INDEPENDENT) as guard:

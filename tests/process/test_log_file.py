@@ -201,6 +201,7 @@ def test_no_output_is_lost_if_several_rotations_are_interrupted_by_a_kill(
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(st.integers(-3000, 3000), st.integers(0, 9000), st.integers(0, 60)), max_size=12))
+@pytest.mark.slow
 def test_log_copy_has_no_gaps_or_duplicates_after_a_kill_at_any_point(
     operations: list[tuple[int, int, int]],
 ) -> None:

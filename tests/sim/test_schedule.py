@@ -5,6 +5,8 @@ A schedule is derived from a seed, and lists the members (training processes) an
 
 from __future__ import annotations
 
+import pytest
+
 from sim.schedule import Kind, schedule_of
 
 SEEDS = range(1, 400)
@@ -24,6 +26,7 @@ def test_a_schedule_never_permanently_removes_so_many_members_that_no_quorum_can
         assert len(schedule.names) - gone >= max(2, schedule.min_replicas)
 
 
+@pytest.mark.slow
 def test_number_of_members_can_be_fixed_and_otherwise_ranges_from_2_to_more_than_32() -> None:
     assert {len(schedule_of(seed, 3, 3).names) for seed in SEEDS} == {3}
     sizes = {len(schedule_of(seed).names) for seed in range(1, 3000)}

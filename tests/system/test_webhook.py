@@ -76,6 +76,7 @@ def test_send_drops_events_beyond_the_queue_limit_instead_of_blocking_on_a_hung_
     hook.close()
 
 
+@pytest.mark.slow
 def test_lighthouse_posts_a_replica_failed_event_to_its_webhook_url(server):
     with Lighthouse("--port=0", f"--webhook-url=http://127.0.0.1:{server.server_port}/") as lighthouse:
         lighthouse.listening()

@@ -33,7 +33,9 @@ def forkserver():
 
 
 def marks(restart):
-    return () if restart in ("resume_mid_epoch", "heal_at_boundary") else pytest.mark.slow
+    if restart in ("resume_twice", "heal_in_last_step"):
+        return pytest.mark.chaos
+    return () if restart == "resume_mid_epoch" else pytest.mark.slow
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,7 @@ def job(cluster, forkserver, tmp_path):
     job.kill()
 
 
+@pytest.mark.slow
 def test_a_step_is_retried_if_one_rank_raises_an_error_in_the_middle_of_the_backward_pass(job):
     """Two replicas of three ranks still reach the same weights as single-process training."""
     expected = reference.train([list(range(6 * step, 6 * step + 6)) for step in range(4)])[0]
@@ -45,6 +46,7 @@ def test_a_step_is_retried_if_one_rank_raises_an_error_in_the_middle_of_the_back
     ("mode", "order"),
     [("fsdp", [*range(8)]), ("fsdp", [7, 6, 5, 4, 0, 1, 2, 3]), ("plain", [*range(8)][::-1])],
 )
+@pytest.mark.slow
 def test_each_gradient_is_sent_once_and_sending_overlaps_the_backward_pass(job, mode, order):
     """At least 45% of the gradient data is sent before the backward pass reaches the first block.
 
@@ -69,6 +71,7 @@ def test_each_gradient_is_sent_once_and_sending_overlaps_the_backward_pass(job, 
         torch.testing.assert_close(torch.tensor(result["weights"]), expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_parameter_used_only_in_a_failed_step_gets_no_weight_decay(job):
     """With ``zero_grad(set_to_none=False)``, a failed step must not leave a zero gradient behind."""
     assert job.run("kept_gradients", ranks=2) == [[0.125, 0.125, 1.0, 1.0]] * 2

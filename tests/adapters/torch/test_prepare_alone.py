@@ -174,6 +174,7 @@ def test_the_loader_length_accounts_for_accumulation_global_batch_size_and_repli
 
 @pytest.mark.parametrize("loop", ["range", "set_epoch", "while", "own counter"])
 @pytest.mark.parametrize("scheduler_after_prepare", [False, True], ids=["scheduler first", "scheduler last"])
+@pytest.mark.slow
 def test_a_resumed_loop_ends_with_the_same_step_weights_and_lr_as_an_uninterrupted_loop(
     start, tmp_path, loop, scheduler_after_prepare
 ):
@@ -363,6 +364,7 @@ def test_automatic_scheduler_discovery_runs_at_most_three_times_in_40_steps(
 
 @pytest.mark.parametrize("stop_after", [3, 4, None], ids=["boundary", "within", "finished"])
 @pytest.mark.parametrize("loop", ["epochs", "range"])
+@pytest.mark.slow
 def test_weight_initialization_and_per_epoch_code_do_not_take_effect_twice_after_a_resume(
     start, tmp_path, loop, stop_after
 ):

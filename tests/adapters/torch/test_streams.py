@@ -158,6 +158,7 @@ def test_a_surviving_replica_continues_a_failed_peers_shard_without_rereading_it
 
 
 @in_new_interpreter
+@pytest.mark.slow
 def test_the_shuffled_order_does_not_depend_on_the_number_of_loader_workers_or_replicas():
     """The order does change from one epoch to the next."""
     options = {"global_batch_size": 6, "shuffle_buffer": 5}

@@ -131,7 +131,7 @@ def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_li
     assert "outcome: finished" in procguard("status", f"--checkpoint-dir={tmp_path / 'shared'}").stderr
 
 
-@pytest.mark.slow
+@pytest.mark.chaos
 def test_with_master_addr_the_job_survives_node_0_and_replaced_nodes_find_the_successor(run, tmp_path):
     options = "--replicas=3", "--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
 
@@ -233,8 +233,8 @@ def test_a_second_multi_node_job_on_the_same_port_fails_and_does_not_join_the_fi
     assert [row[0] for row in lines(tmp_path / "rounds")] == ["first", "first"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("mode", [["--replicas=2"], pytest.param([], marks=pytest.mark.chaos)])
+@pytest.mark.chaos
+@pytest.mark.parametrize("mode", [["--replicas=2"], []])
 def test_a_node_that_joined_another_job_warns_and_leaves_once_its_own_node_0_starts(run, tmp_path, mode):
     options = *mode, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={master_port()}"
 

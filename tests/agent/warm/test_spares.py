@@ -53,7 +53,9 @@ def is_gone(process):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [True, False], ids=["replicas", "one world"])
+@pytest.mark.parametrize(
+    "replicas", [True, pytest.param(False, marks=pytest.mark.chaos)], ids=["replicas", "one world"]
+)
 def test_a_spares_first_workers_are_warm_and_see_their_own_rank(run, tmp_path, replicas):
     (tmp_path / "site-packages").mkdir()
     for name, text in PACKAGES.items():

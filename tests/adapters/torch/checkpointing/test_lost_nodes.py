@@ -94,6 +94,7 @@ def test_a_replicated_model_is_not_mirrored(runs, make_keeper):
     assert train_until_hung(runs, "--checkpointer", keepers=keepers, holder=keepers[0]) == 0
 
 
+@pytest.mark.slow
 def test_a_job_that_is_short_of_memory_drops_its_mirrors_and_reports_the_rollback_after_a_loss(
     runs, make_keeper, monkeypatch
 ):
@@ -195,7 +196,7 @@ def two_launchers(runs, *words, nnodes, fault, mirrors, python=("-m", "procguard
         yield nodes
 
 
-@pytest.mark.slow
+@pytest.mark.chaos
 def test_procguard_run_hands_over_its_shard_when_a_worker_exits_with_code_94(runs):
     require_fsdp2()
     with two_launchers(runs, *FSDP, nnodes="1:2", fault=94, mirrors=False, python=("-c", SLOW_DISK)) as nodes:
