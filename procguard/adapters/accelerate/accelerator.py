@@ -17,7 +17,7 @@ from torch import nn
 from procguard.adapters.accelerate import checkpoints
 from procguard.adapters.accelerate.optimizer import CommittingOptimizer, CommittingScheduler
 from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
-from procguard.adapters.accelerate.train_loader import TrainLoader
+from procguard.adapters.accelerate.train_loader import Rates, TrainLoader
 from procguard.adapters.torch import ElasticSampler, PreparedModel, TrainingManager, prepare
 from procguard.adapters.torch.data.generator_order import generator_seed
 from procguard.adapters.torch.gradients.kept_gradients import KeptGradients
@@ -213,8 +213,13 @@ class Accelerator(accelerate.Accelerator):
         if self._train_loader is not None:
             return super().prepare_data_loader(data_loader, device_placement, *args, **kwargs)
         moves = self.device_placement if device_placement is None else device_placement
-        self._train_loader = TrainLoader(self, data_loader, self._replicas, moves)
+        self._train_loader = TrainLoader(self, data_loader, self._replicas, moves, self._read_rates)
         return self._train_loader
+
+    def _read_rates(self) -> Rates:
+        groups = [group for each in self._prepared_optimizers for group in each.param_groups]
+        positions = [getattr(each.scheduler, "last_epoch", None) for each in self._prepared_schedulers]
+        return positions, [float(group.get("lr") or 0) for group in groups]
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Include objects in ``save_state`` and in the state that a restarted replica loads from a peer."""

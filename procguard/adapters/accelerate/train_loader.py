@@ -15,6 +15,9 @@ from procguard.adapters.torch.loop.position import Counting
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.errors import UsageError
 
+Rates = tuple[list[Any], list[float]]
+"""The positions of the prepared schedulers, and the learning rates."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -32,16 +35,23 @@ class TrainLoader:
         is_catching_up: whether the script's loop is in an epoch that the job has already completed.
     """
 
-    def __init__(self, accelerator: Any, source: Any, replicas: int, move_to_device: bool) -> None:
+    def __init__(
+        self,
+        accelerator: Any,
+        source: Any,
+        replicas: int,
+        move_to_device: bool,
+        read_rates: Callable[[], Rates],
+    ) -> None:
         self._accelerator, self._replicas, self._move_to_device = accelerator, replicas, move_to_device
-        self.source = source
+        self.source, self._read_rates = source, read_rates
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
         self._uses_epochs_iterator = self._is_told_epoch = self._has_looped = self._has_loaded_state = False
         self._registered_state: Callable[[], Any] = list
         self._iterator: Callable[[], Any] = lambda: None
-        self._rates: tuple[list[Any], list[float]] | None = None
+        self._rates: Rates | None = None
         """The result of ``_read_rates`` just before the code that a restarted script repeats."""
 
     def connect(self, elastic: ElasticLoader, registered_state: Callable[[], Any]) -> None:
@@ -168,13 +178,6 @@ class TrainLoader:
             # Healing during a failed step can move this replica to a later epoch than the script's loop.
             self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
         self._rates = self._read_rates()
-
-    def _read_rates(self) -> tuple[list[Any], list[float]]:
-        """Return the positions of the prepared schedulers, and the learning rates."""
-        schedulers = [each.scheduler for each in self._accelerator._prepared_schedulers]
-        groups = [group for each in self._accelerator._prepared_optimizers for group in each.param_groups]
-        positions = [getattr(each, "last_epoch", None) for each in schedulers]
-        return positions, [float(group.get("lr") or 0) for group in groups]
 
     def _warn_if_rates_changed(self) -> None:
         before, self._rates = self._rates, None
