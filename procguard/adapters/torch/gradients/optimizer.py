@@ -62,7 +62,7 @@ class Optimizer(torch.optim.Optimizer):
         loop_of(manager).turns.add(self)
         if scheduler is not None:
             _check_schedule(scheduler)
-            loop_of(manager).register(manager, "schedule", scheduler)
+            register_scheduler(manager, scheduler)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
@@ -212,3 +212,7 @@ def required_arguments(scheduler: Any) -> list[str]:
     return [
         p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
     ]
+
+
+def register_scheduler(manager: Any, scheduler: SchedulerLike) -> None:
+    loop_of(manager).register(manager, "schedule", scheduler)
