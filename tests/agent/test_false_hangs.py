@@ -98,7 +98,8 @@ def test_suspending_the_launcher_and_its_workers_for_longer_than_the_timeout_is_
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
 def test_send_recv_calls_a_slow_torch_compile_and_work_after_destroy_process_group_are_not_hangs(run):
     program = """\
-import time, torch, torch._dynamo, torch.distributed as dist
+import time, torch, torch.distributed as dist
+torch.compile(lambda x: x, backend=lambda graph, inputs: graph)  # its imports may outlast the short timeout
 dist.init_process_group("gloo")
 dist.barrier()
 for _ in range(30):

@@ -166,8 +166,9 @@ def test_a_listener_process_survives_job_wide_signals_that_arrive_during_its_sta
 
 
 def test_describe_exit_returns_the_exit_code_or_signal_of_a_listener_process(
-    start_listener_process: Start,
+    start_listener_process: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(hosts_module, "EXIT_STATUS_TIMEOUT_S", DEADLINE_S)  # Python exits slowly under load
     host = start_listener_process()
     receive(host.link)
     host.link.send(UncaughtError("exit"))
