@@ -8,6 +8,7 @@ of a guard.
 from __future__ import annotations
 
 import json
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -66,6 +67,8 @@ class World:
 
     def __init__(self) -> None:
         self.now = 1000.0
+        self.lock = threading.RLock()
+        """Makes each start, exit and status query atomic, as it is in ``ProcessManager``."""
         self.living: dict[str, Process] = {}
         self.ended: dict[str, WorkerState] = {}
         self.pids = 100
@@ -77,19 +80,21 @@ class World:
         """Tasks that were on two running workers at the same time. This list must stay empty."""
 
     def spawn(self, worker_id: str, environment: Mapping[str, str]) -> None:
-        assert worker_id not in self.living, "started twice"
         tasks = tuple(json.loads(environment.get("PROCGUARD_TASKS", "[]")))
-        for other in self.living.values():
-            self.duplicated_tasks += set(other.tasks) & set(tasks)
-        self.pids += 1
-        self.living[worker_id] = Process(self.pids, tasks, dict(environment))
-        self.starts[worker_id] += 1
-        self.ended.pop(worker_id, None)
+        with self.lock:
+            assert worker_id not in self.living, "started twice"
+            for other in self.living.values():
+                self.duplicated_tasks += set(other.tasks) & set(tasks)
+            self.pids += 1
+            self.living[worker_id] = Process(self.pids, tasks, dict(environment))
+            self.starts[worker_id] += 1
+            self.ended.pop(worker_id, None)
 
     def end(self, worker_id: str, state: WorkerState = WorkerState.FAILED) -> None:
         """Terminate the worker's process, if it is running, and leave it in ``state``."""
-        if self.living.pop(worker_id, None) is not None:
-            self.ended[worker_id] = state
+        with self.lock:
+            if self.living.pop(worker_id, None) is not None:
+                self.ended[worker_id] = state
 
     def reconnect(self, worker_id: str) -> None:
         """Reconnect the worker's remote agent and run its pending commands."""
@@ -133,13 +138,14 @@ class FakeManager:
         return {worker_id: self.get_worker_status(worker_id) for worker_id in self.configs}
 
     def get_worker_status(self, worker_id: str) -> WorkerStatus:
-        if worker_id in self.world.unreachable:
-            return WorkerStatus(worker_id, WorkerState.UNREACHABLE, host="far")
-        if worker_id in self.world.living:
-            return WorkerStatus(worker_id, WorkerState.RUNNING, self.world.living[worker_id].pid)
-        if worker_id in self.waiting:
-            return WorkerStatus(worker_id, WorkerState.WAITING)
-        return WorkerStatus(worker_id, self.world.ended.get(worker_id, WorkerState.STOPPED))
+        with self.world.lock:
+            if worker_id in self.world.unreachable:
+                return WorkerStatus(worker_id, WorkerState.UNREACHABLE, host="far")
+            if worker_id in self.world.living:
+                return WorkerStatus(worker_id, WorkerState.RUNNING, self.world.living[worker_id].pid)
+            if worker_id in self.waiting:
+                return WorkerStatus(worker_id, WorkerState.WAITING)
+            return WorkerStatus(worker_id, self.world.ended.get(worker_id, WorkerState.STOPPED))
 
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
