@@ -210,7 +210,7 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
 	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
-		--editable '.[dev,lightning,transformers,torchft]'
+		--editable '.[bucket,dev,lightning,transformers,torchft]'
 	touch $@
 
 # ProcGuard and what it is measured beside. PyTorch comes first: pip then takes it as it is.

@@ -26,6 +26,7 @@ from procguard.agent.torch_compat import plugins
 from procguard.agent.watch.health_port import report_healthy
 from procguard.client.rendezvous.rounds import Rendezvous
 from procguard.errors import AgentError, ChildFailedError, UsageError
+from procguard.snapshots.storage.locations import absolute
 
 CHECKPOINT_DIR_VARIABLE = "PROCGUARD_CHECKPOINT_DIR"
 TIMEOUT_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
@@ -113,7 +114,7 @@ class elastic_launch:
             config.master_port,
             config.local_addr,
             config.rdzv_backend,
-            os.path.abspath(config.checkpoint_dir) if config.checkpoint_dir else "",
+            absolute(config.checkpoint_dir) if config.checkpoint_dir else "",
             tuple(word for word in arguments if isinstance(word, str)),
         )
         with ExitStack() as stack:

@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
-from pathlib import Path
 
 import click
 
@@ -24,6 +23,7 @@ from procguard.admin.query import VARIABLE, Target, as_json, ask, exchange, find
 from procguard.cli import health
 from procguard.env import Address, parse_name
 from procguard.errors import LighthouseError
+from procguard.snapshots.storage.locations import locate
 from procguard.system.text import format_duration, join_names, printable, table, truncate
 from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import (
@@ -238,7 +238,7 @@ def show(
         nonlocal target
         if checkpoint_dir:
             target = target._replace(
-                address=find_lighthouse(Path(checkpoint_dir)), origin="from --checkpoint-dir"
+                address=find_lighthouse(locate(checkpoint_dir)), origin="from --checkpoint-dir"
             )
         snapshot = ask(target, job_id, timeout_s)
         if json_wanted:

@@ -82,8 +82,9 @@ def _address_or_lease(context: click.Context, option: click.Parameter, value: st
     if value is not None:
         raise UsageError("--lighthouse and --checkpoint-dir both select a lighthouse; remove one")
     from procguard.admin.lease import find_lighthouse
+    from procguard.snapshots.storage.locations import locate
 
-    return str(find_lighthouse(Path(directory)))
+    return str(find_lighthouse(locate(directory)))
 
 
 def lighthouse_option(command: Callable[..., Any]) -> Callable[..., Any]:

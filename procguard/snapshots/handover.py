@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from uuid import uuid4
 
 import msgspec
 
-from procguard.snapshots.directory import STAGING, CheckpointDirectory
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.layouts import STAGING
 from procguard.snapshots.slots import Snapshot
 
 STALL_S = 60.0
@@ -36,7 +36,7 @@ class Handover:
     """This node's marker in one checkpoint directory. Failures are left for the write itself to report."""
 
     def __init__(self, directory: CheckpointDirectory) -> None:
-        self._path = directory.path / STAGING / f"handover-{uuid4().hex}.json"
+        self._storage, self._name = directory.storage, f"{STAGING}/handover-{uuid4().hex}.json"
         self._marker: Marker | None = None
         self._written_at = 0.0
 
@@ -51,29 +51,25 @@ class Handover:
         if self._marker is not None:
             self._marker = None
             with suppress(OSError):
-                self._path.unlink()
+                self._storage.delete(self._name)
 
     def _write(self, marker: Marker) -> None:
         self._marker, self._written_at = marker, time.monotonic()
-        temporary = self._path.with_suffix(".new")
         with suppress(OSError):
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            try:
-                temporary.write_bytes(msgspec.json.encode(marker))
-                temporary.replace(self._path)
-            finally:
-                temporary.unlink(missing_ok=True)
+            self._storage.put(self._name, msgspec.json.encode(marker))
 
 
-def markers(directory: CheckpointDirectory) -> dict[Path, Marker]:
+def markers(directory: CheckpointDirectory) -> dict[str, Marker]:
     """Return the current markers, and delete those of nodes that were lost long ago."""
-    found = {}
-    for path in (directory.path / STAGING).glob("handover-*.json"):
-        with suppress(OSError, msgspec.DecodeError, ValueError, RecursionError), path.open("rb") as file:
-            if time.time() - path.stat().st_mtime > 10 * STALL_S:  # generous, because clocks differ
-                path.unlink()
-            else:
-                found[path] = msgspec.json.decode(file.read(MARKER_BYTES_MAX), type=Marker)
+    found, storage = {}, directory.storage
+    for entry in storage.entries(STAGING):
+        if entry.name.startswith("handover-") and entry.name.endswith(".json"):
+            path = f"{STAGING}/{entry.name}"
+            with suppress(OSError, msgspec.DecodeError, ValueError, RecursionError):
+                if time.time() - entry.modified > 10 * STALL_S:  # generous, because clocks differ
+                    storage.delete(path)
+                else:
+                    found[path] = msgspec.json.decode(storage.read(path, MARKER_BYTES_MAX), type=Marker)
     return found
 
 
@@ -94,7 +90,7 @@ def await_handovers(
             seen, changed_at = (needed, files), time.monotonic()
         elif time.monotonic() - changed_at > STALL_S:
             for path in needed:  # so that no later resume waits for them again
-                path.unlink(missing_ok=True)
+                directory.storage.delete(path)
             return False
         time.sleep(POLL_S)
     return True

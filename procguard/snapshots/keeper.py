@@ -32,13 +32,14 @@ from tempfile import TemporaryDirectory, gettempdir
 from uuid import uuid4
 
 from procguard.env import DIRECTORY_REPORT, Variable
-from procguard.errors import CheckpointError, ProcGuardError
+from procguard.errors import CheckpointError, ProcGuardError, UsageError
 from procguard.snapshots.channel import PROTOCOL, connect, receive, send, short_address
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.handover import STALL_S, Handover
 from procguard.snapshots.mirrors.service import MirrorService
 from procguard.snapshots.owners import check_owner
 from procguard.snapshots.slots import SLOTS_PER_RANK, Overwritten, Slot, Snapshot, snapshots_in
+from procguard.snapshots.storage.locations import Location, locate
 
 SOCKET_ENV_VAR = "PROCGUARD_SNAPSHOTS"
 GRACE_S = 3.0
@@ -68,8 +69,8 @@ class SnapshotKeeper:
         self.stop_requested = False
         self._node = uuid4().hex
         self._lock = threading.Lock()
-        self._slots: dict[Path, list[Slot]] = {}
-        self._mirrors: dict[Path, MirrorService] = {}
+        self._slots: dict[Location, list[Slot]] = {}
+        self._mirrors: dict[Location, MirrorService] = {}
         self._saving: threading.Event | None = None
         """Cancels the write that ``save`` has started."""
         self._lost: set[int] = set()
@@ -162,12 +163,12 @@ class SnapshotKeeper:
                 threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:
-        with connection, suppress(OSError, ValueError, KeyError, TypeError):
+        with connection, suppress(OSError, ValueError, KeyError, TypeError, UsageError):
             send(connection, {"protocol": PROTOCOL, "node": self._node, "mirrors": True})
             request = receive(connection)[0]
             with self._lock:
                 self._report_directory(request["directory"])
-                path = Path(request["directory"])
+                path = locate(request["directory"])
                 mirrors = self._mirrors.setdefault(path, MirrorService(self.save))
             if request.get("mirrors"):
                 mirrors.serve_trainer(connection)
@@ -318,7 +319,7 @@ class KeeperLink:
         self.node: str = greeting["node"]
         self.has_mirrors: bool = greeting.get("mirrors", False)
 
-    def slots(self, directory: Path, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
+    def slots(self, directory: Location, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
         """Return the slots of each rank on this node.
 
         ``on_restart`` is called on another thread when the launcher is about to restart the trainers.
@@ -331,7 +332,7 @@ class KeeperLink:
         ).start()
         return slots
 
-    def announce_directory(self, directory: Path) -> None:
+    def announce_directory(self, directory: Location) -> None:
         send(self._socket, {"directory": str(directory), "ranks": 0})
 
     def request_save(self, is_wanted: bool) -> None:
@@ -374,7 +375,7 @@ def _await_writers(
         time.sleep(min(idle_s / 4, 5 * POLL_S))
 
 
-def announce_directory(directory: Path) -> None:
+def announce_directory(directory: Location) -> None:
     """Tell this trainer's launcher, if it has one, which checkpoint directory the job uses.
 
     Then wait until the launcher has read the lease there. A replaced node 0 could otherwise train with its

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, fields
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.directory import MANIFEST
 from procguard.snapshots.slots import SLOTS_MAX
+from procguard.snapshots.storage.locations import BucketUrl, Location, locate
 
 STOP_SIGNALS = ("SIGTERM", "SIGUSR1")
 
@@ -20,7 +20,7 @@ STOP_SIGNALS = ("SIGTERM", "SIGUSR1")
 class CheckpointOptions:
     """Validated checkpoint arguments. The constructor raises ``UsageError`` for an invalid value."""
 
-    checkpoint_dir: Path
+    checkpoint_dir: Location
     checkpoint_every: int | timedelta = timedelta(minutes=10)
     keep_checkpoints: int = 3
     snapshot_every: int | None = None
@@ -55,9 +55,17 @@ class CheckpointOptions:
                 raise UsageError(f"{next(iter(given))} requires checkpoint_dir; pass a directory")
             return None
         name = os.fspath(directory) if isinstance(directory, (str, os.PathLike)) else None
-        if not isinstance(name, str) or not name or "://" in name or "\0" in name:
-            raise UsageError(f"checkpoint_dir is {directory!r}; use the path of a mounted directory")
-        path = Path(name).expanduser().resolve()
+        if not isinstance(name, str) or not name or "\0" in name:
+            raise UsageError(
+                f"checkpoint_dir is {directory!r}; use the path of a mounted directory or a bucket's URL"
+            )
+        try:
+            location = locate(name)
+        except UsageError as error:
+            raise UsageError(f"checkpoint_dir {error}") from None
+        if isinstance(location, BucketUrl):
+            return cls(location, **given)
+        path = location.expanduser().resolve()
         if os.path.exists(path / MANIFEST) and os.path.exists(path / ".metadata"):
             raise UsageError(f"checkpoint_dir {name!r} is a single checkpoint; pass {str(path.parent)!r}")
         return cls(path, **given)

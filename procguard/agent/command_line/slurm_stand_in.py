@@ -16,13 +16,13 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import Path
 
-from procguard.admin.lease import LEASE_DIRECTORY, read_lease
+from procguard.admin.lease import LEASE_DIRECTORY, RECORD_BYTES_MAX, read_lease
 from procguard.agent.command_line import slurm
 from procguard.agent.files.console import STDERR_FD, STDOUT_FD
 from procguard.agent.hosting.core import LAPSED_S, RENEW_S
 from procguard.exit_codes import SIGNAL_BASE, STOPPED
+from procguard.snapshots.storage.locations import locate, storage_at
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class StandIn:
         environment: Mapping[str, str],
         run_command: slurm.RunCommand = slurm.run_command,
     ) -> None:
-        self._directory = Path(directory) if directory else None
+        self._directory = locate(directory) if directory else None
         self._environment, self._run_command = environment, run_command
         self._job = environment["SLURM_JOB_ID"]
         self._step = f"{self._job}.{environment['SLURM_STEP_ID']}.{environment.get('SLURM_RESTART_COUNT', 0)}"
@@ -87,16 +87,18 @@ class StandIn:
         """
         if self._directory is None:
             return False
-        note = self._directory / LEASE_DIRECTORY / EXIT_NOTE
+        storage, note = storage_at(self._directory), f"{LEASE_DIRECTORY}/{EXIT_NOTE}"
         with suppress(OSError):
             if self._environment.get("SLURM_NODEID") == "0":
-                note.write_text(self._step, encoding="utf-8")
+                if storage.names(LEASE_DIRECTORY):
+                    storage.put(note, self._step.encode())
                 return False
             record = read_lease(self._directory)
             if record is not None and record.is_released and record.host == socket.gethostname():
                 with suppress(OSError):
-                    is_recent = abs(note.parent.stat().st_mtime - note.stat().st_mtime) < TAKEOVER_S
-                    return not (is_recent and note.read_bytes() == self._step.encode())
+                    times = {each.name: each.modified for each in storage.entries(LEASE_DIRECTORY)}
+                    is_recent = max(times.values(), default=0.0) - times.get(EXIT_NOTE, 0.0) < TAKEOVER_S
+                    return not (is_recent and storage.read(note, RECORD_BYTES_MAX) == self._step.encode())
                 return True
         return False
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from procguard.errors import UsageError
+from procguard.snapshots.storage.locations import BucketUrl, locate
 from procguard.system.signals import signal_number
 
 ValueParser = Callable[[str], Any]
@@ -33,9 +34,11 @@ def text(value: str) -> str:
 
 
 def directory(value: str) -> str:
-    """Return an absolute path, because a worker may change its working directory."""
-    if not value.strip() or "\0" in value or "://" in value:
-        raise UsageError(f"{value!r} is not a valid directory. Use a path on a file system.")
+    """Return a URL or an absolute path, because a worker may change its working directory."""
+    if not value.strip() or "\0" in value:
+        raise UsageError(f"{value!r} is not a valid directory. Use a path or a bucket's URL.")
+    if isinstance(location := locate(value), BucketUrl):
+        return str(location)
     path = os.path.abspath(os.path.expanduser(value))
     if os.path.exists(path) and not os.path.isdir(path):
         raise UsageError(f"{value!r} is a file. Use a directory, which need not exist yet.")

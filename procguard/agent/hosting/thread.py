@@ -29,6 +29,7 @@ from procguard.agent.hosting.identity import digest
 from procguard.env import DIRECTORY_REPORT, LIGHTHOUSE_PORT, Address
 from procguard.errors import ProcGuardError, UsageError
 from procguard.snapshots.keeper import READY_SUFFIX
+from procguard.snapshots.storage.locations import BucketUrl, locate
 from procguard.system.files import replace_file
 from procguard.system.logs import printable
 from procguard.system.network.addresses import reachable_address
@@ -251,8 +252,9 @@ class HostingThread:
     # --- blocking effects
 
     def _access(self, effect: core.AccessLease) -> None:
-        directory, record = Path(effect.directory), effect.record
+        record = effect.record
         try:
+            directory = locate(effect.directory)
             if record is not None and not record.address:
                 self._ports = self._ports or PortPair.first_free(bind_address(self._host), self._first_port)
                 record = replace(record, address=str(Address(self._host, self._ports.port)))
@@ -264,7 +266,9 @@ class HostingThread:
 
     def _release(self) -> None:
         self._handle_events(time.monotonic())
-        if (effect := self.state.release()) is not None and os.path.isdir(effect.directory):
+        if (effect := self.state.release()) is None:
+            return
+        if isinstance(locate(effect.directory), BucketUrl) or os.path.isdir(effect.directory):
             self._access(effect)
 
     def _start(self, after_epoch: int) -> None:

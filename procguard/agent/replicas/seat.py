@@ -8,7 +8,6 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from pathlib import Path
 from uuid import uuid4
 
 from procguard.admin.lease import read_lease
@@ -23,6 +22,7 @@ from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, SIGNAL_BASE, STOPPED, UNFIT_NODE
 from procguard.lighthouse.roster import CLAIMS_S
+from procguard.snapshots.storage.locations import locate
 from procguard.system.network.addresses import LOOPBACK
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 from procguard.wire.roster_messages import Presence
@@ -95,7 +95,7 @@ def late_exit_code(
 
     Only for a job with ``is_named_launch``. Any other node that arrives after the end starts another run.
     """
-    launch, directory = _settings(job, line, environment).launch, Path(line.options["checkpoint_dir"])
+    launch, directory = _settings(job, line, environment).launch, locate(line.options["checkpoint_dir"])
     number, renewed_at = -1, 0.0
     while True:
         try:

@@ -22,6 +22,7 @@ from procguard.admin.lease import LEASE_DIRECTORY
 from procguard.agent.hosting.identity import digest
 from procguard.agent.warm.plan import SeatImports
 from procguard.env import TrainerSettings
+from procguard.snapshots.storage.locations import locate
 from procguard.system.files import opened, write_all
 
 _log = logging.getLogger(__name__)
@@ -58,10 +59,15 @@ class SharedImports:
 
     @classmethod
     def of_job(cls, command: Sequence[str], environment: Mapping[str, str]) -> SharedImports | None:
-        """Return None unless the nodes of the job have a checkpoint directory and run a command."""
+        """Return None unless the nodes of the job have a checkpoint directory and run a command.
+
+        A bucket does not count: the files may hold secrets, and it cannot restrict them to one user.
+        """
         settings = TrainerSettings.read(environment)
         directory, job = settings.checkpoint_dir, settings.job_key
-        return cls(Path(directory), digest([job, *command])) if directory and job and command else None
+        if directory and job and command and isinstance(path := locate(directory), Path):
+            return cls(path, digest([job, *command]))
+        return None
 
     def stop_reading(self) -> None:
         self._is_reading = False

@@ -18,6 +18,7 @@ from procguard.agent.hook import channel
 from procguard.agent.hook.preload import set_environment
 from procguard.agent.launch import CHECKPOINT_DIR_VARIABLE
 from procguard.agent.warm.standby import Standby
+from procguard.snapshots.storage.locations import absolute
 from procguard.system.logs import log_output
 from procguard.wire.guard_messages import PROCESS_TAGS_VARIABLE
 
@@ -28,7 +29,7 @@ def main() -> None:
     line = parse(sys.argv[2:], os.environ)
     program, words = cli.command(line, os.environ)
     packages = line.options["preload"] or ()
-    os.environ[CHECKPOINT_DIR_VARIABLE] = os.path.abspath(line.options["checkpoint_dir"])
+    os.environ[CHECKPOINT_DIR_VARIABLE] = absolute(line.options["checkpoint_dir"])
     with (
         socket.socket(fileno=int(sys.argv[1])) as supervisor,
         log_output(cli.LOG_FORMAT, cli.log_level(os.environ)),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
@@ -12,6 +11,7 @@ import msgspec
 from procguard.snapshots import channel
 from procguard.snapshots.mirrors.transfer import Peer
 from procguard.snapshots.slots import Slot
+from procguard.snapshots.storage.locations import Location
 
 
 class CopyOutcome(NamedTuple):
@@ -24,7 +24,7 @@ class CopyOutcome(NamedTuple):
 class MirrorLink:
     """Methods raise ``OSError`` if the keeper is unreachable."""
 
-    def __init__(self, path: str, directory: Path) -> None:
+    def __init__(self, path: str, directory: Location) -> None:
         self._path, self._directory = path, directory
         self._copies: socket.socket | None = None
 

@@ -5,11 +5,10 @@ Tensors are stored as *chunks* (shards). The rank that saved a chunk is its *hol
 
 from __future__ import annotations
 
-import os
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -35,7 +34,7 @@ from procguard.snapshots.format import (
     skeleton,
 )
 from procguard.snapshots.slots import Snapshot
-from procguard.system.files import opened
+from procguard.snapshots.storage.interface import ReadInto
 from procguard.system.kernel_calls import pread_into
 
 PIECE_BYTES = 1 << 20
@@ -46,39 +45,41 @@ class Reader:
     """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
 
     Args:
-        get_fd: maps a rank to the descriptor of the file that contains its chunks.
+        file_of: maps a rank to the open file that contains its chunks.
 
     Attributes:
         part: the state saved by this rank. A rank that was added after the save uses another rank's state.
         skeleton: the state dict of ``part``, with ``TensorNode`` placeholders instead of tensors.
     """
 
-    def __init__(self, parts: list[Part], rank: int, get_fd: Callable[[int], int], *, verify_checksums: bool):
+    def __init__(
+        self, parts: list[Part], rank: int, file_of: Callable[[int], ReadInto], *, verify_checksums: bool
+    ):
         self.part = next((each for each in parts if each.rank == rank), parts[rank % len(parts)])
         self.skeleton = skeleton(self.part)
         self._chunks = chunks_by_tensor(parts)
-        self._get_fd, self._verify_checksums = get_fd, verify_checksums
+        self._file_of, self._verify_checksums = file_of, verify_checksums
 
     @classmethod
     def of_snapshot(cls, snapshot: Snapshot, rank: int) -> Reader:
-        descriptors = {holder: each.slot.descriptor for holder, each in snapshot.by_rank.items()}
-        return cls(snapshot.parts, rank, descriptors.__getitem__, verify_checksums=False)
+        files = {
+            holder: partial(pread_into, each.slot.descriptor) for holder, each in snapshot.by_rank.items()
+        }
+        return cls(snapshot.parts, rank, files.__getitem__, verify_checksums=False)
 
     @classmethod
     def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
-        """Open a checkpoint. File descriptors are registered with ``files``, which the caller must close.
+        """Open a checkpoint. Its files are registered with ``files``, which the caller must close.
 
-        A file that is already open stays readable if another replica deletes the checkpoint.
+        On a file system, an open file stays readable if another replica deletes the checkpoint.
         """
+        place = directory.place_of(step)
 
         @cache
-        def get_fd(holder: int) -> int:
-            try:
-                return files.enter_context(opened(directory.dir_of(step) / data_file(holder), os.O_RDONLY))
-            except FileNotFoundError as error:
-                raise Damaged(str(error)) from None
+        def file_of(holder: int) -> ReadInto:
+            return files.enter_context(directory.open(place, data_file(holder)))
 
-        return cls(directory.read(step)[0], rank, get_fd, verify_checksums=True)
+        return cls(directory.read(step)[0], rank, file_of, verify_checksums=True)
 
     def read(self, path: KeyPath, template: Any, model: ModelState) -> Any:
         """Read the entry at ``path`` in the nested state dict, such as ``("model",)``.
@@ -149,9 +150,9 @@ class Reader:
         return tensor
 
     def _read_into(self, holder: int, chunk: Chunk, view: memoryview) -> None:
-        descriptor, done, crc32 = self._get_fd(holder), 0, 0
+        read_into, done, crc32 = self._file_of(holder), 0, 0
         while done < len(view):
-            count = pread_into(descriptor, view[done : done + PIECE_BYTES], chunk.start + done)
+            count = read_into(view[done : done + PIECE_BYTES], chunk.start + done)
             if not count:
                 raise Damaged(f"{data_file(holder)} is truncated")
             if self._verify_checksums:

@@ -46,7 +46,7 @@ from procguard.snapshots.format import Chunk, Damaged, Job, Part
 from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.options import CheckpointOptions
-from procguard.snapshots.owners import Ownership, check_owner
+from procguard.snapshots.owners import check_owner, claim
 from procguard.snapshots.schedule import Schedule, Vote
 from procguard.snapshots.slots import PIECE_BYTES, Index, Slot, Snapshot, snapshots_in
 from procguard.snapshots.writing import DiskStatus, Write
@@ -227,6 +227,7 @@ class Snapshotter:
 
     def _resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
         ranks = self._ranks
+        ranks.run_on_all_ranks(partial(self._use_directory, self.directory.storage.check))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
         with ExitStack() as stack:
             mirrors = self._held_mirrors(stack) if ranks.rank == self._neighbors[0] else None
@@ -291,15 +292,20 @@ class Snapshotter:
         )
 
     def _on_rank_0(self, function: Callable[[], object]) -> None:
+        if self._ranks.rank == 0:
+            self._use_directory(function)
+
+    def _use_directory(self, function: Callable[[], object]) -> None:
         try:
-            if self._ranks.rank == 0:
-                function()
+            function()
         except OSError as error:
             raise UsageError(f"cannot use checkpoint_dir {str(self.directory.path)!r}: {error}") from None
 
     def _acquire_directory(self, resumed: Resumed | None) -> None:
         try:
-            self._resources.callback(Ownership(self.directory.path, self._job, self._replica).close)
+            self._resources.callback(
+                claim(self.directory.path, self._job, self._replica, self._session).close
+            )
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise

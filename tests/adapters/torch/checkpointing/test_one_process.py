@@ -34,7 +34,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client import step as step_package
 from procguard.client.membership.lone_membership import LoneMembership
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
-from procguard.snapshots import directory, keeper
+from procguard.snapshots import directory, keeper, layouts
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.checkpointing.runs import assert_equals_reference, until
@@ -221,7 +221,7 @@ def test_a_checkpoint_from_a_different_optimizer_class_is_rejected(tmp_path, kin
     [
         {"checkpoint_dir": ""},
         {"checkpoint_dir": 3},
-        {"checkpoint_dir": "s3://bucket/run"},
+        {"checkpoint_dir": "ftp://bucket/run"},
         {"checkpoint_dir": __file__},
         {"checkpoint_every": 0},
         {"checkpoint_every": 1.5},
@@ -561,7 +561,7 @@ def test_on_a_full_disk_training_continues_and_only_the_final_checkpoint_raises(
         errors.append(manager.checkpoint_status().error)
         until(lambda: not any(each.name == "procguard-writer" for each in threading.enumerate()))
 
-    monkeypatch.setattr(directory._SyncedFile, "sync", raise_disk_full)
+    monkeypatch.setattr(layouts.SyncedFile, "sync", raise_disk_full)
     with pytest.raises(CheckpointError, match="No space left"):
         train(tmp_path, 9, checkpoint_every=3, after_step=after_step)
     assert len(errors) == 7
@@ -575,8 +575,8 @@ def test_on_a_full_disk_training_continues_and_only_the_final_checkpoint_raises(
 def test_a_hung_checkpoint_write_is_reported_in_the_status_and_does_not_block_training(
     tmp_path, snapshot_keeper, monkeypatch, buffers
 ):
-    responds, write = threading.Event(), directory._SyncedFile.write
-    monkeypatch.setattr(directory._SyncedFile, "write", lambda *each: responds.wait() and write(*each))
+    responds, write = threading.Event(), layouts.SyncedFile.write
+    monkeypatch.setattr(layouts.SyncedFile, "write", lambda *each: responds.wait() and write(*each))
     monkeypatch.setattr(snapshotter, "STALL_S", 0.05)
     statuses = []
 

@@ -1,0 +1,242 @@
+"""Where the files of a checkpoint are staged, and how they are published atomically.
+
+A file system renames a directory. A bucket cannot, so the files are written to their final place, and one
+small object commits them. Both layouts name a staged checkpoint ``STEP-SNAPSHOT`` in ``STAGING``.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import os
+import re
+import shutil
+import socket
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO, cast
+from uuid import uuid4
+
+import msgspec
+
+from procguard.snapshots.format import Damaged
+from procguard.snapshots.storage.bucket import BucketStorage
+from procguard.snapshots.storage.interface import Entry
+from procguard.snapshots.storage.local import LocalStorage
+from procguard.system.files import opened
+
+STAGING = ".procguard-staging"
+STAGED = re.compile(r"(\d+)-(.*)")
+ABANDONED_AFTER_S = 3600.0
+SYNC_BYTES = 256 << 20
+"""Call ``fsync`` after this many bytes, so that a slow disk makes steady progress instead of looking hung."""
+PROGRESS_S = 1.0
+"""How often an upload shows that it is active. GCS allows one write per second to an object."""
+_COMMIT_BYTES_MAX = 1 << 16
+
+IsUnwanted = Callable[[int, str, bool], bool]
+"""Takes a staged step, a name that starts with its snapshot's ID, and whether it has long been unchanged."""
+
+
+def step_name(step: int) -> str:
+    return f"step-{step:09d}"
+
+
+class RenameLayout:
+    """Stages in ``STAGING``, and publishes by renaming to ``step-N.dcp``."""
+
+    published = re.compile(r"step-(\d{9,})\.dcp")
+
+    def __init__(self, storage: LocalStorage) -> None:
+        self._storage, self._path, self._staging = storage, storage.path, storage.path / STAGING
+        self._host = f"{zlib.crc32(os.fsencode(socket.gethostname())):08x}"
+
+    def entry_of(self, step: int) -> str:
+        """Return the name whose existence means that the step is published."""
+        return f"{step_name(step)}.dcp"
+
+    def place_of(self, step: int) -> str:
+        """Return the directory with the files of a published step."""
+        return self.entry_of(step)
+
+    def staged(self, step: int, snapshot: str) -> str:
+        return f"{STAGING}/{step}-{snapshot}"
+
+    def begin(self, step: int, snapshot: str) -> None:
+        """Prepare for ``new_file``, and free the space of writers that were killed on this host."""
+        for name in self._storage.names(STAGING):
+            if name.endswith(f".{self._host}.tmp"):
+                with suppress(OSError), opened(self._staging / name, os.O_RDWR) as descriptor:
+                    if os.fstat(descriptor).st_size:  # a writer locks its file before the first byte
+                        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                        (self._staging / name).unlink()
+        (self._path / self.staged(step, snapshot)).mkdir(parents=True, exist_ok=True)
+
+    @contextmanager
+    def new_file(self, step: int, snapshot: str, name: str, size: int = 0) -> Iterator[BinaryIO]:
+        """Create a file atomically, because a rank and its launcher may write the same file concurrently."""
+        staged = self._path / self.staged(step, snapshot)
+        temporary = self._staging / f"{staged.name}.{uuid4().hex}.{self._host}.tmp"
+        try:
+            with SyncedFile(temporary) as file:
+                with suppress(OSError):  # without locks, ``begin`` deletes nothing
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                yield file
+                file.sync()
+                temporary.replace(staged / name)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+    def commit(self, step: int, snapshot: str) -> None:
+        """Publish the staged files. Raises ``OSError`` if the step is taken."""
+        staged = self._path / self.staged(step, snapshot)
+        _sync(staged)
+        staged.rename(self._path / self.entry_of(step))
+        _sync(self._path)
+
+    def set_aside(self, step: int, reason: str) -> None:
+        """Unpublish a step, but keep its files."""
+        place = self._path / self.entry_of(step)
+        with suppress(FileNotFoundError):  # another replica has already renamed it
+            place.rename(place.with_name(f"{place.name}.{reason}-{uuid4().hex[:8]}"))
+
+    def delete(self, step: int) -> None:
+        self._remove(self._path / self.entry_of(step), step)
+
+    def remove_staged(self, is_unwanted: IsUnwanted) -> None:
+        for entry in self._storage.entries(STAGING):
+            if match := STAGED.fullmatch(entry.name):
+                is_old = time.time() - entry.modified > ABANDONED_AFTER_S
+                if match[2].startswith("expired-") or is_unwanted(int(match[1]), match[2], is_old):
+                    with suppress(OSError):
+                        self._remove(self._staging / entry.name, int(match[1]))
+
+    def _remove(self, path: Path, step: int) -> None:
+        # Rename before deleting, so that a half-deleted checkpoint is never read or published.
+        expired = self._staging / f"{step}-expired-{uuid4().hex}"
+        with suppress(FileNotFoundError):  # another writer may be deleting the same files
+            path.rename(expired)
+            if expired.is_dir() and not expired.is_symlink():
+                shutil.rmtree(expired, ignore_errors=True)
+            else:
+                expired.unlink()
+
+
+class _Commit(msgspec.Struct):
+    directory: str
+
+
+class CommitLayout:
+    """Writes to ``step-N-SNAPSHOT.dcp/``, and publishes by creating ``step-N.json``, which names it.
+
+    The directory is unique because two replicas may save one step with different bytes. An unfinished upload
+    is invisible, so each writer also rewrites a small object in ``STAGING`` while it makes progress. The
+    methods are those of ``RenameLayout``.
+    """
+
+    published = re.compile(r"step-(\d{9,})\.json")
+    _DIRECTORY = re.compile(r"step-(\d{9,})-([^/]+)\.dcp")
+
+    def __init__(self, storage: BucketStorage) -> None:
+        self._storage = storage
+        self._writer, self._progress_at = uuid4().hex[:8], 0.0
+
+    def entry_of(self, step: int) -> str:
+        return f"{step_name(step)}.json"
+
+    def place_of(self, step: int) -> str:
+        name = self.entry_of(step)
+        with suppress(ValueError, RecursionError, msgspec.DecodeError):
+            place = msgspec.json.decode(self._storage.read(name, _COMMIT_BYTES_MAX), type=_Commit).directory
+            if (match := self._DIRECTORY.fullmatch(place)) and int(match[1]) == step:
+                return place
+        raise Damaged(f"{name} does not name a directory of that step")
+
+    def staged(self, step: int, snapshot: str) -> str:
+        return f"{step_name(step)}-{snapshot}.dcp"
+
+    def begin(self, step: int, snapshot: str) -> None:
+        self._progress_at = time.monotonic()
+        self._storage.put(f"{STAGING}/{step}-{snapshot}.{self._writer}", uuid4().bytes)
+
+    @contextmanager
+    def new_file(self, step: int, snapshot: str, name: str, size: int = 0) -> Iterator[BinaryIO]:
+        def on_progress() -> None:
+            if time.monotonic() - self._progress_at > PROGRESS_S:
+                with suppress(OSError):
+                    self.begin(step, snapshot)
+
+        with self._storage.upload(f"{self.staged(step, snapshot)}/{name}", size, on_progress) as file:
+            yield cast(BinaryIO, file)
+
+    def commit(self, step: int, snapshot: str) -> None:
+        place = self.staged(step, snapshot)
+        if not self._storage.create(self.entry_of(step), msgspec.json.encode(_Commit(place))):
+            raise FileExistsError(f"another writer has published step {step}")
+
+    def set_aside(self, step: int, reason: str) -> None:
+        name = self.entry_of(step)
+        with suppress(FileNotFoundError):
+            content = self._storage.read(name, _COMMIT_BYTES_MAX)
+            self._storage.put(f"{name}.{reason}-{uuid4().hex[:8]}", content)
+            self._storage.delete(name)
+
+    def delete(self, step: int) -> None:
+        with suppress(FileNotFoundError, Damaged):
+            place = self.place_of(step)
+            # If this process is killed in between, the entry in STAGING leads ``remove_staged`` to the files.
+            self._storage.put(f"{STAGING}/{step}-{place[len(step_name(step)) + 1 : -4]}.expired", b"")
+        self._storage.delete(self.entry_of(step))
+
+    def remove_staged(self, is_unwanted: IsUnwanted) -> None:
+        entries = self._storage.entries(STAGING)
+        now = max((each.modified for each in entries), default=0.0)  # on the server's clock
+        by_snapshot: dict[tuple[int, str], list[Entry]] = {}
+        for entry in entries:
+            if match := STAGED.fullmatch(entry.name):
+                by_snapshot.setdefault((int(match[1]), match[2].rpartition(".")[0]), []).append(entry)
+        names = self._storage.names() if by_snapshot else []
+        for (step, snapshot), markers in by_snapshot.items():
+            place, entry_name = self.staged(step, snapshot), self.entry_of(step)
+            is_expired = any(each.name.endswith(".expired") for each in markers)
+            is_old = now - max(each.modified for each in markers) > ABANDONED_AFTER_S
+            if not (is_expired or entry_name in names or is_unwanted(step, snapshot, is_old)):
+                continue
+            with suppress(OSError):
+                commits = [each for each in names if each.startswith(entry_name)]  # also those set aside
+                if any(place.encode() in self._storage.read(each, _COMMIT_BYTES_MAX) for each in commits):
+                    if is_expired and entry_name in names:
+                        continue  # another writer is deleting it
+                elif is_expired or is_unwanted(step, snapshot, is_old):
+                    for name in self._storage.names(place):
+                        self._storage.delete(f"{place}/{name}")
+                else:
+                    continue
+                for marker in markers:
+                    self._storage.delete(f"{STAGING}/{marker.name}")
+
+
+class SyncedFile(io.BufferedWriter):
+    def __init__(self, path: Path) -> None:
+        super().__init__(io.FileIO(path, "x"))
+        self._dirty = 0
+
+    def write(self, data: Any) -> int:
+        count = super().write(data)
+        self._dirty += count
+        if self._dirty >= SYNC_BYTES:
+            self.sync()
+        return count
+
+    def sync(self) -> None:
+        self.flush()
+        os.fsync(self.fileno())
+        self._dirty = 0
+
+
+def _sync(directory: Path) -> None:
+    with opened(str(directory), os.O_RDONLY | os.O_DIRECTORY) as descriptor:
+        os.fsync(descriptor)

@@ -1,0 +1,255 @@
+"""``Storage`` in an S3, GCS or Azure bucket. This is the only module that uses obstore."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import lru_cache
+from importlib.util import find_spec
+from typing import Any
+from uuid import uuid4
+
+from procguard.errors import UsageError
+from procguard.snapshots.storage.interface import Entry, ReadInto
+
+RETRY_S = 60.0
+PART_BYTES = 16 << 20
+PARTS_MAX = 9_000
+"""S3 and GCS allow 10,000 parts per object. The rest is a margin, because sizes are estimates."""
+IN_FLIGHT_BYTES = 128 << 20
+WINDOW_BYTES_MIN, WINDOW_BYTES_MAX = 1 << 20, 32 << 20
+WINDOWS_MAX = 4
+_COALESCE_BYTES = 1 << 20
+_SETTING_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
+_SERVER_ERROR = re.compile(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", re.DOTALL)
+
+
+def require_obstore(url: str) -> None:
+    if find_spec("obstore") is None:
+        raise UsageError(f"{url!r} requires obstore; install it with: pip install 'procguard[bucket]'")
+
+
+def part_plan(size: int) -> tuple[int, int]:
+    """Return the part size for an object of about ``size`` bytes, and how many parts to upload at a time."""
+    part_bytes = max(PART_BYTES, -(-size // PARTS_MAX))
+    return part_bytes, max(2, IN_FLIGHT_BYTES // part_bytes)
+
+
+class BucketStorage:
+    """Reads credentials and endpoints from the provider's environment variables."""
+
+    def __init__(self, scheme: str, bucket: str, prefix: str, retry_s: float = RETRY_S) -> None:
+        self._scheme, self._bucket, self._prefix, self._retry_s = scheme, bucket, prefix, retry_s
+        self._windows: deque[_Download] = deque()
+
+    def check(self) -> None:
+        """Also check that the server rejects a second create, on which commits and the lease depend."""
+        name = f".procguard-probe-{uuid4().hex}"
+        self.create(name, b"first")
+        is_overwritten = self.create(name, b"second")
+        self.delete(name)
+        if is_overwritten:
+            raise OSError("the server ignores conditional writes (If-None-Match); upgrade it")
+
+    def names(self, directory: str = "") -> list[str]:
+        listing = self._list(directory)
+        paths = [*listing["common_prefixes"], *(each["path"] for each in listing["objects"])]
+        return [path.rstrip("/").rpartition("/")[2] for path in paths]
+
+    def entries(self, directory: str) -> list[Entry]:
+        return [
+            Entry(
+                each["path"].rpartition("/")[2],
+                each["size"],
+                each["last_modified"].timestamp(),
+                f"{each['last_modified']} {each['e_tag']}",
+            )
+            for each in self._list(directory)["objects"]
+        ]
+
+    def read(self, name: str, limit: int) -> bytes:
+        content = bytearray()
+        with self._client() as store:
+            for piece in store.get(name).stream(_COALESCE_BYTES):
+                content += piece
+                if len(content) >= limit:
+                    break
+        return bytes(content[:limit])
+
+    @contextmanager
+    def open(self, name: str) -> Iterator[ReadInto]:
+        with self._client() as store:
+            size = store.head(name)["size"]
+
+        def fetch(start: int, end: int) -> memoryview:
+            # A rank may read from the files of thousands of ranks, so only the last few keep their windows.
+            with suppress(ValueError):
+                self._windows.remove(download)
+            self._windows.append(download)
+            if len(self._windows) > WINDOWS_MAX:
+                self._windows.popleft().forget()
+            with self._client() as store:
+                return memoryview(store.get_range(name, start=start, end=end))
+
+        download = _Download(size, fetch)
+        try:
+            yield download.read_into
+        finally:
+            download.forget()
+
+    def put(self, name: str, content: bytes) -> None:
+        with self._client() as store:
+            store.put(name, content, use_multipart=False)
+
+    def create(self, name: str, content: bytes) -> bool:
+        """A file that already has this content counts as created, because a response can be lost."""
+        deadline, pause_s = time.monotonic() + self._retry_s, 0.05
+        while True:
+            try:
+                with self._client() as store:
+                    store.put(name, content, mode="create")
+                return True
+            except FileExistsError:
+                # S3 also reports a conflict with a concurrent request, which may then fail.
+                with suppress(FileNotFoundError):
+                    return self.read(name, len(content) + 1) == content
+                if time.monotonic() > deadline:
+                    raise
+            except ConnectionError:  # obstore does not repeat a conditional request whose connection broke
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(pause_s := min(2 * pause_s, 1.0))
+
+    def delete(self, name: str) -> None:
+        with suppress(FileNotFoundError), self._client() as store:
+            store.delete(name)
+
+    def identity(self, directory: str) -> int:
+        return 0
+
+    @contextmanager
+    def upload(self, name: str, size: int, on_progress: Callable[[], None]) -> Iterator[Upload]:
+        """Stream an object of about ``size`` bytes. It appears only if the block raises no exception."""
+        part_bytes, concurrency = part_plan(size)
+        with self._client() as store:
+            from obstore import open_writer
+
+            writer = open_writer(store, name, buffer_size=part_bytes, max_concurrency=concurrency)
+            upload = Upload(writer.write, on_progress)
+            # On an exception, the writer aborts the multipart upload.
+            with writer:
+                yield upload
+                upload.flush()
+
+    def _list(self, directory: str) -> Any:
+        with self._client() as store:
+            return store.list_with_delimiter(directory or None)
+
+    @contextmanager
+    def _client(self) -> Iterator[Any]:
+        """Yield the obstore client, and convert its exceptions to ``OSError``."""
+        from obstore import exceptions
+
+        settings = frozenset(each for each in os.environ.items() if each[0].startswith(_SETTING_PREFIXES))
+        try:
+            yield _connect(self._scheme, self._bucket, self._prefix, self._retry_s, settings)
+        except (exceptions.BaseError, OSError) as error:
+            text = str(error).partition("\n\nDebug source")[0]
+            kind: type[OSError] = OSError
+            if isinstance(error, (FileNotFoundError, exceptions.NotFoundError)):
+                kind = FileNotFoundError
+            elif isinstance(error, (exceptions.AlreadyExistsError, exceptions.PreconditionError)):
+                kind = FileExistsError
+            elif isinstance(error, (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError)):
+                kind = PermissionError
+            elif "HTTP error" in text:
+                kind = ConnectionError
+            if match := _SERVER_ERROR.search(text):
+                text = f"{match[2].rstrip('.')} ({match[1]})"
+            raise kind(text) from None
+
+
+class Upload:
+    """The part of a file's interface that writers use. Parts are sent while the caller produces the next."""
+
+    def __init__(self, send: Callable[[bytes], object], on_progress: Callable[[], None]) -> None:
+        self._send, self._on_progress = send, on_progress
+        self._pending, self._position = bytearray(), 0
+
+    def write(self, data: bytes | memoryview) -> int:
+        if len(data) < _COALESCE_BYTES:
+            self._pending += data
+            if len(self._pending) >= _COALESCE_BYTES:
+                self.flush()
+        else:
+            self.flush()
+            self._send(bytes(data))  # copies only a view, whose memory may change before it is sent
+        self._position += len(data)
+        self._on_progress()
+        return len(data)
+
+    def tell(self) -> int:
+        return self._position
+
+    def flush(self) -> None:
+        if self._pending:
+            self._send(bytes(self._pending))
+            self._pending.clear()
+
+
+class _Download:
+    """Merges small reads into range requests. The window grows while the reads are sequential."""
+
+    def __init__(self, size: int, fetch: Callable[[int, int], memoryview]) -> None:
+        self._size, self._fetch = size, fetch
+        self.forget()
+
+    def forget(self) -> None:
+        self._start, self._window = 0, memoryview(b"")
+
+    def read_into(self, view: memoryview, offset: int) -> int:
+        if offset >= self._size:
+            return 0
+        skipped = offset - self._start
+        if not 0 <= skipped < len(self._window):
+            is_sequential = 0 <= skipped < len(self._window) + WINDOW_BYTES_MIN
+            length = max(WINDOW_BYTES_MIN, len(view), 2 * len(self._window) * is_sequential)
+            self._window = self._fetch(offset, min(self._size, offset + min(length, WINDOW_BYTES_MAX)))
+            self._start, skipped = offset, 0
+        piece = self._window[skipped : skipped + len(view)]
+        view[: len(piece)] = piece
+        return len(piece)
+
+
+@lru_cache(maxsize=16)
+def _connect(
+    scheme: str, bucket: str, prefix: str, retry_s: float, settings: frozenset[tuple[str, str]]
+) -> Any:
+    """Clients are shared, because each has its own connections and fetches its own temporary credentials."""
+    from obstore import store
+
+    backoff = {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=3), "base": 2}
+    retries = {"max_retries": 100, "retry_timeout": timedelta(seconds=retry_s), "backoff": backoff}
+    options: dict[str, Any] = {"timeout": timedelta(seconds=2 * retry_s)}
+    config: dict[str, Any] = {}
+    if endpoint := _endpoint(scheme, dict(settings)):
+        options["allow_http"] = endpoint.startswith("http://")
+        config["endpoint"] = endpoint
+    kind: Any = {"s3": store.S3Store, "gs": store.GCSStore, "az": store.AzureStore}[scheme]
+    return kind(bucket, prefix=prefix or None, client_options=options, retry_config=retries, **config)
+
+
+def _endpoint(scheme: str, environment: Mapping[str, str]) -> str | None:
+    names = {
+        "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+        "az": ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
+    }
+    return next(filter(None, map(environment.get, names.get(scheme, ()))), None)
+
+
+os.register_at_fork(after_in_child=_connect.cache_clear)

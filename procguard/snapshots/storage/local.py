@@ -1,0 +1,89 @@
+"""``Storage`` on a mounted file system."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from uuid import uuid4
+
+from procguard.snapshots.storage.interface import Entry, ReadInto
+from procguard.system.files import opened, write_all
+from procguard.system.kernel_calls import pread_into
+
+
+class NotRegularFile(OSError):
+    """A pipe or a device is in the place of a file. It could be read indefinitely."""
+
+
+class LocalStorage:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def check(self) -> None:
+        """Do nothing, because a directory that is missing or full may become usable."""
+
+    def names(self, directory: str = "") -> list[str]:
+        try:
+            return os.listdir(self.path / directory)
+        except FileNotFoundError:
+            return []
+
+    def entries(self, directory: str) -> list[Entry]:
+        found = []
+        for name in self.names(directory):
+            with suppress(FileNotFoundError):
+                status = (self.path / directory / name).stat()
+                found.append(Entry(name, status.st_size, status.st_mtime, str(status.st_mtime_ns)))
+        return found
+
+    def read(self, name: str, limit: int) -> bytes:
+        with self._regular_file(name) as descriptor, open(descriptor, "rb", closefd=False) as file:
+            return file.read(limit)
+
+    @contextmanager
+    def open(self, name: str) -> Iterator[ReadInto]:
+        with self._regular_file(name) as descriptor:
+            yield partial(pread_into, descriptor)
+
+    def put(self, name: str, content: bytes) -> None:
+        temporary = self.path / f"{name}.{uuid4().hex[:8]}.new"
+        temporary.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            temporary.write_bytes(content)
+            temporary.replace(self.path / name)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+    def create(self, name: str, content: bytes) -> bool:
+        """Readers may see the file before it is complete."""
+        path = self.path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+        except FileExistsError:
+            return False
+        try:
+            write_all(descriptor, content)
+        except OSError:
+            path.unlink()
+            raise
+        finally:
+            os.close(descriptor)
+        return True
+
+    def delete(self, name: str) -> None:
+        (self.path / name).unlink(missing_ok=True)
+
+    def identity(self, directory: str) -> int:
+        return (self.path / directory).stat().st_ino
+
+    @contextmanager
+    def _regular_file(self, name: str) -> Iterator[int]:
+        with opened(self.path / name, os.O_RDONLY) as descriptor:
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+                raise NotRegularFile(f"{os.path.basename(name)} is not a regular file")
+            yield descriptor
