@@ -21,6 +21,7 @@ from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, median, new_
 from benchmarks.warm_restart import read_lines
 
 SNAPSHOT, TUNED, DCP = "snapshot", "tuned dcp.async_save", "dcp.save"
+FULL, LORA = "snapshot of full fine-tuning", "snapshot of LoRA"
 METHODS = ("torch.save", DCP, TUNED, SNAPSHOT)
 RANKS = 2
 DEADLINE_S = 1800
@@ -52,6 +53,14 @@ def add_saves(report: Report, megabytes: int, saves: int) -> None:
     report.targets.append(
         Target.at_most("added memory relative to the state size", 2.1, results[SNAPSHOT]["memory"])
     )
+
+
+def add_lora(report: Report, megabytes: int, saves: int) -> None:
+    """Compare training all weights of a model with training a rank-8 adapter on each of its layers."""
+    cpu = {method: measure_saves(method, megabytes, saves)["ms"]["CPU time"] for method in (FULL, LORA)}
+    report.cases += [Case.of(f"{method}: CPU time", 1, each) for method, each in cpu.items()]
+    ratio = median(cpu[LORA]) / median(cpu[FULL])
+    report.targets.append(Target.at_most("CPU time of a LoRA snapshot relative to a full one", 0.1, ratio))
 
 
 def run_job(launcher: list[str], method: str, steps: int, kills: list[int]) -> tuple[float, str]:
@@ -99,16 +108,25 @@ def add_kills(report: Report, kills: int, spacing: int, intervals: tuple[int, ..
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--megabytes", type=click.IntRange(100), default=1000, help="Size of the AdamW state.")
 @click.option("--saves", type=click.IntRange(0), default=MEDIAN_SAMPLES, help="Samples per method; 0 skips.")
+@click.option("--lora-saves", type=click.IntRange(0), help="Samples for LoRA; 0 skips. Default: --saves.")
 @click.option("--kills", type=click.IntRange(0), default=5, help="Kills per job; 0 skips the jobs.")
 @click.option("--spacing", type=click.IntRange(4), default=50, help="Steps between kills.")
 @click.option("--interval", "intervals", type=click.IntRange(1), multiple=True, default=(2, 5, 15))
 def main(
-    as_json: bool, megabytes: int, saves: int, kills: int, spacing: int, intervals: tuple[int, ...]
+    as_json: bool,
+    megabytes: int,
+    saves: int,
+    lora_saves: int | None,
+    kills: int,
+    spacing: int,
+    intervals: tuple[int, ...],
 ) -> None:
     """Compare built-in checkpoints with torch.save, dcp.save and dcp.async_save."""
     report = new_report("checkpoint")
     if saves:
         add_saves(report, megabytes, saves)
+    if lora_saves := saves if lora_saves is None else lora_saves:
+        add_lora(report, megabytes, lora_saves)
     if kills:
         add_kills(report, kills, spacing, intervals)
     report.show(as_json)

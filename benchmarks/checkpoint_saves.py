@@ -25,22 +25,37 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
-from benchmarks.checkpoint import DCP, SNAPSHOT, TUNED
+from benchmarks.checkpoint import DCP, FULL, LORA, SNAPSHOT, TUNED
 from procguard.adapters.torch import Checkpointer
 from procguard.snapshots.keeper import SnapshotKeeper
 
 WIDTH, BATCH, WARM_UP = 912, 64, 2
+LORA_RANK = 8
 LAYER_MEGABYTES = 10
 """The weights and both moments of one layer."""
 
 Wait = Callable[[], object]
 
 
+class LoraLinear(nn.Linear):
+    """A frozen layer with a trainable low-rank update."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__(inputs, outputs)
+        self.requires_grad_(False)
+        self.down = nn.Parameter(torch.randn(LORA_RANK, inputs) / inputs)
+        self.up = nn.Parameter(torch.zeros(outputs, LORA_RANK))
+
+    def forward(self, batch: torch.Tensor) -> torch.Tensor:
+        return super().forward(batch) + batch @ self.down.T @ self.up.T
+
+
 class Loop:
-    def __init__(self, megabytes: int, directory: Path) -> None:
+    def __init__(self, megabytes: int, directory: Path, layer: type[nn.Linear] = nn.Linear) -> None:
         self.directory = directory
-        self.model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(megabytes // LAYER_MEGABYTES)))
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
+        self.model = nn.Sequential(*(layer(WIDTH, WIDTH) for _ in range(megabytes // LAYER_MEGABYTES)))
+        trained = [each for each in self.model.parameters() if each.requires_grad]
+        self.optimizer = torch.optim.AdamW(trained, fused=True)
         for _ in range(WARM_UP):
             self.backward()
             self.optimizer.step()
@@ -122,7 +137,7 @@ def tuned_stager() -> Any:
     )
 
 
-def with_snapshots(loop: Loop, saves: int) -> dict[str, list[float]]:
+def with_snapshots(loop: Loop, saves: int, restores: int) -> dict[str, list[float]]:
     def resume() -> Checkpointer:
         return Checkpointer(loop.directory, loop.model, loop.optimizer, snapshot_every=1, snapshot_buffers=2)
 
@@ -138,13 +153,14 @@ def with_snapshots(loop: Loop, saves: int) -> dict[str, list[float]]:
         checkpointer = resume()
         samples = loop.measure(saves, save)
         for name, end in (("restore", crash), ("restore from disk", Checkpointer.close)):
-            for _ in range(saves):
+            for _ in range(restores):
                 end(checkpointer)
                 began = time.perf_counter()
                 checkpointer = resume()
                 samples.setdefault(name, []).append(1000 * (time.perf_counter() - began))
                 if end is crash:  # otherwise the snapshot would be suspected of causing the crashes
                     checkpointer.end_step()
+        checkpointer.end_step()
         checkpointer.close()
     return samples
 
@@ -154,12 +170,15 @@ def main(method: str, megabytes: int, saves: int) -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     with tempfile.TemporaryDirectory() as name:
-        loop = Loop(megabytes, Path(name))
+        loop = Loop(megabytes, Path(name), LoraLinear if method == LORA else nn.Linear)
         size, before = (
             3 * sum(each.nbytes for each in loop.model.parameters()),
             psutil.Process().memory_info().rss,
         )
-        samples = with_snapshots(loop, saves) if method == SNAPSHOT else with_pytorch(method, loop, saves)
+        if method in (SNAPSHOT, FULL, LORA):
+            samples = with_snapshots(loop, saves, restores=saves if method == SNAPSHOT else 0)
+        else:
+            samples = with_pytorch(method, loop, saves)
         added = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
         sys.stdout.write(json.dumps({"ms": samples, "memory": added / size}))
 

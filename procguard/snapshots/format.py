@@ -61,6 +61,8 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
     crc32: int = 0
     record: tuple[int, int] = (0, 0)
     """In a checkpoint, the offset and length of the ``torch.save`` archive that contains the chunk."""
+    is_frozen: bool = False
+    """True if the chunk belongs to a parameter that needs no gradient. Its data may change nevertheless."""
 
 
 class Part(Struct, frozen=True):

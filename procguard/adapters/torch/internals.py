@@ -18,6 +18,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
 from itertools import dropwhile, filterfalse
+from operator import attrgetter
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -41,11 +42,8 @@ current_backward = torch._C._current_graph_task_id
 """Returns the ID of the innermost running backward pass, or -1."""
 current_autograd_node = torch._C._current_autograd_node
 queue_backward_callback = torch.autograd.Variable._execution_engine.queue_callback
-
-
-def version_of(tensor: torch.Tensor) -> int:
-    """Return a counter that in-place operations on ``tensor`` increment."""
-    return int(tensor._version)
+version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
+"""Returns a counter that in-place operations on a tensor increment."""
 
 
 def shard_and_spec(dtensor: Any) -> tuple[torch.Tensor, Any]:

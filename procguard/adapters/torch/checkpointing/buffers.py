@@ -28,6 +28,11 @@ class Buffer:
         self.chunks: tuple[Chunk, ...] | None = None
         self.views: dict[str, torch.Tensor] = {}
         """The views by tensor key. Tied tensors share their memory, and have only one entry."""
+        self.memory = memoryview(b"")
+        self.frozen: dict[str, Chunk] = {}
+        """The chunks of those views that hold frozen parameters."""
+        self.holds: dict[str, object] = {}
+        """Identifies the content of each frozen parameter's view. See ``FrozenParameters``."""
         self._unpin: Callable[[], Any] = lambda: None
 
     def allocate(
@@ -46,11 +51,14 @@ class Buffer:
         for chunk in {each.start: each for each in chunks}.values():
             view = whole[chunk.start : chunk.start + chunk.length].view(getattr(torch, chunk.dtype))
             self.views[chunk.key] = view.view(chunk.sizes)
-        self.chunks = chunks
+            if chunk.is_frozen:
+                self.frozen[chunk.key] = chunk
+        self.chunks, self.memory = chunks, memoryview(memory)
 
     def unmap(self) -> None:
         self._unpin()
         self.chunks, self.views = None, {}
+        self.memory, self.frozen, self.holds = memoryview(b""), {}, {}
 
     def release(self) -> None:
         self.unmap()
@@ -83,6 +91,10 @@ class Copy:
 
     def run(self) -> None:
         """Perform the copies, and block until they are complete."""
+        if self._pairs and not self._events:
+            with torch.no_grad():
+                internals.copy_all(*zip(*self._pairs, strict=True))  # releases the GIL only once
+            return
         by_kind: dict[tuple[torch.device, torch.dtype], tuple[list[Any], list[Any]]] = {}
         for target, source in self._pairs:
             targets, sources = by_kind.setdefault((source.device, source.dtype), ([], []))
@@ -91,7 +103,7 @@ class Copy:
         with torch.no_grad():
             for (device, _), (targets, sources) in by_kind.items():
                 if device.type != "cuda":
-                    internals.copy_all(targets, sources)  # releases the GIL once, not once per tensor
+                    internals.copy_all(targets, sources)
                     continue
                 with torch.cuda.stream(stream := _side_stream(device)):
                     stream.wait_event(self._events[device])

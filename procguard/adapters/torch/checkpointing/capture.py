@@ -22,6 +22,7 @@ from procguard.snapshots.slots import DATA_START
 ALIGNMENT = 64
 EXACT_INTEGER_MAX = 2**53
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
+_new_tuple = tuple.__new__
 
 
 class ShardSpec(NamedTuple):
@@ -40,6 +41,7 @@ class ShardSpec(NamedTuple):
     """The ranks on which this shard is replicated."""
     same_as: str | None
     """The key of an earlier tensor that shares this tensor's memory, as with tied weights."""
+    is_frozen: bool = False
 
 
 class Source(NamedTuple):
@@ -67,6 +69,7 @@ class _CacheEntry(NamedTuple):
     """The placeholder for the tensor in ``Capture.structure``."""
     shard: ShardSpec
     is_trained: bool
+    is_weight: bool
 
 
 class Capture(NamedTuple):
@@ -88,7 +91,7 @@ class Capturer:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
         self._shards: list[ShardSpec] = []
         self._sources: dict[str, Source] = {}
-        self._seen: dict[Any, ShardSpec] = {}
+        self._seen: dict[Any, _CacheEntry] = {}
         self._known, self._cache = self._cache, {}
         try:
             return Capture(self._node(state, ()), self._shards, self._sources)
@@ -135,19 +138,27 @@ class Capturer:
             data, spec = internals.shard_and_spec(tensor)
         if type(data) not in PLAIN_TENSOR_TYPES or data.layout is not torch.strided:
             data = _dense(local(tensor), path)
-        layout = data.shape, data.stride(), data.dtype, data.is_conj(), data.is_neg()
-        fingerprint = data.data_ptr(), layout, spec
+        # The rest runs for every tensor of every snapshot, so it avoids calls and temporary objects.
+        address = data.data_ptr()
+        fingerprint = address, data.shape, data.stride(), data.dtype, data.is_conj(), data.is_neg(), spec
         known = self._known.get(path)
-        if known is None or known.fingerprint != fingerprint or known.shard.key in self._sources:
+        if (
+            known is None
+            or known.fingerprint != fingerprint
+            or known.shard.key in self._sources
+            or (known.is_weight and known.shard.is_frozen != self._is_frozen(path))
+        ):
             known = self._describe(tensor, _dense(data, path), path, fingerprint)
         self._cache[path] = known
-        shard = known.shard
-        self._sources[shard.key] = Source(tensor, data, known.is_trained)
+        _, node, shard, is_trained, _ = known
+        self._sources[shard.key] = _new_tuple(Source, (tensor, data, is_trained))
         if 0 not in shard.sizes:
-            first = self._seen.setdefault(fingerprint, shard)
-            is_tied = first is not shard and first.holders == shard.holders
-            self._shards.append(shard._replace(same_as=first.key) if is_tied else shard)
-        return known.node
+            first = self._seen.setdefault(address, known)
+            if first is not known and first.fingerprint != fingerprint:
+                first = self._seen.setdefault(fingerprint, known)
+            is_tied = first is not known and first.shard.holders == shard.holders
+            self._shards.append(shard._replace(same_as=first.shard.key) if is_tied else shard)
+        return node
 
     def _describe(
         self, tensor: Any, data: torch.Tensor, path: KeyPath, fingerprint: tuple[Any, ...]
@@ -163,8 +174,14 @@ class Capturer:
             holders = self._model.replicated_ranks if is_shared else self._only_this_rank
             lowest_rank, offsets = holders[0], (0,) * tensor.dim()
         node = ["tensor", key, lowest_rank, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
-        shard = ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None)
-        return _CacheEntry(fingerprint, node, shard, parameter is not None)
+        is_weight = parameter is not None and path[0] == "model"
+        is_frozen = is_weight and self._is_frozen(path)
+        shard = ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None, is_frozen)
+        return _CacheEntry(fingerprint, node, shard, parameter is not None, is_weight)
+
+    def _is_frozen(self, path: KeyPath) -> bool:
+        parameter = self._model.parameter_at(path)
+        return parameter is not None and not parameter.requires_grad
 
     def _sharding(self, tensor: Any, path: KeyPath) -> _Sharding:
         mesh, placements = tensor.device_mesh, tuple(tensor.placements)
@@ -194,7 +211,9 @@ def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> tup
         box = shard.key, shard.lowest_rank, dtype_name(shard.dtype), shard.offsets, shard.sizes
         if shard.same_as is not None:
             if first := chunks.get(shard.same_as):
-                chunks[shard.key] = Chunk(*box, first.start, first.length, first.is_spare)
+                chunks[shard.key] = Chunk(
+                    *box, first.start, first.length, first.is_spare, is_frozen=first.is_frozen
+                )
             continue
         length, holders = math.prod(shard.sizes) * shard.dtype.itemsize, shard.holders
         _, owner = min((held[holders, each], each) for each in holders if nodes[each] == nodes[rank])
@@ -202,7 +221,7 @@ def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> tup
         held[holders, owner] += length
         written[holders, writer] += length
         if owner == rank:
-            chunks[shard.key] = Chunk(*box, end, length, writer != nodes[rank])
+            chunks[shard.key] = Chunk(*box, end, length, writer != nodes[rank], is_frozen=shard.is_frozen)
             end += -(-length // ALIGNMENT) * ALIGNMENT
     return tuple(chunks.values()), end
 

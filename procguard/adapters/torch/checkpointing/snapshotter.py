@@ -30,6 +30,7 @@ import torch
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
 from procguard.adapters.torch.checkpointing.capture import Capturer, ShardSpec, Source, lay_out
+from procguard.adapters.torch.checkpointing.frozen import FrozenParameters
 from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.mirroring import CONSEQUENCE, Mirroring, needs_mirror
 from procguard.adapters.torch.checkpointing.model_state import ModelState
@@ -147,6 +148,7 @@ class Snapshotter:
         self._is_symmetric = all(ranks.gather(model.is_distributed_over(ranks.size)))
         """False if the ranks may hold different pipeline stages. Resuming then needs the same world size."""
         self._capturer = Capturer(model, ranks.rank)
+        self._frozen = self._resources.enter_context(closing(FrozenParameters()))
         self._layout: tuple[list[ShardSpec], tuple[Chunk, ...], int] | None = None
         self._volatile: set[str] = set()
         """Keys of tensors that were modified outside ``optimizer.step``. They are copied synchronously."""
@@ -470,7 +472,10 @@ class Snapshotter:
                 buffer.release()
                 return False
         now, later = [], []
+        up_to_date = self._frozen.copy(buffer, sources)
         for key, view in buffer.views.items():
+            if key in up_to_date:
+                continue
             tensor, data, is_trained = sources[key]
             if is_trained and key not in self._volatile:
                 self._versions.append((key, tensor, internals.version_of(tensor)))
