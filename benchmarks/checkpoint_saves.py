@@ -37,7 +37,7 @@ LAYER_MEGABYTES = 10
 Wait = Callable[[], object]
 
 
-class LoraLinear(nn.Linear):
+class LoraLinear(nn.Linear):  # type: ignore[misc]  # PyTorch is untyped here
     """A frozen layer with a trainable low-rank update."""
 
     def __init__(self, inputs: int, outputs: int) -> None:

@@ -21,8 +21,8 @@ _PROTOCOL = 2
 _DCP = "torch.distributed.checkpoint"
 
 
-def data_file(rank: int) -> str:
-    return f"__{rank}_0.distcp"
+def data_file(rank: int, number: int = 0) -> str:
+    return f"__{rank}_{number}.distcp"
 
 
 class ChunkLocation(NamedTuple):
@@ -78,7 +78,8 @@ def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
                 held = chunks.get((key, value.group), [])
                 described[key] = _tensor_metadata(value, [chunk for _, chunk in held])
                 for rank, chunk in held:
-                    stored[_index(key, _size(chunk.offsets))] = _location(data_file(rank), *chunk.record)
+                    name = data_file(rank, chunk.file)
+                    stored[_index(key, _size(chunk.offsets))] = _location(name, *chunk.record)
             else:
                 first = file.tell()
                 _archive(file, pickle.dumps(value, _PROTOCOL)).close()

@@ -20,8 +20,9 @@ from msgspec.structs import replace
 
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots import dcp_files
-from procguard.snapshots.format import FORMAT, Chunk, Damaged, Part, missing_tensor
+from procguard.snapshots.format import FORMAT, Chunk, Damaged, Part, format_of, missing_tensor
 from procguard.snapshots.layouts import STAGED, STAGING, CommitLayout, RenameLayout
+from procguard.snapshots.shared_files import SharedFiles
 from procguard.snapshots.storage.bucket import BucketStorage
 from procguard.snapshots.storage.interface import ReadInto
 from procguard.snapshots.storage.local import LocalStorage, NotRegularFile
@@ -127,10 +128,12 @@ class CheckpointDirectory:
                 raise Damaged(f"{MANIFEST} is larger than {MANIFEST_BYTES_MAX >> 20} MiB")
             sealed = msgspec.json.decode(content, type=_ManifestEnvelope)
             _verify(MANIFEST, [bytes(sealed.checkpoint)], sealed.crc32)
-            if (version := msgspec.json.decode(sealed.checkpoint, type=_Versioned).format) != FORMAT:
+            if (version := msgspec.json.decode(sealed.checkpoint, type=_Versioned).format) not in range(
+                1, FORMAT + 1
+            ):
                 raise UsageError(
-                    f"{self.path / place} has checkpoint format {version}, but this release reads format "
-                    f"{FORMAT}; upgrade ProcGuard"
+                    f"{self.path / place} has checkpoint format {version}, but this release reads formats "
+                    f"1 to {FORMAT}; upgrade ProcGuard"
                 )
             return msgspec.json.decode(sealed.checkpoint, type=_Manifest)
 
@@ -147,17 +150,31 @@ class CheckpointDirectory:
             return
         self._layout.begin(part.step, part.snapshot)
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
-        chunks, written = [], dict[tuple[int, int], dcp_files.ChunkLocation]()
+        chunks, stored = [], self._stage_shared(part, read)
         size = sum(chunk.length + _ARCHIVE_BYTES for chunk in part.chunks if not chunk.is_spare)
         with new_file(dcp_files.data_file(part.rank), size) as file:
             for chunk in part.chunks:
                 if not chunk.is_spare:
                     # Tied weights are written only once.
-                    if (source := (chunk.start, chunk.length)) not in written:
-                        written[source] = dcp_files.write_tensor(file, chunk, read(chunk))
-                    chunks.append(replace(chunk, **written[source]._asdict()))
+                    if (source := (chunk.start, chunk.length)) not in stored:
+                        location = dcp_files.write_tensor(file, chunk, read(chunk))
+                        stored[source] = replace(chunk, **location._asdict())
+                    at = stored[source]
+                    chunks.append(
+                        replace(chunk, file=at.file, start=at.start, crc32=at.crc32, record=at.record)
+                    )
         with new_file(_index_file(part.rank)) as file:
             file.write(msgspec.json.encode(replace(part, chunks=tuple(chunks))))
+
+    def _stage_shared(self, part: Part, read: ReadChunk) -> dict[tuple[int, int], Chunk]:
+        """Put frozen parameters into files of their own, unless the storage has no hard links."""
+        if not isinstance(self.storage, LocalStorage):
+            return {}
+        root, new_file = self.storage.path, partial(self._layout.new_file, part.step, part.snapshot)
+        files = SharedFiles(part, read, root / self._layout.staged(part.step, part.snapshot), new_file)
+        steps = self.steps()
+        files.stage(root / self.place_of(steps[0]) / _index_file(part.rank) if steps else None)
+        return files.stored
 
     def publish(self, part: Part, keep: int, ranks: Collection[int] | None = None) -> bool:
         """Publish the checkpoint that ``part`` belongs to, if all its parts are staged.
@@ -184,7 +201,7 @@ class CheckpointDirectory:
         with new_file(dcp_files.METADATA) as file:
             file.write(metadata)
         checksums = {rank: zlib.crc32(content) for rank, content in indexes.items()}
-        manifest = msgspec.json.encode(_Manifest(FORMAT, part.step, time.time(), checksums))
+        manifest = msgspec.json.encode(_Manifest(format_of(parts), part.step, time.time(), checksums))
         with new_file(MANIFEST) as file:
             file.write(msgspec.json.encode(_ManifestEnvelope(zlib.crc32(manifest), msgspec.Raw(manifest))))
         self._layout.commit(part.step, part.snapshot)

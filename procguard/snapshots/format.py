@@ -16,7 +16,8 @@ from msgspec import Struct
 
 from procguard.errors import CheckpointError
 
-FORMAT = 1
+FORMAT = 2
+"""The newest format. A checkpoint gets the oldest one that can describe it; see ``format_of``."""
 MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
 
@@ -63,6 +64,8 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
     """In a checkpoint, the offset and length of the ``torch.save`` archive that contains the chunk."""
     is_frozen: bool = False
     """True if the chunk belongs to a parameter that needs no gradient. Its data may change nevertheless."""
+    file: int = 0
+    """In a checkpoint, the number of the rank's data file that contains the chunk. Always 0 in format 1."""
 
 
 class Part(Struct, frozen=True):
@@ -90,6 +93,11 @@ class TensorNode(NamedTuple):
     shape: list[int]
     sharding: list[int | None] | None
     """A DTensor's placement on each mesh dimension: ``d`` for ``Shard(d)``, None for ``Replicate()``."""
+
+
+def format_of(parts: Iterable[Part]) -> int:
+    """Return the oldest format whose readers understand these parts of a checkpoint."""
+    return 2 if any(chunk.file for part in parts for chunk in part.chunks) else 1
 
 
 def decode(node: Any, load: Any) -> Any:

@@ -45,7 +45,7 @@ class Reader:
     """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
 
     Args:
-        file_of: maps a rank to the open file that contains its chunks.
+        file_of: maps a rank and ``Chunk.file`` to the open file.
 
     Attributes:
         part: the state saved by this rank. A rank that was added after the save uses another rank's state.
@@ -53,7 +53,7 @@ class Reader:
     """
 
     def __init__(
-        self, parts: list[Part], rank: int, file_of: Callable[[int], ReadInto], *, verify_checksums: bool
+        self, parts: list[Part], rank: int, file_of: Callable[[int, int], ReadInto], *, verify_checksums: bool
     ):
         self.part = next((each for each in parts if each.rank == rank), parts[rank % len(parts)])
         self.skeleton = skeleton(self.part)
@@ -65,7 +65,7 @@ class Reader:
         files = {
             holder: partial(pread_into, each.slot.descriptor) for holder, each in snapshot.by_rank.items()
         }
-        return cls(snapshot.parts, rank, files.__getitem__, verify_checksums=False)
+        return cls(snapshot.parts, rank, lambda holder, _: files[holder], verify_checksums=False)
 
     @classmethod
     def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
@@ -76,8 +76,8 @@ class Reader:
         place = directory.place_of(step)
 
         @cache
-        def file_of(holder: int) -> ReadInto:
-            return files.enter_context(directory.open(place, data_file(holder)))
+        def file_of(holder: int, number: int) -> ReadInto:
+            return files.enter_context(directory.open(place, data_file(holder, number)))
 
         return cls(directory.read(step)[0], rank, file_of, verify_checksums=True)
 
@@ -150,16 +150,17 @@ class Reader:
         return tensor
 
     def _read_into(self, holder: int, chunk: Chunk, view: memoryview) -> None:
-        read_into, done, crc32 = self._file_of(holder), 0, 0
+        read_into, done, crc32 = self._file_of(holder, chunk.file), 0, 0
+        name = data_file(holder, chunk.file)
         while done < len(view):
             count = read_into(view[done : done + PIECE_BYTES], chunk.start + done)
             if not count:
-                raise Damaged(f"{data_file(holder)} is truncated")
+                raise Damaged(f"{name} is truncated")
             if self._verify_checksums:
                 crc32 = zlib.crc32(view[done : done + count], crc32)
             done += count
         if self._verify_checksums and crc32 != chunk.crc32:
-            raise Damaged(f"{chunk.key!r} in {data_file(holder)} does not match its checksum")
+            raise Damaged(f"{chunk.key!r} in {name} does not match its checksum")
 
 
 def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import json
 import os
+import shutil
 from contextlib import closing
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from procguard.adapters.torch import Checkpointer
@@ -141,3 +144,69 @@ def test_an_unchanged_parameter_is_not_copied_again_even_after_one_change(start)
             if expects_mark:
                 assert os.pread(held.slot.descriptor, 4, middle) == b"mark"
             os.pwrite(held.slot.descriptor, b"mark", middle)
+
+
+def save(path, change=lambda model: None):
+    """Resume, train one step, and return the checkpoint, after checking it with stock ``dcp.load``."""
+    job = Job(path, keep_checkpoints=2)
+    change(job.model)
+    job.step()
+    job.checkpointer.close()
+    checkpoint, state = max(path.glob("step-*.dcp")), {"model": Adapted().state_dict()}
+    dcp.load(state, checkpoint_id=checkpoint)
+    torch.testing.assert_close(state["model"], job.model.state_dict(), rtol=0, atol=0)
+    return checkpoint
+
+
+def own_layers(checkpoint):
+    """Return how many layers' worth of bytes a checkpoint does not share."""
+    files = [each.stat() for each in checkpoint.iterdir()]
+    return round(sum(each.st_size for each in files if each.st_nlink == 1) / (4 * WIDTH * WIDTH))
+
+
+def test_checkpoints_share_frozen_parameters_and_a_copy_of_one_resumes(tmp_path):
+    assert [own_layers(save(tmp_path / "job")) for _ in range(4)] == [2, 0, 0, 0]
+    saved = Job(tmp_path / "job")
+    saved.checkpointer.close()
+    shutil.copytree(tmp_path / "job/step-000000004.dcp", copy := tmp_path / "copy/step-000000004.dcp")
+    shutil.rmtree(tmp_path / "job")
+    resumed = Job(copy.parent)
+    resumed.checkpointer.close()
+    torch.testing.assert_close(resumed.model.state_dict(), saved.model.state_dict(), rtol=0, atol=0)
+    # A reader of format 1 would look for all chunks in one file.
+    assert json.loads((copy / "manifest.json").read_text())["checkpoint"]["format"] == 2
+
+
+def test_a_frozen_parameter_that_keeps_changing_does_not_stop_the_sharing_of_the_others(tmp_path):
+    def average(model):
+        model.teacher.weight.data[-1, -1] += 1
+
+    assert [own_layers(save(tmp_path, average)) for _ in range(4)] == [2, 2, 1, 1]
+
+
+@pytest.mark.parametrize("damage", ["header", "data", "truncated", "deleted", "index"])
+def test_a_damaged_file_is_not_linked(tmp_path, damage):
+    def spoil(_):
+        file = max(first.iterdir(), key=lambda each: each.stat().st_size)
+        content = bytearray(file.read_bytes())
+        content[0 if damage == "header" else len(content) // 4] ^= 1
+        if damage == "deleted":
+            file.unlink()
+        elif damage == "index":
+            (first / "procguard-0.json").write_text("{")
+        elif damage == "truncated":
+            os.truncate(file, len(content) - 1)
+        else:
+            file.write_bytes(content)
+
+    first = save(tmp_path)
+    assert own_layers(save(tmp_path, spoil)) == 2
+    assert own_layers(save(tmp_path)) == 0
+
+
+def test_without_hard_links_each_checkpoint_is_written_in_full(tmp_path, monkeypatch):
+    def link(*_):
+        raise OSError(errno.EOPNOTSUPP, "no links")
+
+    monkeypatch.setattr(os, "link", link)
+    assert [own_layers(save(tmp_path)) for _ in range(2)] == [2, 2]

@@ -190,11 +190,11 @@ def test_resuming_raises_instead_of_training_from_scratch_if_all_checkpoints_are
 def test_a_checkpoint_in_a_newer_format_raises_instead_of_falling_back_to_an_older_checkpoint(tmp_path):
     train(tmp_path, 2)
     train(tmp_path, 4)
-    manifest = b'{"format": 2}'
+    manifest = b'{"format": 99}'
     sealed = b'{"crc32":%d,"checkpoint":%s}' % (zlib.crc32(manifest), manifest)
     (CheckpointDirectory(tmp_path).dir_of(4) / "manifest.json").write_bytes(sealed)
     before = contents(tmp_path)
-    with pytest.raises(UsageError, match="format 2"):
+    with pytest.raises(UsageError, match="format 99"):
         train(tmp_path, 8)
     assert contents(tmp_path) == before
 

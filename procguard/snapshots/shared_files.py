@@ -1,0 +1,145 @@
+"""Shares the files of frozen parameters between the checkpoints on a file system, through hard links.
+
+A file is linked only if it equals, byte for byte, what would otherwise be written. So neither a changed
+parameter nor a damaged file reaches a new checkpoint.
+
+A rank and its launcher may stage one part concurrently, and group its chunks differently. A file is therefore
+named after its chunks, so that files with equal names have equal contents.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, suppress
+from itertools import takewhile
+from pathlib import Path
+from typing import BinaryIO, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.snapshots.dcp_files import data_file, write_tensor
+from procguard.snapshots.format import Chunk, Part
+from procguard.system.files import opened
+
+SHARED_BYTES_MIN = 1 << 20
+"""Less frozen data than this stays in the rank's main file."""
+
+
+class SharedFiles:
+    """Stages the frozen chunks of one part in the directory ``staged``.
+
+    Args:
+        new_file: atomically creates a file in ``staged``.
+
+    Attributes:
+        stored: the chunks as they were staged, by their start and length in the snapshot.
+    """
+
+    def __init__(
+        self,
+        part: Part,
+        read: Callable[[Chunk], Iterable[bytes | memoryview]],
+        staged: Path,
+        new_file: Callable[[str], AbstractContextManager[BinaryIO]],
+    ) -> None:
+        self._rank, self._read, self._staged, self._new_file = part.rank, read, staged, new_file
+        self._pending = _distinct(each for each in part.chunks if each.is_frozen and not each.is_spare)
+        self.stored: dict[tuple[int, int], Chunk] = {}
+
+    def stage(self, previous_index: Path | None) -> None:
+        """``previous_index`` is the index file of this rank in the newest checkpoint."""
+        if sum(each.length for each in self._pending.values()) < SHARED_BYTES_MIN:
+            return
+        if previous_index is not None:
+            for number, chunks in _files_in(previous_index).items():
+                self._reuse(previous_index.with_name(data_file(self._rank, number)), chunks)
+        self._write([*self._pending.values()])
+
+    def _reuse(self, path: Path, earlier: Sequence[Chunk]) -> None:
+        """Link a file. If that is impossible, give its unchanged chunks a file that can be linked later."""
+        equal: list[tuple[Chunk, Chunk]] = []
+        with suppress(OSError), opened(path, os.O_RDONLY) as descriptor:
+            if not stat.S_ISREG((status := os.fstat(descriptor)).st_mode):
+                return
+            if hasattr(os, "posix_fadvise"):  # compare with the disk, not with the page cache
+                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            position = 0
+            for old in earlier:
+                if (chunk := self._pending.get(old.key)) and (
+                    found := self._find(chunk, descriptor, position)
+                ):
+                    equal.append((chunk, found))
+                position += old.record[1]
+            if len(equal) == len(earlier):
+                number = _number_of(earlier)
+                os.link(path, link := self._staged / data_file(self._rank, number))
+                if os.path.samestat(status, link.stat()):
+                    for chunk, found in equal:
+                        self._record(chunk, replace(found, file=number))
+                    return
+        self._write([chunk for chunk, _ in equal])
+
+    def _find(self, chunk: Chunk, descriptor: int, position: int) -> Chunk | None:
+        """Return the chunk with its location, if the file has its archive at ``position``."""
+
+        def should_continue(_: object) -> bool:
+            os.utime(self._staged)  # shows other writers that this one is active
+            return file.is_equal
+
+        file = _Comparison(descriptor, position)
+        location = write_tensor(cast(BinaryIO, file), chunk, takewhile(should_continue, self._read(chunk)))
+        return replace(chunk, **location._asdict()) if file.is_equal else None
+
+    def _write(self, chunks: Sequence[Chunk]) -> None:
+        if chunks:
+            number = _number_of(chunks)
+            with self._new_file(data_file(self._rank, number)) as file:
+                for chunk in chunks:
+                    location = write_tensor(file, chunk, self._read(chunk))
+                    self._record(chunk, replace(chunk, file=number, **location._asdict()))
+
+    def _record(self, chunk: Chunk, stored: Chunk) -> None:
+        self.stored[chunk.start, chunk.length] = stored
+        del self._pending[chunk.key]
+
+
+class _Comparison:
+    """A file that compares what is written to it with an existing file."""
+
+    def __init__(self, descriptor: int, position: int) -> None:
+        self._descriptor, self._position, self.is_equal = descriptor, position, True
+
+    def tell(self) -> int:
+        return self._position
+
+    def write(self, data: bytes | memoryview) -> int:
+        self.is_equal = self.is_equal and os.pread(self._descriptor, len(data), self._position) == bytes(data)
+        self._position += len(data)
+        return len(data)
+
+
+def _distinct(chunks: Iterable[Chunk]) -> dict[str, Chunk]:
+    """Return the chunks by key and in their order, with only the first of any tied weights."""
+    first: dict[tuple[int, int], Chunk] = {}
+    for chunk in chunks:
+        first.setdefault((chunk.file, chunk.start), chunk)
+    return {chunk.key: chunk for chunk in first.values()}
+
+
+def _files_in(index: Path) -> dict[int, list[Chunk]]:
+    """Return the chunks of each shared file. The index needs no checksum, since the data is compared."""
+    files: dict[int, list[Chunk]] = {}
+    with suppress(OSError, ValueError, RecursionError, msgspec.DecodeError):
+        chunks = msgspec.json.decode(index.read_bytes(), type=Part).chunks if index.is_file() else ()
+        for chunk in _distinct(each for each in chunks if each.file).values():
+            files.setdefault(chunk.file, []).append(chunk)
+    return files
+
+
+def _number_of(chunks: Sequence[Chunk]) -> int:
+    keys = ascii([chunk.key for chunk in chunks]).encode()
+    return 1 + int.from_bytes(hashlib.sha256(keys).digest()[:6], "big")
