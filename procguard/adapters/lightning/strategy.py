@@ -216,6 +216,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         if manager.stops_on_sigterm:
             loops.remove_sigterm_handler()
         manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
+        for index, config in enumerate(self.lr_scheduler_configs):
+            manager.settings.add_scheduler(f"scheduler {index}", config.scheduler)
         trained = ModelState(self.lightning_module, optimizer, self._replica.all_ranks)
         rest = StateFns(self._resume, lambda: loops.checkpoint_state() | self._logger_state())
         state = ManagerState(trained, self._loaders[0].loader.sampler, {DEFAULT_PART: ("lightning", rest)})

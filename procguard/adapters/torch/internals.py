@@ -69,6 +69,10 @@ def unscales_gradients_itself(optimizer: Any) -> bool:
     return bool(getattr(optimizer, "_step_supports_amp_scaling", False))
 
 
+SCHEDULE_ATTRS = ("_milestones", "_schedule_phases")
+"""Where ``SequentialLR`` and ``OneCycleLR`` keep their constructor's arguments."""
+
+
 def nested_schedulers(scheduler: Any) -> list[Any]:
     return list(vars(scheduler).get("_schedulers", ()))
 

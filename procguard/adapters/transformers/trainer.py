@@ -215,6 +215,7 @@ class ProcGuardTrainer(BaseTrainer):
             step = self.state.global_step
             resume(self.manager, {"step": step, "batches_committed": step * (self._replicas or 1)})
         self.manager.exclude_from_state_check(buffer_keys(self.model, "model"))
+        self.manager.settings.add_scheduler("the scheduler", self.lr_scheduler)
         trained = ModelState(self.model, self.optimizer, replica.all_ranks, Weights(self.model))
         state = ManagerState(
             trained, self._loader.sampler, {DEFAULT_PART: ("transformers", self._other_state)}

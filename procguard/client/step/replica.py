@@ -430,6 +430,11 @@ class Replica(StepDriver):
     def order_seed(self, seed: int) -> None:
         self._state.order_seed = seed
 
+    @property
+    def share_offset(self) -> int:
+        """How far a change of ``global_batch_size`` has moved the data position. Healing copies it."""
+        return self._state.share_offset
+
     def exclude_from_state_check(self, keys: Sequence[str]) -> None:
         """Exclude state dict keys from the comparison that ``check_state_every`` enables.
 

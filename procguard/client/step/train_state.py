@@ -59,6 +59,8 @@ class TrainState:
         self._parts: dict[str, StateFns] = {}
         self.order_seed: int | None = None
         """The data loader's shuffle seed, if it was chosen at random. Healing copies it from the peer."""
+        self.share_offset = 0
+        """Added to the data position of a fixed global batch, whose size was different in earlier steps."""
         self._cached_peer_state: dict[str, Any] | None = None
         """A peer's state that was loaded in advance, kept so that ``reload`` can restore it."""
         self._pending_parts: set[str] = set()
@@ -88,6 +90,8 @@ class TrainState:
             "batches_committed": progress.batches,
             "committed_in": progress.committed_in,
         }
+        if self.share_offset:
+            saved["share_offset"] = self.share_offset
         return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
 
     def export_progress(self) -> dict[str, int]:
@@ -105,6 +109,7 @@ class TrainState:
         try:
             step, batches = int(saved["step"]), int(saved["batches_committed"])
             committed_in, seed = int(saved.get("committed_in", 0)), saved.get("order_seed")
+            offset = int(saved.get("share_offset", 0))
             if committed_in < 0:
                 committed_in, seed = 0, ~committed_in
             if min(step, batches) < 0:
@@ -112,6 +117,7 @@ class TrainState:
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise UsageError(f"not a state dict of a Manager: {error!r} in {saved!r:.200}") from None
         self.progress, self.order_seed = Progress(step, committed_in, batches), seed
+        self.share_offset = offset
 
     def parts(self) -> dict[str, Any]:
         parts: dict[str, Any] = transform(self._read(), pack)

@@ -170,8 +170,7 @@ class Capturer:
         if is_dtensor(tensor):
             lowest_rank, offsets, holders, dimensions = self._sharding(tensor, path)
         else:
-            is_shared = parameter is not None and not is_dtensor(parameter)
-            holders = self._model.replicated_ranks if is_shared else self._only_this_rank
+            holders = self._model.holders_of(path) or self._only_this_rank
             lowest_rank, offsets = holders[0], (0,) * tensor.dim()
         node = ["tensor", key, lowest_rank, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
         is_weight = parameter is not None and path[0] == "model"
@@ -264,5 +263,6 @@ def _scalar(value: Any, path: KeyPath) -> Any:
 def _unsupported(path: KeyPath, problem: str) -> UnsupportedState:
     return UnsupportedState(
         f"cannot checkpoint {'.'.join(map(str, path))!r}: {problem}. Use None, bool, int, float, str, bytes, "
-        "lists, tuples, dicts, NumPy arrays, dense tensors and DTensors"
+        "lists, tuples, dicts, NumPy arrays, dense tensors and DTensors. A script's own state may also hold "
+        "sets, deques, dataclasses, named tuples, paths and dtypes"
     )

@@ -7,24 +7,35 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader
 
+from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC
 from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
+from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
+from procguard.adapters.torch.checkpointing.user_values import with_plain_values
 from procguard.adapters.torch.gradients.optimizer import Optimizer
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.model.optimizer_state import OptimizerList, load_optimizer_state
 from procguard.adapters.torch.model.parallelism import ddp_modules
+from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.client.progress import pause_progress, report_progress
+from procguard.client.step.train_state import StateFns
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import install_exit_hook
@@ -54,7 +65,7 @@ class Checkpointer:
     Args:
         checkpoint_dir: a directory that all ranks share. Default: ``procguard-run --checkpoint-dir``.
         model: this rank's module, with its parallelism applied.
-        optimizer: an optimizer over parameters of ``model``.
+        optimizer: an optimizer over parameters of ``model``, or a list of them with disjoint parameters.
         state: other objects with ``state_dict`` and ``load_state_dict``, keyed by name, such as a scheduler,
             a ``GradScaler`` or a ``StatefulDataLoader``. Each rank's values are saved separately.
         checkpoint_every, keep_checkpoints, snapshot_every, snapshot_buffers: see ``prepare``.
@@ -69,7 +80,7 @@ class Checkpointer:
         self,
         checkpoint_dir: str | os.PathLike[str] | None = None,
         model: nn.Module | None = None,
-        optimizer: torch.optim.Optimizer | None = None,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None = None,
         state: Mapping[str, Any] | None = None,
         *,
         checkpoint_every: int | timedelta | None = None,
@@ -93,21 +104,34 @@ class Checkpointer:
                 "checkpoint_dir is None; pass a directory, or use procguard-run --checkpoint-dir"
             )
         announce_directory(options.checkpoint_dir)
-        self._objects, settings = dict(state or {}), TrainerSettings.read()
-        _validate(model, optimizer, self._objects, settings)
-        assert model is not None and optimizer is not None
-        self._signals = StopSignals(stop_signals)
+        objects, settings = dict(state or {}), TrainerSettings.read()
+        optimizers: list[Any] = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
+        _validate(model, optimizers, objects, settings)
+        assert model is not None
+        self._parts = {name: _state_functions(each) for name, each in objects.items()}
+        self._signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
         self._step, self._pid = 0, os.getpid()
         self._wants_stop = self._is_closed = self._is_updating = False
         ranks = RankGroup(*((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)))
-        self._model = ModelState(model, optimizer, _ddp_group_ranks(model, ranks.rank))
+        combined = optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers)
+        self._model = ModelState(model, combined, _ddp_group_ranks(model, ranks.rank))
+        self._ranks, self._settings = ranks, _settings_of(model, combined, objects)
         self._snapshots = Snapshotter(
-            options, ranks, self._model, self._state, exits_on_restart=self._signals.handles(signal.SIGTERM)
+            options,
+            ranks,
+            self._model,
+            self._state,
+            self._settings,
+            exits_on_restart=self._signals.handles(signal.SIGTERM),
         )
         with pause_progress("resume"), self._snapshots.files:
             self._snapshots.resume(self._read, self._load)
-        self._hook = optimizer.register_step_pre_hook(self._before_update)
+        self._trains_model = WeakKeyDictionary[Any, bool]()
+        self._hooks = [each.register_step_pre_hook(self._before_update) for each in optimizers]
+        self._hooks.append(register_optimizer_step_pre_hook(self._before_any_update))
         self._signals.install(lambda name: self.request_stop())
+        if not self._snapshots.outlives_process:
+            self._ctrl_c.install()
         self._timer = stop_timer(settings.stop_at, self.request_stop)
         atexit.register(self._at_exit)
 
@@ -121,17 +145,26 @@ class Checkpointer:
 
         Raises:
             SystemExit: with code 143, after a stop was requested and the checkpoint was written.
+            KeyboardInterrupt: after Ctrl-C, once the checkpoint was written. Training may continue.
             ReplicaGroupLost: another rank has failed.
         """
         if self._is_closed:
             raise UsageError("this Checkpointer is closed")
         self._step, self._is_updating = self._step + 1, False
         report_progress(self._step)
-        self._snapshots.vote(self._step, wants_stop=self._wants_stop)
-        if self._snapshots.step_ended(self._step):
+        self._settings.report()
+        self._ctrl_c.step_ended()
+        self._snapshots.vote(self._step, wants_stop=self._wants_stop or self._ctrl_c.is_pending)
+        if not self._snapshots.step_ended(self._step):
+            return
+        if any(self._ranks.gather(self._wants_stop)):
             self._snapshots.announce_stop()
-            self.close()
+            self._close(has_failed=False)
             raise SystemExit(STOPPED)
+        with pause_progress("checkpoint"):
+            self._ctrl_c.save_and_raise(
+                partial(self._snapshots.finish, self._step, has_failed=False, wait_for_ranks=True)
+            )
 
     def wait(self) -> None:
         """Wait until the last snapshot has been copied. ``optimizer.step()`` does so automatically.
@@ -155,7 +188,10 @@ class Checkpointer:
         Raises:
             CheckpointError: the checkpoint could not be written.
         """
-        self._close(has_failed=False)
+        error = sys.exc_info()[1]  # a script may call this method in a ``finally`` block
+        has_failed = error is not None and self._ctrl_c.is_urgent
+        self._close(has_failed=has_failed, is_complete=error is None and not self._wants_stop)
+        self._ctrl_c.raise_if_pending()
 
     def __enter__(self) -> Checkpointer:
         return self
@@ -163,67 +199,120 @@ class Checkpointer:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._close(has_failed=kind is not None)
+        if kind is None:
+            self.close()
+        else:
+            self._close(has_failed=True)
 
     def _at_exit(self) -> None:
         self._close(has_failed=hasattr(sys, "last_value"), waits=False)
 
-    def _close(self, *, has_failed: bool, waits: bool = True) -> None:
+    def _close(self, *, has_failed: bool, waits: bool = True, is_complete: bool = False) -> None:
         if self._is_closed or os.getpid() != self._pid:
             return
         self._is_closed = True
+        if not has_failed:
+            self._settings.report()
         if self._is_updating and not has_failed:
             _log.warning("The last update is not saved; call end_step() before you leave the loop")
         try:
-            with pause_progress("checkpoint"):
-                step = None if self._is_updating else self._step
-                self._snapshots.finish(step, has_failed=has_failed, wait_for_ranks=waits)
+            if not (has_failed and self._ctrl_c.is_urgent):
+                with pause_progress("checkpoint"):
+                    step = None if self._is_updating else self._step
+                    self._snapshots.finish(
+                        step,
+                        has_failed=has_failed,
+                        wait_for_ranks=waits,
+                        is_complete=is_complete and step is not None,
+                    )
         finally:
             atexit.unregister(self._at_exit)
-            self._hook.remove()
+            for hook in self._hooks:
+                hook.remove()
+            self._ctrl_c.close()
             self._timer.cancel()
             self._snapshots.close()
             self._signals.close()
 
     def _before_update(self, *_: Any) -> None:
         self._snapshots.wait()
+        self._settings.report()
         self._is_updating = True
+
+    def _before_any_update(self, optimizer: Any, *_: Any) -> None:
+        """Also wait in optimizers that were not passed, because the changes of a fused one are invisible."""
+        if optimizer not in self._trains_model:
+            own = set(map(id, self._model.model.parameters()))
+            self._trains_model[optimizer] = not own.isdisjoint(map(id, parameters_of(optimizer)))
+        if self._trains_model[optimizer]:
+            self._snapshots.wait()
 
     def _state(self) -> dict[str, Any]:
         return {
             "progress": {"step": self._step},
-            "state": {name: each.state_dict() for name, each in self._objects.items()},
+            "state": {name: each.save() for name, each in self._parts.items()},
         }
 
     def _read(self, reader: Reader) -> dict[str, Any]:
         saved = reader.skeleton["state"].keys()
-        for name in saved ^ self._objects.keys():
+        for name in saved ^ self._parts.keys():
             effect = "is not used" if name in saved else "is missing, and keeps its initial value"
             _log.warning("The state %r of the checkpoint %s", name, effect)
         return {
             "state": {
-                name: reader.read(("state", name), each.state_dict(), self._model)
-                for name, each in self._objects.items()
+                name: reader.read(("state", name), each.save(), self._model)
+                for name, each in self._parts.items()
                 if name in saved
             }
         }
 
     def _load(self, resumed: Resumed) -> None:
         self._model.load_model(resumed.state)
-        self._model.load_optimizer(resumed.state)
+        self._model.load_optimizer(resumed.state, resumed.reader.skeleton["model"])
         for name, value in resumed.state["state"].items():
-            self._objects[name].load_state_dict(value)
+            self._parts[name].load(value)
         self._step = resumed.reader.part.step
         restore_generators(resumed.state["rng"], self._step)
 
 
-def _validate(model: Any, optimizer: Any, objects: dict[str, Any], settings: TrainerSettings) -> None:
-    if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
+def _state_functions(part: Any) -> StateFns:
+    if isinstance(part, torch.optim.Optimizer):
+        return StateFns(partial(load_optimizer_state, part), part.state_dict)
+    return with_plain_values(part.load_state_dict, part.state_dict)
+
+
+def _settings_of(model: nn.Module, optimizer: Any, objects: dict[str, Any]) -> ScriptSettings:
+    settings = ScriptSettings()
+    settings.add_training(model, optimizer)
+    for name, each in objects.items():
+        if isinstance(each, torch.optim.Optimizer):
+            settings.add_optimizer(repr(name), each)
+        elif hasattr(each, "optimizer"):
+            settings.add_scheduler(repr(name), each)
+        elif isinstance(each, DataLoader):
+            settings.add(repr(name), partial(_loader_settings, repr(name), each))
+    return settings
+
+
+def _loader_settings(name: str, loader: DataLoader[Any]) -> dict[str, Any]:
+    found = {f"batch_size of {name}": loader.batch_size}
+    with suppress(TypeError, NotImplementedError):  # a stream has no length
+        found[f"the length of the dataset of {name}"] = len(cast(Sized, loader.dataset))
+    return found
+
+
+def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settings: TrainerSettings) -> None:
+    are_optimizers = optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
+    if not isinstance(model, nn.Module) or not are_optimizers:
+        kinds = ", ".join(type(each).__name__ for each in optimizers) or "nothing"
         raise UsageError(
-            f"Checkpointer expects a module and an optimizer, got {type(model).__name__} and "
-            f"{type(optimizer).__name__}; call Checkpointer(directory, model, optimizer)"
+            f"Checkpointer expects a module and one or more optimizers, got {type(model).__name__} and "
+            f"{kinds}; call Checkpointer(directory, model, optimizer)"
         )
-    if isinstance(optimizer, Optimizer):
+    owned = [set(map(id, parameters_of(each))) for each in optimizers]
+    if len(set().union(*owned)) < sum(map(len, owned)):
+        raise UsageError("two of the optimizers share a parameter; pass one of them in the state dictionary")
+    if any(isinstance(each, Optimizer) for each in optimizers):
         raise UsageError("the optimizer belongs to a Manager; pass checkpoint_dir to prepare() instead")
     if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
         raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard")

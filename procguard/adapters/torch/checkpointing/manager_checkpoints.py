@@ -13,7 +13,9 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
+from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
+from procguard.adapters.torch.checkpointing.resume import report_rollback
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.membership.membership import Membership
@@ -50,18 +52,26 @@ class ManagerCheckpoints:
         self._can_save_live_state = self._is_writer = True
         self._has_lost_peer = False
         self._blocked_at = self._blocked_polls = 0
+        self.ctrl_c, self._is_single_rank = CtrlC(), joined.group_world_size == 1
+        is_only_replica = not manager.has_peers or TrainerSettings.read().num_replica_groups == 1
+        state.add_settings(manager.settings)
         with manager.pause_progress("resume"):
             self.snapshots = Snapshotter(
                 options,
                 RankGroup(joined.group_rank, joined.group_world_size, membership.check_group),
                 state.model,
                 state.read,
+                manager.settings,
                 replica=joined.replica_id,
                 job=_job_of(joined) if manager.has_peers else None,
-                is_only_replica=not manager.has_peers or TrainerSettings.read().num_replica_groups == 1,
+                is_only_replica=is_only_replica,
                 exits_on_restart=manager.stops_on_sigterm,
             )
             self.snapshots.resume(state.read_saved, state.load)
+        self._unreported_step = 0 if is_only_replica or joined.group_rank else self.snapshots.reached_step
+        """The step that this replica had reached. The first commit shows whether a peer still had it."""
+        if not self.snapshots.outlives_process:
+            self.ctrl_c.install()
         atexit.register(self._at_exit)
         if manager.has_peers:
             manager.on_failure(self._on_peer_exit)
@@ -71,7 +81,14 @@ class ManagerCheckpoints:
         self._manager.exit_if_stopped()
         if not self._manager.steps_begun():
             self.state.training_begins()
-        self.snapshots.step_ended(self.state.step)
+            self._manager.settings.report()
+        is_interrupted = self.snapshots.step_ended(self.state.step)
+        if is_interrupted or (self._is_single_rank and self.ctrl_c.is_pending):
+            step = self.state.step if self._can_save_live_state else None
+            with self._manager.pause_progress("checkpoint"):
+                self.ctrl_c.save_and_raise(
+                    partial(self.snapshots.finish, step, has_failed=False, wait_for_ranks=True)
+                )
 
     def before_heal(self) -> None:
         self.snapshots.wait()
@@ -85,7 +102,12 @@ class ManagerCheckpoints:
     def on_step_ended(self, *, committed: bool, is_writer: bool) -> None:
         if committed:
             self._has_lost_peer, self._can_save_live_state, self._is_writer = False, True, is_writer
-        self.snapshots.vote(self.state.step if committed else None, is_writer=self._is_writer)
+            self.ctrl_c.step_ended()
+            report_rollback(self._unreported_step, self.state.step - 1)
+            self._unreported_step = 0
+        wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
+        step = self.state.step if committed else None
+        self.snapshots.vote(step, is_writer=self._is_writer, wants_stop=wants_stop)
         if self._manager.has_peers:
             now = self.snapshots.status()
             ages = now.snapshot_age_s, now.checkpoint_age_s
@@ -93,18 +115,26 @@ class ManagerCheckpoints:
                 *ages, now.checkpoint_step, now.error is not None, now.mirror_age_s
             )
 
-    def finish(self, *, has_failed: bool = False, waits: bool = True) -> None:
+    def finish(self, *, has_failed: bool = False, waits: bool = True, is_complete: bool = False) -> None:
         """Write the final checkpoint, once."""
         if not self.is_open:
             return
         self.is_open, step = False, self.state.step if self._can_save_live_state else None
         atexit.unregister(self._at_exit)
+        if not has_failed:
+            self._manager.settings.report()
         try:
-            with self._manager.pause_progress("checkpoint"):
-                self.snapshots.finish(
-                    step, has_failed=has_failed, wait_for_ranks=waits, is_writer=self._is_writer
-                )
+            if not (has_failed and self.ctrl_c.is_urgent):
+                with self._manager.pause_progress("checkpoint"):
+                    self.snapshots.finish(
+                        step,
+                        has_failed=has_failed,
+                        wait_for_ranks=waits,
+                        is_writer=self._is_writer,
+                        is_complete=is_complete,
+                    )
         finally:
+            self.ctrl_c.close()
             self.snapshots.close()
 
     def _at_exit(self) -> None:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
+from functools import partial
 from typing import Any
 
 from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
+from procguard.adapters.torch.checkpointing.settings import DATA_SEED, ScriptSettings
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.client.healing.state_tree import by_path, matches_any_key, transform
@@ -54,6 +56,11 @@ class ManagerState:
         """Bind to the Manager's state. Another replica's checkpoint does not overwrite ``may_differ``."""
         self._state, self._replica, self._may_differ = state, replica, may_differ
 
+    def add_settings(self, settings: ScriptSettings) -> None:
+        settings.add_training(self.model.model, self.model.optimizer)
+        if self._sampler is not None:
+            settings.add("data", partial(_data_settings, self._sampler))
+
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
         parts = {name: functions.save() for name, functions in self._parts().items()}
@@ -91,7 +98,7 @@ class ManagerState:
         self._resumed = resumed
         self.model.load_model(resumed.state)
         self._load_parts(resumed)  # loading a part may add parameter groups to the optimizer
-        self.model.load_optimizer(resumed.state)
+        self.model.load_optimizer(resumed.state, resumed.reader.skeleton["model"])
         # Drop the loaded state dicts to free memory for the first step.
         for key in resumed.state.keys() - {"rng"}:
             del resumed.state[key]
@@ -154,15 +161,20 @@ class ManagerState:
         if (sampler := self._sampler) is None:
             return None
         progress, fixed = self._state.progress, sampler.global_batch
-        return (
-            progress.batches if fixed is None else progress.step * fixed.shares
-        ) * sampler.order.share_size
+        shares = (
+            progress.batches if fixed is None else progress.step * fixed.shares + self._state.share_offset
+        )
+        return shares * sampler.order.share_size
 
     def _load_progress(self, saved: dict[str, Any]) -> None:
         samples, sampler = saved.get("samples"), self._sampler
         progress = {"batches_committed": saved["step"]} | saved
-        if sampler is not None and samples is not None and sampler.global_batch is None:
-            progress["batches_committed"] = _samples_to_batches(samples, sampler)
+        if sampler is not None and samples is not None:
+            shares, fixed = _samples_to_batches(samples, sampler), sampler.global_batch
+            if fixed is None:
+                progress |= {"batches_committed": shares, "share_offset": 0}
+            else:
+                progress["share_offset"] = shares - saved["step"] * fixed.shares
         self._state.load_progress(progress)
         if sampler is not None and samples is not None and samples != self._samples_consumed():
             _log.warning(
@@ -170,6 +182,14 @@ class ManagerState:
                 self._samples_consumed(),
                 samples,
             )
+
+
+def _data_settings(sampler: BatchSchedule) -> dict[str, Any]:
+    seed = getattr(sampler, "order_seed", None)
+    return {
+        "the length of the dataset": sampler.samples_per_epoch,
+        DATA_SEED: sampler.order.seed if seed is None else seed,
+    }
 
 
 def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:

@@ -6,14 +6,18 @@ activation checkpointing.
 
 from __future__ import annotations
 
+import zlib
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state
 from procguard.adapters.torch.model.parallelism import ddp_modules
-from procguard.adapters.torch.model.parameter_groups import restore_groups
+from procguard.adapters.torch.model.parameter_groups import parameters_of, restore_groups
 from procguard.client.healing.shards import is_dtensor
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath, TensorNode
@@ -28,13 +32,16 @@ class ModelState:
     Args:
         replicated_ranks: the ranks that hold identical copies of the non-DTensor parameters.
         weights: if given, its ``state_dict`` and ``load_state_dict`` are called instead of the model's.
+
+    Attributes:
+        shares_optimizer_state: whether ``replicated_ranks`` are known to have identical optimizer state too.
     """
 
     def __init__(
         self, model: nn.Module, optimizer: Any, replicated_ranks: tuple[int, ...], weights: Any = None
     ) -> None:
         self.model, self.optimizer, self.replicated_ranks = model, optimizer, replicated_ranks
-        self._weights = weights
+        self._weights, self.shares_optimizer_state = weights, is_stock(optimizer)
         wrapped = {id(each) for each in ddp_modules(model)}
         prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
         self._ddp_prefixes = prefixes[::-1]
@@ -45,7 +52,11 @@ class ModelState:
 
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
-        weights = {self._canonical_fqn(key): value for key, value in self._model_state_dict().items()}
+        weights = {
+            self._canonical_fqn(key): value
+            for key, value in self._model_state_dict().items()
+            if not is_lazy(value)
+        }
         named = self.model.named_parameters(remove_duplicate=False)
         self.parameters = {self._canonical_fqn(key): each for key, each in named}
         state, names = self.optimizer.state_dict(), self._param_group_fqns()
@@ -74,6 +85,26 @@ class ModelState:
             return self.parameters.get(str(path[2]))
         return None
 
+    def holders_of(self, path: KeyPath) -> tuple[int, ...] | None:
+        """Return the ranks that have the same plain tensor at ``path``, or None if it is this rank's own."""
+        parameter = self.parameter_at(path)
+        if parameter is None or is_dtensor(parameter):
+            return None
+        return self.replicated_ranks if path[0] == "model" or self.shares_optimizer_state else None
+
+    def compare_optimizers(self, ranks: RankGroup) -> None:
+        """Stop sharing optimizer state if the ranks optimize different parameters. Collective."""
+        optimized = set(map(id, parameters_of(self.optimizer)))
+        layout = zlib.crc32(bytes(id(each) in optimized for each in self.model.parameters()))
+        found = ranks.gather([self.shares_optimizer_state, layout])
+        self.shares_optimizer_state = all(found[rank] == [True, layout] for rank in self.replicated_ranks)
+
+    def materialize(self, saved: dict[str, Any]) -> None:
+        """Give the tensors of lazy modules the shapes of the ``TensorNode`` placeholders in ``saved``."""
+        for key, value in self._model_state_dict().items():
+            if is_lazy(value) and isinstance(node := saved.get(self._canonical_fqn(key)), TensorNode):
+                value.materialize(tuple(node.shape))
+
     def is_distributed_over(self, ranks: int) -> bool:
         """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
         meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
@@ -97,12 +128,16 @@ class ModelState:
 
     def load_model(self, state: dict[str, Any]) -> None:
         values = self._model_state_dict()  # reuse this dict: load_state_dict needs its _metadata
-        for key in values:
-            values[key] = state["model"][self._canonical_fqn(key)]
+        for key, value in values.items():
+            if not is_lazy(value):
+                values[key] = state["model"][self._canonical_fqn(key)]
         (self._weights or self.model).load_state_dict(values)
 
-    def load_optimizer(self, state: dict[str, Any]) -> None:
-        """Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's."""
+    def load_optimizer(self, state: dict[str, Any], weights: dict[str, Any]) -> None:
+        """Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's.
+
+        ``weights`` has the ``TensorNode`` placeholders of the saved model.
+        """
         saved = state["optimizer"]
         theirs = [group["params"] for group in saved["param_groups"]]
         self._add_groups(theirs[len(self.optimizer.param_groups) :], dict(state[ADDED_PARAMS_KEY] or ()))
@@ -118,7 +153,12 @@ class ModelState:
             for group, own in zip(saved["param_groups"], ours, strict=True)
         ]
         by_index = {indices.get(name, name): value for name, value in saved["state"].items()}
-        self.optimizer.load_state_dict(saved | {"state": by_index, "param_groups": groups})
+        converted = {
+            index
+            for name, index in indices.items()
+            if name in weights and f"torch.{weights[name].dtype}" != str(self.parameters[name].dtype)
+        }
+        load_optimizer_state(self.optimizer, saved | {"state": by_index, "param_groups": groups}, converted)
 
     def _add_groups(self, missing: list[list[str]], added: dict[str, bool]) -> None:
         """Replay the ``add_param_group`` calls that were made before the checkpoint was saved."""

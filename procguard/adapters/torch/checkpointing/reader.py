@@ -56,7 +56,7 @@ class Reader:
         self, parts: list[Part], rank: int, file_of: Callable[[int, int], ReadInto], *, verify_checksums: bool
     ):
         self.part = next((each for each in parts if each.rank == rank), parts[rank % len(parts)])
-        self.skeleton = skeleton(self.part)
+        self.parts, self.skeleton = parts, skeleton(self.part)
         self._chunks = chunks_by_tensor(parts)
         self._file_of, self._verify_checksums = file_of, verify_checksums
 
@@ -173,7 +173,7 @@ def _destination_tensor(node: TensorNode, template: Any, parameter: Any) -> torc
     """Optimizer state that does not exist yet is allocated with its parameter's layout."""
     dtype = _dtype(node.dtype)
     fits = isinstance(template, torch.Tensor) and list(template.shape) == node.shape
-    if fits and parameter is not None:
+    if fits and parameter is not None and template.dtype == dtype:
         return template.detach()
     like = template if fits else parameter
     if like is not None and node.shape and list(like.shape) == node.shape:

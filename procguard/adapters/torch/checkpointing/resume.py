@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.spill import Spill
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.env import TrainerSettings
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.snapshots.format import Damaged
+from procguard.snapshots.finished import has_finished
+from procguard.snapshots.format import Damaged, Part, TensorNode, leaves, skeleton
 from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, snapshots_in
 
 _log = logging.getLogger(__name__)
@@ -45,6 +47,9 @@ class Resumption:
         slots: the snapshot buffers of all ranks on this node.
         mirrors: another node's snapshots that this node holds. None except on the node's first rank.
         is_only_replica: whether no other replica can heal this one.
+
+    Attributes:
+        reached_step: after ``run``, the highest step of which any rank found a trace, usable or not.
     """
 
     def __init__(
@@ -57,7 +62,10 @@ class Resumption:
         is_only_replica: bool,
     ) -> None:
         self._mirrors, self._is_only_replica = mirrors, is_only_replica
-        self._has_spilled, self._lost_step = False, 0
+        self._has_spilled = False
+        sealed = filter(None, (slot.read_sealed() for slot in slots))
+        steps = [each.metadata.part.step for each in sealed] + [each.step for each in mirrors or ()]
+        self.reached_step = max(steps, default=0)
         self._directory, self._ranks = directory, ranks
         self._snapshots = {each.name: each for each in snapshots_in(slots)}
 
@@ -72,6 +80,7 @@ class Resumption:
         """
         damaged: list[int] = []
         problems: list[str | None] = []
+        self.reached_step = max(self._ranks.gather(max(self.reached_step, self._staged_step())))
         while candidates := [
             each for each in self._candidates() if each.snapshot or each.step not in damaged
         ]:
@@ -91,6 +100,7 @@ class Resumption:
                     )
                 self._report_rollback(chosen.step)
                 self._warn(f"Resuming from {where}")
+                self._report_finished(chosen.step)
                 slot = snapshot.by_rank[self._ranks.rank].slot if snapshot else None
                 return Resumed(*outcome, slot, damaged)
             self._warn(f"Skipping {where}, which is damaged: {next(filter(None, problems))}")
@@ -104,6 +114,10 @@ class Resumption:
                 "restore one from a backup, or move them away to train from the start"
             )
         self._report_rollback(0)
+        if self._is_only_replica and not self.reached_step and TrainerSettings.read().restart_count:
+            self._warn(
+                f"Restarting from step 0: neither memory nor {self._directory.path} holds a later step"
+            )
         return None
 
     def _try_read(
@@ -144,14 +158,27 @@ class Resumption:
         snapshots, self._snapshots = list(self._snapshots.values()), {}
         mirrors = self._mirrors
         spill = Spill(self._directory, self._ranks, snapshots if mirrors is not None else [], mirrors or [])
-        self._lost_step, self._has_spilled = spill.run(awaits_any_node=self._is_only_replica), True
+        self.reached_step = max(self.reached_step, spill.run(awaits_any_node=self._is_only_replica))
+        self._has_spilled = True
 
     def _report_rollback(self, step: int) -> None:
-        if self._lost_step > step and self._is_only_replica:  # otherwise, a peer may still heal this replica
-            self._warn(
-                f"Going back from step {self._lost_step} to step {step}: the newer snapshots are incomplete "
-                "without a node that was lost or could not write its part"
-            )
+        if self._is_only_replica and self._ranks.rank == 0:  # otherwise, a peer may still heal this replica
+            report_rollback(self.reached_step, step)
+
+    def _report_finished(self, step: int) -> None:
+        with suppress(OSError):
+            if self._ranks.rank == 0 and has_finished(self._directory, step):
+                self._warn(
+                    f"The job in {self._directory.path} has already finished, at step {step}. It trains "
+                    "further only if its limit was raised. To start over, choose another directory"
+                )
+
+    def _staged_step(self) -> int:
+        """Return the highest step whose checkpoint a writer has begun but not published."""
+        with suppress(OSError):
+            names = self._directory.staging_mtimes() if self._ranks.rank == 0 else []
+            return max((int(name.partition("-")[0]) for name, _ in names), default=0)
+        return 0
 
     def _checkpoint_steps(self) -> list[int]:
         try:
@@ -162,3 +189,34 @@ class Resumption:
     def _warn(self, text: str) -> None:
         if self._ranks.rank == 0:
             _log.warning("%s", text)
+
+
+def report_rollback(reached_step: int, step: int) -> None:
+    if reached_step > step:
+        _log.warning(
+            "Going back from step %d to step %d: the newer state is unusable, or lacks the part of a rank "
+            "that was lost, was removed or could not write it",
+            reached_step,
+            step,
+        )
+
+
+def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup) -> None:
+    """Warn if the ranks saved separate optimizer states that may differ, and cannot each get their own."""
+    parts, saved_ranks = reader.parts, reader.part.ranks
+    if ranks.rank or (saved_ranks == ranks.size and len(parts) == saved_ranks):
+        return
+    if len(parts) < saved_ranks or len(set(map(_own_optimizer_state, parts))) > 1:
+        _log.warning(
+            "The optimizer state may differ between ranks. The checkpoint has that of %d of %d ranks, and %d "
+            "ranks resume from it, so some continue with the state of another rank",
+            len(parts),
+            saved_ranks,
+            ranks.size,
+        )
+
+
+def _own_optimizer_state(part: Part) -> frozenset[tuple[str, int]]:
+    nodes = [node for _, node in leaves(skeleton(part)["optimizer"]) if isinstance(node, TensorNode)]
+    unsharded = {node.key for node in nodes if node.sharding is None}
+    return frozenset((chunk.key, chunk.crc32) for chunk in part.chunks if chunk.key in unsharded)

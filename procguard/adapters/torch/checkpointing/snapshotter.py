@@ -35,7 +35,8 @@ from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.mirroring import CONSEQUENCE, Mirroring, needs_mirror
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
-from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
+from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption, report_borrowed_optimizer_state
+from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.healing.device import QueuedWork
 from procguard.env import TrainerSettings, Variable
@@ -43,6 +44,7 @@ from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
+from procguard.snapshots.finished import mark_finished
 from procguard.snapshots.format import Chunk, Damaged, Job, Part
 from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.mirrors.link import MirrorLink
@@ -120,6 +122,7 @@ class Snapshotter:
 
     Attributes:
         files: the open files of the checkpoint that was loaded.
+        reached_step: see ``Resumption``.
     """
 
     def __init__(
@@ -128,6 +131,7 @@ class Snapshotter:
         ranks: RankGroup,
         model: ModelState,
         read: Callable[[], dict[str, Any]],
+        settings: ScriptSettings,
         *,
         replica: str = "0",
         job: Job | None = None,
@@ -138,7 +142,7 @@ class Snapshotter:
         self._read, self._replica, self._exits_on_restart = read, replica, exits_on_restart
         self.directory = CheckpointDirectory(options.checkpoint_dir)
         self.files, self._resources = ExitStack(), ExitStack()
-        self._is_only_replica = is_only_replica
+        self._is_only_replica, self._settings, self.reached_step = is_only_replica, settings, 0
         self._mirror_link: MirrorLink | None = None
         self._mirroring: Mirroring | None = None
         self._needs_mirror = False
@@ -177,7 +181,9 @@ class Snapshotter:
                     self._mirror_link = MirrorLink(path, self.directory.path)
                     self._resources.callback(self._mirror_link.close)
             except OSError as error:
-                _log.warning("Snapshots will not outlive this process: %s", error)
+                _log.warning(
+                    "The launcher's snapshots are unavailable, and none will outlive this process: %s", error
+                )
         offer = [link and link.node, uuid4().hex[:16], self.directory.path.name, bool(self._mirror_link)]
         nodes, sessions, paths, can_mirror = zip(*ranks.gather(offer), strict=True)
         if len(names := sorted(set(paths))) > 1:
@@ -229,6 +235,7 @@ class Snapshotter:
 
     def _resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
         ranks = self._ranks
+        self._model.compare_optimizers(ranks)
         ranks.run_on_all_ranks(partial(self._use_directory, self.directory.storage.check))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
         with ExitStack() as stack:
@@ -237,6 +244,7 @@ class Snapshotter:
                 self.directory, ranks, self._slots, mirrors, is_only_replica=self._is_only_replica
             )
             resumed = resumption.run(partial(self._read_state, read), self.files)
+        self.reached_step = resumption.reached_step
         if resumed is not None:
             if (slot := resumed.slot) is not None:
                 slot.resumes += 1
@@ -268,6 +276,7 @@ class Snapshotter:
         return next((each for each in self._buffers if each.slot is slot), None)
 
     def _read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
+        self._model.materialize(reader.skeleton["model"])
         own, part = self._model.read(), reader.part
         if part.ranks != self._ranks.size and not part.is_symmetric:
             raise self._mismatch_error(f"it was saved by {part.ranks} ranks with different stages of a model")
@@ -282,6 +291,10 @@ class Snapshotter:
         return state | read(reader)
 
     def _load(self, load: Callable[[Resumed], None], resumed: Resumed) -> None:
+        saved, is_same_rank = resumed.reader.skeleton.get(SETTINGS_KEY), resumed.state["rng"] is not None
+        self._settings.load(saved, is_same_rank=is_same_rank, logs=not self._ranks.rank)
+        if resumed.slot is None and not self._model.shares_optimizer_state:
+            report_borrowed_optimizer_state(resumed.reader, self._ranks)
         try:
             load(resumed)
         except UsageError as error:
@@ -444,6 +457,7 @@ class Snapshotter:
     def _capture(self, step: int) -> tuple[Part, dict[str, Source], int]:
         rank = self._ranks.rank
         state = self._model.read() | self._read() | {"rng": generator_state()}
+        state[SETTINGS_KEY] = self._settings.encode()
         capture = self._capturer.capture(state)
         if self._layout is None or self._layout[0] != capture.shards:
             self._layout = capture.shards, *lay_out(capture.shards, rank, self._nodes)
@@ -597,9 +611,17 @@ class Snapshotter:
     # --- shutdown -----------------------------------------------------------------------------------
 
     def finish(
-        self, step: int | None, *, has_failed: bool, wait_for_ranks: bool, is_writer: bool = True
+        self,
+        step: int | None,
+        *,
+        has_failed: bool,
+        wait_for_ranks: bool,
+        is_writer: bool = True,
+        is_complete: bool = False,
     ) -> None:
         """Write the final checkpoint. Starts no collectives, so it is safe in an exit handler.
+
+        Training may continue afterward.
 
         Args:
             step: the step to save. If the live tensors may be inconsistent, pass None to save the newest
@@ -607,6 +629,7 @@ class Snapshotter:
             has_failed: whether training is ending because of an exception, perhaps on this rank only.
             wait_for_ranks: block until the other ranks have written their shards too.
             is_writer: False if another replica is expected to write this checkpoint.
+            is_complete: whether to record that the job has finished.
 
         Raises:
             CheckpointError: the write failed.
@@ -639,6 +662,8 @@ class Snapshotter:
                 write.await_others(OTHER_WRITER_TIMEOUT_S)
             write.write(part, read)
             write.await_others(max_wait_s, self._ranks.check)
+            if is_complete and write.is_published and not self._ranks.rank:
+                mark_finished(self.directory, part.step)
 
         if (earlier := self._write) is not None and earlier.step != step:
             earlier.cancel("the final checkpoint replaces it")
@@ -662,6 +687,11 @@ class Snapshotter:
             self._mirroring.drop()
         for buffer in self._buffers:
             buffer.release()
+
+    @property
+    def outlives_process(self) -> bool:
+        """Whether ``procguard-run`` holds snapshots, which it writes to disk when it is interrupted."""
+        return self._link is not None and bool(self._schedule.buffers)
 
     def announce_stop(self) -> None:
         """Tell ``procguard-run`` that this process is exiting on request and must not be restarted."""

@@ -69,9 +69,16 @@ class BatchSchedule:
     @property
     def epoch(self) -> int:
         """The number of epochs whose samples have all been committed."""
+        return self.order.epochs_before(self._shares_committed())
+
+    def _shares_committed(self) -> int:
         if self.global_batch is None:
-            return self.order.epochs_before(self.manager.batches_committed())
-        return self.order.epochs_before(self.manager.current_step() * self.global_batch.shares)
+            return self.manager.batches_committed()
+        return self.manager.current_step() * self.global_batch.shares + self._share_offset
+
+    @property
+    def _share_offset(self) -> int:
+        return getattr(self.manager, "share_offset", 0)  # torchft's Manager has none
 
     @property
     def step_ends_epoch(self) -> bool:
@@ -146,7 +153,8 @@ class BatchSchedule:
     def after(self, place: BatchPosition, participants: int) -> BatchPosition:
         if self.global_batch is None:
             return self.order.after(place, participants)
-        return BatchPosition(self.global_batch.next_share(place.share, participants))
+        offset = self._share_offset
+        return BatchPosition(self.global_batch.next_share(place.share - offset, participants) + offset)
 
     @property
     def _option_for_errors(self) -> str:
@@ -174,7 +182,7 @@ class BatchSchedule:
         if self.global_batch is None:
             division, start = GlobalBatch(participants), first
         else:
-            division, start = self.global_batch, manager.current_step() * self.global_batch.shares
+            division, start = self.global_batch, self._shares_committed()
         self.step_shares = range(start, start + division.shares)
 
         def shares_of(batch_number: int) -> range:

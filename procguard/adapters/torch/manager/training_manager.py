@@ -20,7 +20,9 @@ from torch import nn
 
 from procguard.adapters.torch.checkpointing.manager_checkpoints import ManagerCheckpoints
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
+from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus
+from procguard.adapters.torch.checkpointing.user_values import with_plain_values
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.driver import LoopDriver, LoopState
@@ -58,6 +60,7 @@ class TrainingManager(Manager):
         has_peers: False if the job has one replica and no lighthouse.
         own_parts: the keys of the registered state that is ProcGuard's, not the script's.
         resumed: the ``ResumedState`` between a resume and the end of the first step, or None.
+        settings: the script's settings, which a resume compares with those of the checkpoint.
     """
 
     def __init__(self, **arguments: Any) -> None:
@@ -69,6 +72,7 @@ class TrainingManager(Manager):
         self.loop_state: LoopState | None = None
         self.resumed: Any = None
         self.own_parts: set[str] = set()
+        self.settings = ScriptSettings()
         self._was_main = False
         self._last_committed: Round | None = None
         if self._checkpoint_options is not None:
@@ -276,6 +280,12 @@ class TrainingManager(Manager):
 
         If the job has resumed from a checkpoint, the state saved under ``key`` is loaded immediately.
         """
+        self.register_plain_part(key, *with_plain_values(load_state_dict, state_dict))
+
+    def register_plain_part(
+        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
+    ) -> None:
+        """Register state that has no values for ``user_values`` to convert, which spares a pass per step."""
         self._state.register(key, load_state_dict, state_dict)
         if self._saving:
             self._saving.state.load_registered(key)
@@ -348,10 +358,14 @@ class TrainingManager(Manager):
         if self._checkpoints:
             if stops := self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED):
                 self._checkpoints.snapshots.announce_stop()
-            self._checkpoints.finish(has_failed=reason is LeaveReason.FAILED)
+            self._checkpoints.finish(
+                has_failed=reason is LeaveReason.FAILED, is_complete=reason is LeaveReason.FINISHED
+            )
         super().shutdown(wait, finished=finished)
         if stops:
             raise SystemExit(STOPPED)
+        if self._checkpoints and reason is not LeaveReason.FAILED:
+            self._checkpoints.ctrl_c.raise_if_pending()
 
     def _end_training(self, *, is_complete: bool) -> None:
         if is_complete:
@@ -366,7 +380,8 @@ class TrainingManager(Manager):
         """Write the final checkpoint now, so that the caller can load other weights before ``shutdown``."""
         self.exit_if_stopped()
         if self._checkpoints:
-            self._checkpoints.finish()
+            self._checkpoints.finish(is_complete=True)
+            self._checkpoints.ctrl_c.raise_if_pending()
 
     def _load(self, current: Round) -> None:
         if self._checkpoints and current.state is not None:

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch.manager.training_manager import TrainingManager
+from procguard.adapters.torch.model.optimizer_state import OptimizerList, load_optimizer_state
 from procguard.adapters.torch.model.parameter_groups import restore_groups
-from procguard.adapters.torch.wrappers.updates import OptimizerList
 from procguard.client.healing.shards import is_dtensor
 from procguard.errors import UsageError
 
@@ -26,18 +26,20 @@ def register_parts(
     A checkpoint indexes optimizer state by parameter name, which allows only one optimizer per parameter. If
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
     """
-    manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
+    manager.register_plain_part("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()
     for number, optimizer in enumerate(optimizers, 1):
         key = "optimizer" if number == 1 else f"optimizer {number}"
         save = partial(_optimizer_state, optimizer, parameters, len(optimizer.param_groups))
-        manager.register_state_dict_fn(key, partial(_load_optimizer, optimizer, parameters), save)
+        manager.register_plain_part(key, partial(_load_optimizer, optimizer, parameters), save)
         own = {id(each): each for group in optimizer.param_groups for each in group["params"]}
         if seen.isdisjoint(own):
             covered.append(key)
             named.append(optimizer)
             seen.update(own)
-        elif manager.has_checkpoints and any(map(is_dtensor, own.values())):
+        elif manager.has_checkpoints and not any(map(is_dtensor, own.values())):
+            manager.settings.add_optimizer(key, optimizer)
+        elif manager.has_checkpoints:
             raise UsageError(
                 f"optimizer {number - 1} shares sharded parameters with an earlier one, which checkpoint_dir "
                 "cannot save; give each parameter to one optimizer"
@@ -81,4 +83,4 @@ def _load_optimizer(optimizer: Any, parameters: Sequence[torch.Tensor], state: d
     missing = len(state.get("param_groups", ())) - len(optimizer.param_groups)
     if 0 < missing <= len(added):
         restore_groups(optimizer, [[parameters[index] for index in group] for group in added[-missing:]])
-    optimizer.load_state_dict(state)
+    load_optimizer_state(optimizer, state)

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.checkpointing.user_values import with_plain_values
 from procguard.adapters.torch.gradients.ddp import wrapper_of
 from procguard.adapters.torch.gradients.optimizer import Optimizer, SchedulerLike, required_arguments
 from procguard.adapters.torch.loop.state import loop_of
@@ -138,7 +139,7 @@ def prepare(
         raise UsageError("the models need different batches on the same rank; give them the same parallelism")
     for each in models:
         builder.broadcast(each)
-    manager = builder.join(device, load, save, ["model.buffers"])
+    manager = builder.join(device, *with_plain_values(load, save), ["model.buffers"])
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
         saved_optimizer, covered = register_parts(manager, whole, optimizers)
@@ -205,7 +206,9 @@ def _wrap_optimizers(
     manager: TrainingManager, optimizers: list[Any], schedulers: list[tuple[Any, str]], shared: PreparedStep
 ) -> list[PreparedOptimizer]:
     discovered, wrapped = shared.discovered, []
-    for optimizer, (scheduler, interval) in zip(optimizers, schedulers, strict=True):
+    for index, (optimizer, (scheduler, interval)) in enumerate(zip(optimizers, schedulers, strict=True)):
+        if scheduler is not None and not (interval == "manual" and discovered.acts_on_optimizer(scheduler)):
+            manager.settings.add_scheduler(f"the scheduler of optimizer {index}", scheduler)
         wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))
         if scheduler is not None and interval == "manual" and not discovered.acts_on_optimizer(scheduler):
             loop_of(manager).register(manager, "schedule", scheduler)

@@ -65,7 +65,7 @@ class DiscoveredState:
         self._synced_last_epochs: dict[str, int] = {}
         """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
         self._unexplained_lr_changes, self._search_threshold = 0, 1
-        manager.register_state_dict_fn(STATE_DICT_KEY, self._load, self._state)
+        manager.register_plain_part(STATE_DICT_KEY, self._load, self._state)
         manager.loop_state = self
 
     def resumed(self) -> None:
@@ -218,6 +218,8 @@ class DiscoveredState:
         for name, each in self._named([*filter(self.acts_on_optimizer, objects)]).items():
             if self._schedulers.get(name) is not each and self._can_send(each):
                 self._schedulers[name] = each
+                if self._manager.has_checkpoints:
+                    self._manager.settings.add_scheduler(f"the {name}", each)
                 self._unexplained_lr_changes, self._search_threshold = 0, 1
                 if self._load_pending(name, each) and self._snapshot is not None:
                     self._snapshot.schedulers[name] = clone_state(each.state_dict())

@@ -67,37 +67,6 @@ class Updates:
         self.counts, self._applied = Counter(), []
 
 
-class OptimizerList:
-    """Makes several optimizers with disjoint parameters look like a single optimizer, for checkpointing."""
-
-    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        self._optimizers = optimizers
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        return [group for each in self._optimizers for group in each.param_groups]
-
-    def state_dict(self) -> dict[str, Any]:
-        state: dict[int, Any] = {}
-        groups, first = [], 0
-        for each in self._optimizers:
-            own = each.state_dict()
-            state |= {first + index: values for index, values in own["state"].items()}
-            groups += [
-                group | {"params": [first + i for i in group["params"]]} for group in own["param_groups"]
-            ]
-            first += sum(len(group["params"]) for group in own["param_groups"])
-        return {"state": state, "param_groups": groups}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        remaining = iter(state_dict["param_groups"])
-        for each in self._optimizers:
-            groups = [next(remaining) for _ in each.param_groups]
-            indices = {index for group in groups for index in group["params"]}
-            state = {index: values for index, values in state_dict["state"].items() if index in indices}
-            each.load_state_dict({"state": state, "param_groups": groups})
-
-
 def _layout(tensors: list[torch.Tensor]) -> list[tuple[object, ...]]:
     return [(each.shape, each.dtype, each.device) for each in tensors]
 

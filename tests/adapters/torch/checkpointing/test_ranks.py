@@ -78,6 +78,40 @@ def test_a_job_stopped_by_sigusr1_resumes_from_its_checkpoint_with_a_different_w
     runs.assert_trained(12)
 
 
+@pytest.mark.parametrize("mode", [(), ("--checkpointer",)], ids=" ".join)
+def test_ctrl_c_on_one_rank_makes_all_ranks_save_and_raise_keyboard_interrupt(runs, mode):
+    runs.run(*mode, "--faults", "3:1:SIGINT", code=-signal.SIGINT)
+    (saved,) = runs.checkpoints.steps()
+    assert saved in (3, 4)
+    runs.assert_trained(saved)
+
+
+@pytest.mark.parametrize("difference", ["keys", "values"])
+def test_optimizer_state_that_differs_between_ranks_returns_to_the_rank_that_saved_it(runs, difference):
+    for steps in ("3", "6"):
+        runs.run("--divided", difference, "--steps", steps)
+    model, data = trainer.setup()
+    optimizer, expected = torch.optim.SGD(model.parameters(), 0.05, 0.9), []
+    for step in range(6):
+        inputs, targets = trainer.batch_of(data, step)
+        optimizer.zero_grad()
+        (loss := torch.nn.functional.mse_loss(model(inputs), targets)).backward()
+        optimizer.step()
+        expected.append(loss.item())
+    losses = [event["loss"] for event in runs.events("step") if event["rank"] == 0]
+    assert losses == pytest.approx(expected, rel=1e-12)
+    assert "state of another rank" not in runs.logs()
+    runs.run("--divided", difference, "--steps", "7", ranks=1)
+    assert "state of another rank" in runs.logs()
+
+
+def test_a_restart_with_fewer_ranks_reports_the_snapshot_that_it_cannot_use(runs, make_keeper):
+    keepers = [make_keeper()] * 2
+    runs.wait(runs.start("--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
+    runs.run("--steps", "1", ranks=1, keepers=keepers)
+    assert re.search("Going back from step [67] to step 0", runs.logs())
+
+
 def plain_losses(steps, bias=0):
     """Yield the loss of each step of plain PyTorch training."""
     model, data = trainer.setup(width=12)

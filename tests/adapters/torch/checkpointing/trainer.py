@@ -154,13 +154,48 @@ def with_layout(options):
             note(options, event="step", step=step + 1, loss=loss.item())
 
 
+class DividedMomentum(torch.optim.Optimizer):
+    """SGD with momentum in which one rank updates each parameter, as in distributed Muon."""
+
+    def __init__(self, parameters, *, has_all_keys):
+        super().__init__(parameters, {"lr": 0.05})
+        self._has_all_keys = has_all_keys
+
+    @torch.no_grad()
+    def step(self):
+        for index, parameter in enumerate(self.param_groups[0]["params"]):
+            owner = index % dist.get_world_size()
+            if owner == dist.get_rank() or self._has_all_keys:
+                momentum = self.state[parameter].setdefault("momentum", torch.zeros_like(parameter))
+            if owner == dist.get_rank():
+                parameter.sub_(momentum.mul_(0.9).add_(parameter.grad), alpha=0.05)
+            dist.broadcast(parameter.data, owner)
+
+
+def with_divided_optimizer(options, model, data):
+    from procguard.adapters.torch import Checkpointer
+
+    model = nn.parallel.DistributedDataParallel(model)
+    optimizer = DividedMomentum(model.parameters(), has_all_keys=options.divided == "values")
+    with Checkpointer(options.directory / "checkpoints", model, optimizer) as saver:
+        for step in range(saver.step, options.steps):
+            inputs, targets = batch_of(data, step)
+            optimizer.zero_grad()
+            (loss := nn.functional.mse_loss(model(inputs), targets)).backward()
+            optimizer.step()
+            saver.end_step()
+            note(options, event="step", step=step + 1, loss=loss.item())
+
+
 def main(words):
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a test runner in the background ignores it
     parser = argparse.ArgumentParser()
     parser.add_argument("directory", type=Path)
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--checkpointer", action="store_true")
     parser.add_argument("--layout", choices=["plain", "tp", "tp+fsdp", "hsdp", "stages"])
+    parser.add_argument("--divided", choices=["keys", "values"])
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--faults", nargs="*", default=[])
@@ -169,6 +204,9 @@ def main(words):
     model, data = setup()
     if "WORLD_SIZE" in os.environ:
         dist.init_process_group("gloo")
+    if options.divided:
+        with_divided_optimizer(options, model, data)
+        return
     if options.layout:
         with_layout(options)
         return

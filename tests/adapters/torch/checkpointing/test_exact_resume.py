@@ -1,0 +1,432 @@
+"""A resume in one process restores every value exactly, or reports what differs."""
+
+from __future__ import annotations
+
+import dataclasses
+import shutil
+import signal
+import threading
+from collections import Counter, OrderedDict, defaultdict, deque
+from contextlib import closing, suppress
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+import pytest
+
+pytest.importorskip("torch")
+
+import numpy as np
+import torch
+from torch import nn
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch import Checkpointer, prepare
+from procguard.adapters.torch.checkpointing import snapshotter
+from procguard.adapters.torch.checkpointing.user_values import TYPE_KEY, from_plain, to_plain
+from procguard.client.healing.stream import encode
+from procguard.errors import UsageError
+from procguard.snapshots import keeper
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.finished import has_finished
+from tests.adapters.torch.checkpointing import trainer
+from tests.adapters.torch.checkpointing.runs import assert_equals_reference
+from tests.adapters.torch.checkpointing.test_one_process import Box, Crash, assert_same, crash_at, train
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
+APIS = pytest.mark.parametrize("api", ["prepare", "Checkpointer"])
+
+
+def run(api, path, steps, model, optimizers, scheduler=None, in_step=lambda step: None, dtype=torch.float32):
+    """Train up to step ``steps`` through ``api``, which may also be "plain". Return the first step."""
+    first, end_step, close, forward = 0, lambda: None, lambda: None, model
+    if api == "prepare":
+        manager, forward, optimizers, _ = prepare(model, optimizers, None, checkpoint_dir=path)
+        first, close = manager.current_step(), manager.shutdown
+    elif api == "Checkpointer":
+        saver = Checkpointer(path, model, optimizers, {"scheduler": scheduler} if scheduler else {})
+        first, end_step, close = saver.step, saver.end_step, saver.close
+    try:
+        for step in range(first, steps):
+            for optimizer in optimizers:
+                optimizer.zero_grad()
+            forward(torch.full((2, 4), step + 1, dtype=dtype)).pow(2).mean().backward()
+            in_step(step)
+            for each in [*optimizers, *filter(None, [scheduler])]:
+                each.step()
+            end_step()
+    finally:
+        close()
+    return first
+
+
+def two_layers():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 1))
+
+
+class MasterWeights(torch.optim.Optimizer):
+    """Keeps float32 weights and an integer counter for a model of lower precision."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 1e-3})
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            state = self.state[parameter]
+            state.setdefault("master", parameter.float()).sub_(parameter.grad.float(), alpha=1e-3)
+            state.setdefault("counts", [torch.tensor(1001)])[0].add_(1)
+            parameter.copy_(state["master"])
+
+
+@APIS
+def test_optimizer_state_keeps_a_dtype_that_differs_from_its_parameters(tmp_path, api):
+    def state_after(api, *limits):
+        for steps in limits:
+            optimizer = MasterWeights((model := two_layers().bfloat16()).parameters())
+            run(api, tmp_path, steps, model, [optimizer], dtype=torch.bfloat16)
+        return optimizer.state_dict()["state"]
+
+    torch.testing.assert_close(state_after(api, 3, 6), state_after("plain", 6), rtol=0, atol=0)
+
+
+def test_the_checkpointer_resumes_several_optimizers_exactly(tmp_path):
+    def model_after(api, *limits):
+        for steps in limits:
+            model = two_layers()
+            fused = torch.optim.AdamW(model[0].parameters(), fused=True)
+            run(api, tmp_path, steps, model, [fused, torch.optim.SGD(model[1].parameters(), 0.01, 0.9)])
+        return model
+
+    assert_same(model_after("Checkpointer", 3, 6), model := model_after("plain", 6))
+    with pytest.raises(UsageError, match="share a parameter"):
+        Checkpointer(tmp_path, model, [torch.optim.SGD(model.parameters()) for _ in range(2)])
+
+
+def test_a_fused_optimizer_that_the_checkpointer_does_not_know_waits_for_the_snapshot(tmp_path, monkeypatch):
+    """The background copy starts only when training waits for it, so an update that does not wait is torn."""
+    is_awaited, seal, wait = threading.Event(), snapshotter.Snapshotter._seal, snapshotter.Snapshotter.wait
+
+    def release_and_wait(self):
+        is_awaited.set()
+        wait(self)
+        is_awaited.clear()
+
+    monkeypatch.setattr(snapshotter.Snapshotter, "_seal", lambda *each: is_awaited.wait() and seal(*each))
+    monkeypatch.setattr(snapshotter.Snapshotter, "wait", release_and_wait)
+    model = two_layers()
+    fused, last = torch.optim.AdamW(model[0].parameters(), fused=True), torch.optim.SGD(model[1].parameters())
+    with closing(keeper.SnapshotKeeper()) as holder:
+        monkeypatch.setenv(keeper.SOCKET_ENV_VAR, holder.environment[keeper.SOCKET_ENV_VAR])
+        with pytest.raises(Crash), Checkpointer(tmp_path, model, last, snapshot_every=1) as checkpointer:
+            for step in range(7):
+                expected = model[0].weight.detach().clone()
+                model(torch.ones(4)).backward()
+                fused.step()
+                if step == 6:
+                    raise Crash
+                last.step()
+                checkpointer.end_step()
+        with Checkpointer(tmp_path, model, last) as checkpointer:
+            assert checkpointer.step == 6
+    assert torch.equal(model[0].weight, expected)
+
+
+def test_lazy_modules_resume_exactly_even_if_one_was_never_called(tmp_path):
+    def model_after(api, *limits):
+        for steps in limits:
+            torch.manual_seed(0)
+            model = nn.Sequential(nn.LazyLinear(3), nn.LazyBatchNorm1d(), nn.LazyLinear(1))
+            model[0].unused = nn.LazyLinear(2)
+            run(api, tmp_path, steps, model, [torch.optim.Adam(model.parameters())])
+        del model[0].unused
+        return model
+
+    assert_same(model_after("Checkpointer", 3, 6), model_after("plain", 6))
+
+
+def test_the_data_continues_at_the_next_sample_after_each_change_of_the_global_batch_size(tmp_path):
+    seen = []
+    for steps, size in ((3, 8), (5, 24), (6, 24), (9, 4), (11, None), (13, 12)):
+        model, data = nn.Linear(1, 1), DataLoader(torch.arange(100.0), 4)
+        optimizer = torch.optim.SGD(model.parameters(), 0.0)
+        manager, model, optimizer, loader = prepare(
+            model, optimizer, data, global_batch_size=size, checkpoint_dir=tmp_path
+        )
+        for _ in manager.steps(steps):
+            optimizer.zero_grad()
+            for batch in loader.micro_batches():
+                model(batch[:, None]).mean().backward()
+                seen += batch.tolist()
+            optimizer.step()
+        manager.shutdown()
+        assert loader.epoch == len(seen) // 100
+    assert seen == [each % 100 for each in range(140)]
+
+
+def cosine(api, path, steps, lr=0.01, weight_decay=0.0, length=10, seed=0, dtype=torch.float32, **options):
+    model = two_layers().to(dtype)
+    torch.manual_seed(seed)
+    optimizer = torch.optim.AdamW(model.parameters(), lr, weight_decay=weight_decay)
+    scheduler = lr_scheduler.CosineAnnealingLR(optimizer, length)
+    run(api, path, steps, model, [optimizer], scheduler, dtype=dtype, **options)
+
+
+@APIS
+def test_overridden_edits_are_named_with_both_values_at_every_resume(tmp_path, caplog, api):
+    cosine(api, tmp_path, 2)
+    for steps in (4, 6):
+        caplog.clear()
+        cosine(api, tmp_path, steps, lr=0.002, weight_decay=0.1, length=500, seed=7)
+        (text,) = [each for each in caplog.messages if "script has changed" in each]
+        for name, old, new in (
+            ("lr", 0.01, 0.002),
+            ("weight_decay", 0, 0.1),
+            ("T_max", 10, 500),
+            ("seed", 0, 7),
+        ):
+            assert any(name in each and f"was {old} and is now {new}" in each for each in text.split(";"))
+        assert "param_groups" in text
+    caplog.clear()
+    cosine(api, tmp_path, 8)
+    assert "script has changed" not in caplog.text
+
+
+@APIS
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, 20),
+        lambda optimizer: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 2, 2),
+        lambda optimizer: lr_scheduler.SequentialLR(
+            optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.MultiStepLR(optimizer, [1, 3])], [2]
+        ),
+    ],
+    ids=["one cycle", "warm restarts", "sequential"],
+)
+def test_an_unchanged_script_reports_no_edit_although_its_scheduler_changed_the_rate(
+    tmp_path, caplog, api, schedule
+):
+    for steps in (3, 6, 9):
+        optimizer = torch.optim.AdamW((model := two_layers()).parameters())
+        torch.seed()  # as in a script that sets no seed
+        assert run(api, tmp_path, steps, model, [optimizer], schedule(optimizer)) == steps - 3
+    assert "script has changed" not in caplog.text
+
+
+def test_an_edit_that_the_script_applies_after_the_resume_is_reported_once(tmp_path, caplog):
+    for steps, lr in ((1, 0.1), (2, 0.5), (3, 0.5)):
+        optimizer = torch.optim.SGD((model := two_layers()).parameters(), lr)
+        with Checkpointer(tmp_path, model, optimizer) as checkpointer:
+            optimizer.param_groups[0]["lr"] = lr
+            checkpointer.end_step()
+        assert checkpointer.step == steps
+    (text,) = [each for each in caplog.messages if "script has changed" in each]
+    assert "continues with its new values" in text
+
+
+def test_a_changed_dataset_length_data_seed_and_dtype_are_reported(tmp_path, caplog):
+    for steps, length, seed, dtype in ((2, 40, 1, torch.float32), (4, 48, 2, torch.float64)):
+        model = two_layers().to(dtype)
+        data = DataLoader(torch.ones(length, 4, dtype=dtype), 4, shuffle=True)
+        manager, model, optimizer, loader = prepare(
+            model, torch.optim.Adam(model.parameters()), data, seed=seed, checkpoint_dir=tmp_path
+        )
+        for _ in manager.steps(steps):
+            model(loader.take()).mean().backward()
+            optimizer.step()
+        manager.shutdown()
+    for old, new in ((40, 48), (1, 2), (torch.float32, torch.float64)):
+        assert f"was {old} and is now {new}" in caplog.text
+
+
+def test_a_checkpoint_without_recorded_settings_resumes_without_a_report(tmp_path, caplog):
+    shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
+    assert train(tmp_path, 6)[1] == 5
+    assert "script has changed" not in caplog.text
+
+
+def test_only_a_job_that_ended_normally_is_reported_as_finished(tmp_path, caplog):
+    checkpoints = CheckpointDirectory(tmp_path)
+    with pytest.raises(SystemExit):
+        train(tmp_path, 9, after_step=lambda manager: manager.request_stop())
+    train(tmp_path, 0)
+    assert not has_finished(checkpoints, checkpoints.steps()[0])
+    train(tmp_path, 4)
+    assert "finished" not in caplog.text.replace(str(tmp_path), "")
+    train(tmp_path, 4)
+    assert "has already finished, at step 4" in caplog.text
+
+
+def test_a_job_is_marked_as_finished_if_a_periodic_checkpoint_already_holds_its_last_step(tmp_path):
+    model = two_layers()
+    with Checkpointer(tmp_path, model, torch.optim.SGD(model.parameters()), checkpoint_every=1) as saver:
+        saver.end_step()
+    assert has_finished(CheckpointDirectory(tmp_path), 1)
+
+
+def test_a_restart_that_finds_nothing_to_resume_from_logs_it(tmp_path, caplog, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
+    train(tmp_path, 1)
+    assert "Restarting from step 0" in caplog.text
+
+
+def test_going_back_is_reported_if_a_later_checkpoint_was_left_incomplete(tmp_path, caplog, monkeypatch):
+    train(tmp_path, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(CheckpointDirectory, "publish", lambda *_: False)
+        patch.setattr(snapshotter, "FINAL_STALL_S", 0.0)
+        with suppress(Crash, snapshotter.CheckpointError):
+            train(tmp_path, 9, checkpoint_every=4, snapshot_buffers=0, after_step=crash_at(6))
+    assert train(tmp_path, 3)[1] == 2
+    assert "Going back from step 4 to step 2" in caplog.text
+
+
+@pytest.fixture
+def ctrl_c():
+    """Yield a function that presses Ctrl-C. A test runner in the background may ignore SIGINT."""
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield lambda: signal.raise_signal(signal.SIGINT)
+    assert signal.signal(signal.SIGINT, previous) is signal.default_int_handler
+
+
+@APIS
+@pytest.mark.parametrize("steps", [4, 9], ids=["in the last step", "earlier"])
+def test_ctrl_c_saves_the_step_and_then_raises_keyboard_interrupt(tmp_path, ctrl_c, api, steps):
+    def model_after(api, steps, in_step=lambda step: None):
+        optimizer = torch.optim.Adam((model := two_layers()).parameters())
+        first = run(api, tmp_path, steps, model, [optimizer], lr_scheduler.StepLR(optimizer, 1), in_step)
+        return model, first
+
+    with pytest.raises(KeyboardInterrupt):
+        model_after(api, steps, lambda step: step == 3 and ctrl_c())
+    model, first = model_after(api, 9)
+    assert first == 4
+    assert_same(model, model_after("plain", 9)[0])
+
+
+def test_a_script_that_catches_keyboard_interrupt_trains_on_and_saves_again(tmp_path, ctrl_c):
+    model, data = trainer.setup()
+    optimizer, scheduler = trainer.optimizers(model)
+    manager, model, optimizer, loader = prepare(
+        model, optimizer, DataLoader(data, trainer.GLOBAL_BATCH), scheduler, checkpoint_dir=tmp_path
+    )
+    checkpoints, saved = CheckpointDirectory(tmp_path), []
+    while manager.current_step() < 9:
+        try:
+            for step in manager.steps(9):
+                inputs, targets = loader.take()
+                optimizer.zero_grad()
+                nn.functional.mse_loss(model(inputs), targets).backward()
+                if step in (2, 5):
+                    ctrl_c()
+                optimizer.step()
+        except KeyboardInterrupt:
+            saved.append(checkpoints.steps()[0])
+    manager.shutdown()
+    assert saved == [3, 6]
+    for step in (3, 6, 9):
+        assert_equals_reference(checkpoints.dir_of(step), step)
+
+
+@APIS
+def test_a_second_ctrl_c_raises_immediately(tmp_path, ctrl_c, api):
+    reached = []
+
+    def press_twice(step):
+        for press in (1, 2) if step == 2 else ():
+            ctrl_c()
+            reached.append(press)
+
+    with pytest.raises(KeyboardInterrupt):
+        cosine(api, tmp_path, 9, in_step=press_twice)
+    assert reached == [1]
+    assert CheckpointDirectory(tmp_path).steps() == []
+
+
+def test_a_scripts_own_sigint_handler_stays_installed(tmp_path, ctrl_c):
+    calls = []
+    signal.signal(signal.SIGINT, lambda *_: calls.append(1))
+    train(tmp_path, 3, after_step=lambda manager: ctrl_c())
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    assert len(calls) == 3
+
+
+class Best(NamedTuple):
+    step: int
+    path: Path
+
+
+@dataclasses.dataclass(frozen=True)
+class Progress:
+    losses: deque
+    best: Best | None = None
+    weights: torch.Tensor | None = None
+
+
+def rich_state():
+    return {
+        "progress": Progress(deque([0.5, (1, {2})], maxlen=3), Best(3, Path("a/b")), torch.ones(2).half()),
+        "sets": [{1, 2}, frozenset({("a", 1)})],
+        "counts": defaultdict(list, a=[torch.Size([2, 3])]),
+        "mappings": OrderedDict(b=Counter("aab"), a=PurePosixPath("c")),
+        "dtypes": (torch.bfloat16, np.dtype("int16")),
+        "nested": defaultdict(lambda: defaultdict(lambda: 7), a=defaultdict(lambda: 7, b=1)),
+    }
+
+
+@APIS
+def test_user_state_keeps_its_sets_deques_dataclasses_paths_and_dtypes(tmp_path, api):
+    fresh = {"progress": Progress(deque()), "nested": defaultdict(lambda: defaultdict(lambda: 7))}
+    for steps, box in ((1, Box(rich_state())), (2, Box(fresh))):
+        optimizer = torch.optim.SGD((model := two_layers()).parameters())
+        if api == "Checkpointer":
+            with Checkpointer(tmp_path, model, optimizer, {"box": box}) as checkpointer:
+                checkpointer.end_step()
+        else:
+            train(tmp_path, steps, state_dict=box.state_dict, load_state_dict=box.load_state_dict)
+    expected, nested = rich_state(), box.value.pop("nested")
+    assert nested == expected.pop("nested")
+    assert (nested["a"]["new"], nested["new"]["new"]) == (7, 7)
+    assert repr(box.value) == repr(expected)
+    assert (type(box.value["progress"]), type(box.value["progress"].best)) == (Progress, Best)
+    dcp_to_torch_save(CheckpointDirectory(tmp_path).dir_of(2), tmp_path / "whole.pt")
+    torch.load(tmp_path / "whole.pt", weights_only=True)
+    encode(to_plain(expected))  # a peer can heal from it too
+
+
+def test_a_saved_class_that_the_live_state_lacks_is_replaced_by_a_stand_in_and_never_imported(caplog):
+    saved = to_plain([Progress(deque()), Best(1, Path())])
+    progress, best = restored = from_plain(saved, list)
+    assert (progress.losses, best.step, isinstance(progress, Progress)) == (deque(), 1, False)
+    assert "stand-in" in caplog.text
+    assert to_plain(restored) == saved
+    with pytest.raises(UsageError, match=r"os\.getcwd"):
+        from_plain({TYPE_KEY: "os.getcwd"}, dict)
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+@pytest.mark.parametrize("stop", [3, 4, 8])
+def test_the_guides_loop_over_a_stateful_loader_skips_no_epoch(tmp_path, stop):
+    stateful = pytest.importorskip("torchdata.stateful_dataloader")
+
+    def batches(path, *limits):
+        seen = []
+        for steps in limits:
+            optimizer = torch.optim.SGD((model := two_layers()).parameters())
+            sampler = torch.utils.data.DistributedSampler(range(8), 1, 0)
+            loader = stateful.StatefulDataLoader(range(8), 2, sampler=sampler)
+            with Checkpointer(path, model, optimizer, {"loader": loader}) as checkpointer:
+                while checkpointer.step < steps:
+                    sampler.set_epoch(checkpointer.step // len(loader))
+                    for batch in loader:
+                        seen.append(batch.tolist())
+                        checkpointer.end_step()
+                        if checkpointer.step == steps:
+                            break
+        return seen
+
+    assert batches(tmp_path / "resumed", stop, 12) == batches(tmp_path / "whole", 12)
