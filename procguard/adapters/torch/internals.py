@@ -12,6 +12,7 @@ import gc
 import linecache
 import sys
 import traceback
+import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -91,6 +92,14 @@ def set_last_lr(scheduler: Any, rates: list[Any]) -> None:
 def is_split_by_node(dataset: Any) -> bool:
     """Return whether ``dataset`` comes from ``datasets.distributed.split_dataset_by_node``."""
     return bool(getattr(dataset, "_distributed", None))
+
+
+def keep_worker_queues_open(iterator: Any) -> None:
+    """Let a ``DataLoader`` iterator that is in a reference cycle stop its workers when it is collected.
+
+    The garbage collector would close the queues first, and then block for five seconds per worker.
+    """
+    weakref.finalize(iterator, id, getattr(iterator, "_index_queues", None)).atexit = False
 
 
 def gloo_options(timeout: timedelta, devices: list[Any]) -> Any:

@@ -7,6 +7,8 @@ unless one is already in progress.
 
 from __future__ import annotations
 
+import gc
+import multiprocessing
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -81,6 +83,20 @@ class FakeManager:
 
 def numbers(count: int, batch_size: int, **how: Any) -> Any:
     return DataLoader(range(count), batch_size, **how)
+
+
+def test_the_workers_of_a_discarded_loader_are_asked_to_exit(monkeypatch) -> None:
+    """Otherwise the garbage collector blocks its thread until PyTorch terminates them, one by one."""
+    monkeypatch.setattr(torch.utils.data._utils, "MP_STATUS_CHECK_INTERVAL", 60.0)
+    before = set(multiprocessing.active_children())
+    loader = ElasticLoader(FakeManager(), numbers(100, 2, num_workers=1))
+    loader.take()
+    (worker,) = set(multiprocessing.active_children()) - before
+    terminated = []
+    worker.terminate = lambda: (terminated.append(True), worker.kill())
+    del loader
+    gc.collect()
+    assert not terminated and worker.exitcode == 0
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.data.batch_order import BatchPosition, ReadAhead
 from procguard.adapters.torch.data.custom_order import CustomOrder
 from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
@@ -54,6 +55,7 @@ class IndexedSource:
                 self._loader.generator = torch.Generator().manual_seed(derived_seed(self._root_seed, step))
             with torch.random.fork_rng([], enabled=step > 0):
                 self._batches = iter(self._loader)
+            internals.keep_worker_queues_open(self._batches)
         while wanted not in self._prefetched:
             try:
                 batch = next(self._batches)
