@@ -227,6 +227,20 @@ def test_an_edit_that_the_script_applies_after_the_resume_is_reported_once(tmp_p
     assert "continues with its new values" in text
 
 
+def test_the_guides_assignments_apply_a_new_rate_and_schedule_length(tmp_path, caplog):
+    cosine("Checkpointer", tmp_path, 3)
+    for _ in range(2):
+        optimizer = torch.optim.AdamW((model := two_layers()).parameters(), 0.002, weight_decay=0.1)
+        scheduler = lr_scheduler.CosineAnnealingLR(optimizer, 500)
+        with Checkpointer(tmp_path, model, optimizer, {"scheduler": scheduler}):
+            for group in optimizer.param_groups:
+                group["lr"] *= 0.002 / group["initial_lr"]
+                group["initial_lr"], group["weight_decay"] = 0.002, 0.1
+            scheduler.base_lrs, scheduler.T_max = [0.002], 500
+        assert optimizer.param_groups[0]["lr"] == pytest.approx(0.001 * (1 + np.cos(0.3 * np.pi)))
+    assert "overrides" not in caplog.text
+
+
 def test_a_changed_dataset_length_data_seed_and_dtype_are_reported(tmp_path, caplog):
     for steps, length, seed, dtype in ((2, 40, 1, torch.float32), (4, 48, 2, torch.float64)):
         model = two_layers().to(dtype)
