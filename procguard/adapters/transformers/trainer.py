@@ -36,7 +36,6 @@ from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.weights import Weights
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.client.writer_election import WriterElection
-from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 # Keys of the state dict that is sent to a healing replica. The spaces prevent clashes with submodule names.
@@ -67,8 +66,7 @@ class ProcGuardTrainer(BaseTrainer):
         *args: Passed to ``Trainer``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines the epoch length and the learning rate
-            schedule. Required unless the launcher provides it, ``TrainingArguments`` sets ``max_steps``, or
-            you pass ``global_batch_size``.
+            schedule. Defaults to the launcher's count, or else to ``min_replica_size``.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
         manager: Additional ``Manager`` arguments, such as ``timeout``. The defaults are ``prepare``'s.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
@@ -82,6 +80,12 @@ class ProcGuardTrainer(BaseTrainer):
 
     Raises:
         UsageError: From ``train``, if the configuration is not supported.
+    """
+
+    _matches_torchrun = False
+    """Whether to train on the batches of a ``torchrun`` job with the launched number of ranks.
+
+    The script's batch size and accumulation then fix the global batch, unless it has ``global_batch_size``.
     """
 
     def __init__(
@@ -174,7 +178,7 @@ class ProcGuardTrainer(BaseTrainer):
         replica.detect_parallelism(self.model)
         self._loader = replica.loader(self.manager, dataloader, seed, args.gradient_accumulation_steps)
         order = self._loader.sampler.order
-        if max_steps <= 0 and self._replicas is None and TrainerSettings.read().num_replica_groups:
+        if self._replicas is None:
             self._replicas = self.manager.expected_replicas
         step_size = replica.options.global_batch_size or order.share_size * (self._replicas or 1)
         if self._loader.is_streaming and max_steps <= 0:
@@ -182,11 +186,6 @@ class ProcGuardTrainer(BaseTrainer):
         size = max_steps * step_size if self._loader.is_streaming else order.dataset_size
         steps_per_epoch = -(-size // step_size)
         if max_steps <= 0:
-            if self._replicas is None and replica.options.global_batch_size is None:
-                raise UsageError(
-                    "the epoch length depends on the number of replicas; pass replicas=N, or set max_steps "
-                    "in TrainingArguments"
-                )
             max_steps = round(args.num_train_epochs * steps_per_epoch)
         self.pop_callback(Epochs)
         self._epochs = Epochs(self, steps_per_epoch)

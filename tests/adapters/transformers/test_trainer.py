@@ -540,13 +540,11 @@ def test_hyperparameter_search_and_deepspeed_are_rejected(tmp_path: Path) -> Non
         trainer.train()
 
 
-def test_training_by_epochs_raises_if_neither_the_number_of_replicas_nor_max_steps_is_set(
-    tmp_path: Path,
-) -> None:
-    trainer = Trainer(tmp_path)
+def test_training_by_epochs_assumes_one_replica_if_their_number_is_not_set(tmp_path: Path) -> None:
+    trainer = Trainer(tmp_path, num_train_epochs=1)
     trainer._replicas = None
-    with pytest.raises(UsageError, match=r"replicas=N.*max_steps"):
-        trainer.train()
+    trainer.train()
+    assert trainer.learned == dict.fromkeys(range(SAMPLES), 1)
 
 
 @pytest.mark.parametrize("kind", ["stream", "group_by_length"])
