@@ -7,20 +7,22 @@ finds all parts there publishes the checkpoint atomically (see ``layouts``), so 
 
 from __future__ import annotations
 
+import logging
+import math
 import re
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
 from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
 
 from procguard.errors import CheckpointError, UsageError
-from procguard.snapshots import dcp_files
-from procguard.snapshots.format import FORMAT, Chunk, Damaged, Part, format_of, missing_tensor
+from procguard.snapshots import dcp_files, retention
+from procguard.snapshots.format import FORMAT, Chunk, Damaged, Job, Part, format_of, missing_tensor
 from procguard.snapshots.layouts import STAGED, STAGING, CommitLayout, RenameLayout
 from procguard.snapshots.shared_files import SharedFiles
 from procguard.snapshots.storage.bucket import BucketStorage
@@ -36,6 +38,8 @@ _ARCHIVE_BYTES = 2048
 """An upper bound on what a ``torch.save`` archive adds to a chunk."""
 _INDEX = re.compile(r"procguard-(\d+)\.json")
 
+_log = logging.getLogger(__name__)
+
 ReadChunk = Callable[[Chunk], Iterable[bytes | memoryview]]
 """Yields a chunk's bytes. It may raise at any point, even after the last byte, to abort the write."""
 
@@ -49,6 +53,9 @@ class _Manifest(_Versioned):
     time: float
     parts: Annotated[dict[int, int], msgspec.Meta(min_length=1)]
     """The CRC-32 of each rank's index file."""
+    job: Job | None = None
+    is_milestone: bool = False
+    non_finite: int = 0
 
 
 class _ManifestEnvelope(msgspec.Struct):
@@ -62,10 +69,16 @@ class _ManifestEnvelope(msgspec.Struct):
 
 
 class CheckpointDirectory:
-    """The checkpoints of one job, on a file system or in a bucket. Methods raise ``OSError``."""
+    """The checkpoints of one job, on a file system or in a bucket. Methods raise ``OSError``.
 
-    def __init__(self, path: Location) -> None:
-        self.path, self.storage = path, storage_at(path)
+    Attributes:
+        job: the running job. If it is set, a checkpoint that was copied in does not count as a save.
+    """
+
+    def __init__(self, path: Location, job: Job | None = None) -> None:
+        self.path, self.job, self.storage = path, job, storage_at(path)
+        self._milestones: dict[int, retention.Merits] = {}
+        self._reported_step = -1
         self._layout: RenameLayout | CommitLayout
         if isinstance(self.storage, BucketStorage):
             self._layout = CommitLayout(self.storage)
@@ -103,7 +116,34 @@ class CheckpointDirectory:
         return sorted((int(match[1]) for match in matches if match), reverse=True)
 
     def has_step_or_later(self, step: int) -> bool:
-        return max(self.steps(), default=-1) >= step
+        return self.saved_step(step) is not None
+
+    def saved_step(self, least: int) -> int | None:
+        """Return the newest step that ``job`` has published, unless it is before ``least``."""
+        return next((step for step in self.steps() if step >= least and self._is_own(step, least)), None)
+
+    def _is_own(self, step: int, least: int) -> bool:
+        if self.job is None:
+            return True
+        with suppress(Damaged, UsageError):
+            manifest = self._manifest(self.place_of(step))
+            # The replica would have resumed from a later step that had been there when it started.
+            is_earlier_run = step > least and manifest.time < self.job.since
+            return manifest.job is not None and manifest.job.is_same(self.job) and not is_earlier_run
+        return False
+
+    def merits(self, step: int) -> retention.Merits:
+        """Return the reasons to keep a checkpoint. One in a newer format counts as a milestone."""
+        if step in self._milestones:
+            return self._milestones[step]
+        try:
+            manifest = self._manifest(self.place_of(step))
+        except (Damaged, UsageError) as error:
+            return retention.Merits(isinstance(error, UsageError), math.inf)
+        merits = retention.Merits(manifest.is_milestone, manifest.non_finite)
+        if merits.is_milestone:
+            self._milestones[step] = merits
+        return merits
 
     def read(self, step: int) -> tuple[list[Part], float]:
         """Return the verified parts of a checkpoint, and the Unix time at which it was published.
@@ -151,20 +191,25 @@ class CheckpointDirectory:
         self._layout.begin(part.step, part.snapshot)
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
         chunks, stored = [], self._stage_shared(part, read)
+        non_finite: set[str] = set()
         size = sum(chunk.length + _ARCHIVE_BYTES for chunk in part.chunks if not chunk.is_spare)
         with new_file(dcp_files.data_file(part.rank), size) as file:
             for chunk in part.chunks:
                 if not chunk.is_spare:
                     # Tied weights are written only once.
                     if (source := (chunk.start, chunk.length)) not in stored:
-                        location = dcp_files.write_tensor(file, chunk, read(chunk))
+                        pieces = read(chunk)
+                        if chunk.key.startswith("model."):
+                            pieces = retention.scan(pieces, chunk.dtype, partial(non_finite.add, chunk.key))
+                        location = dcp_files.write_tensor(file, chunk, pieces)
                         stored[source] = replace(chunk, **location._asdict())
                     at = stored[source]
                     chunks.append(
                         replace(chunk, file=at.file, start=at.start, crc32=at.crc32, record=at.record)
                     )
         with new_file(_index_file(part.rank)) as file:
-            file.write(msgspec.json.encode(replace(part, chunks=tuple(chunks))))
+            index = replace(part, chunks=tuple(chunks), job=None, non_finite=tuple(sorted(non_finite)))
+            file.write(msgspec.json.encode(index))
 
     def _stage_shared(self, part: Part, read: ReadChunk) -> dict[tuple[int, int], Chunk]:
         """Put frozen parameters into files of their own, unless the storage has no hard links."""
@@ -201,24 +246,66 @@ class CheckpointDirectory:
         with new_file(dcp_files.METADATA) as file:
             file.write(metadata)
         checksums = {rank: zlib.crc32(content) for rank, content in indexes.items()}
-        manifest = msgspec.json.encode(_Manifest(format_of(parts), part.step, time.time(), checksums))
+        steps = self.steps()
+        manifest = msgspec.json.encode(
+            _Manifest(
+                format_of(parts),
+                part.step,
+                time.time(),
+                checksums,
+                part.job,
+                retention.is_milestone(part.step, part.keep_every, steps, self.merits),
+                len({key for each in parts for key in each.non_finite}),
+            )
+        )
         with new_file(MANIFEST) as file:
             file.write(msgspec.json.encode(_ManifestEnvelope(zlib.crc32(manifest), msgspec.Raw(manifest))))
+        if steps and steps[0] >= part.step:
+            if self.has_step_or_later(part.step):
+                return True
+            self._make_way(part.step, steps)
         self._layout.commit(part.step, part.snapshot)
-        self._prune(keep)
+        self._prune(part.step, keep)
         return True
+
+    def _make_way(self, step: int, steps: list[int]) -> None:
+        """Handle checkpoints of this step or later ones that ``job`` did not write."""
+        if step in steps:
+            _log.warning("Renaming %s to *.replaced-*, because this job did not write it", self.dir_of(step))
+            self._layout.set_aside(step, "replaced")
+            self._milestones.pop(step, None)
+        if steps[0] > step and steps[0] != self._reported_step:
+            self._reported_step = steps[0]
+            _log.warning(
+                "This job is at step %d and did not write %s. A restart resumes from it unless you move it",
+                step,
+                self.dir_of(steps[0]),
+            )
 
     def write(self, part: Part, read: ReadChunk, keep: int, ranks: Collection[int] | None = None) -> bool:
         """Call ``stage`` and ``publish``, unless this step or a later one is already published."""
         try:
-            if not self.has_step_or_later(part.step):
-                self.stage(part, read)
-            return self.publish(part, keep, ranks)
-        except OSError:
-            # Another writer may have published this step and deleted the staging directory.
             if self.has_step_or_later(part.step):
                 return True
-            raise
+            self.stage(part, read)
+            if not self.publish(part, keep, ranks):
+                return False
+        except OSError:
+            # Another writer may have published this step and deleted the staging directory.
+            if not self.has_step_or_later(part.step):
+                raise
+        with suppress(OSError, Damaged):
+            self._discard_if_unused(part)
+        return True
+
+    def _discard_if_unused(self, part: Part) -> None:
+        """A writer that lost a race in a bucket may have added files after the winner cleaned up."""
+        staged = self._layout.staged(part.step, part.snapshot)
+        if isinstance(self._layout, CommitLayout) and not (
+            part.step in self.steps() and self.place_of(part.step) == staged
+        ):
+            self._layout.begin(part.step, part.snapshot)
+            self.remove_staged(part.step + 1)
 
     def staging_mtimes(self, step: int | None = None) -> list[tuple[str, str]]:
         """Return the names and versions of the staging files of one step, or of all steps.
@@ -247,11 +334,20 @@ class CheckpointDirectory:
             lambda step, name, is_old: step < before_step and (is_old or name.startswith(prefix))
         )
 
-    def _prune(self, keep: int) -> None:
+    def remove_sessions(self, is_dead: Callable[[str], bool]) -> None:
+        """Delete the staging files of all steps for which ``is_dead(name)``."""
+        self._layout.remove_staged(lambda step, name, is_old: is_dead(name))
+
+    def _prune(self, published: int, keep: int) -> None:
         steps = self.steps()
-        for step in steps[keep:]:
-            self._layout.delete(step)
-        self.remove_staged(steps[0] + 1)
+        later = [step for step in steps if step > published]
+        if isinstance(self._layout, CommitLayout) and any(self._is_own(each, published) for each in later):
+            # The writer of the later step may have deleted these files just before they were committed.
+            self._layout.delete(published)
+        else:
+            for step in retention.expired(steps[len(later) :], keep, cache(self.merits)):
+                self._layout.delete(step)
+        self.remove_staged(published + 1)
 
 
 def _index_file(rank: int) -> str:

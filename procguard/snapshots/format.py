@@ -36,6 +36,8 @@ class Job(Struct, frozen=True):
 
     name: str
     places: tuple[str, ...]
+    since: float = 0.0
+    """The Unix time at which this replica started. Runs that share a lighthouse can have the same name."""
 
     def is_same(self, other: Job) -> bool:
         return self.name == other.name and not set(self.places).isdisjoint(other.places)
@@ -82,6 +84,12 @@ class Part(Struct, frozen=True):
     state: Any
     """The state dict, encoded as JSON lists of the form ``[tag, *fields]``. Tensor data is in ``chunks``."""
     chunks: tuple[Chunk, ...]
+    job: Job | None = None
+    """In a snapshot, the job that took it. A checkpoint has it in its manifest."""
+    keep_every: int = 0
+    """The interval between milestones, or 0 for none."""
+    non_finite: tuple[str, ...] = ()
+    """In a checkpoint, the keys of the model's chunks that hold NaN or an infinity."""
 
 
 class TensorNode(NamedTuple):

@@ -251,8 +251,9 @@ class SnapshotKeeper:
             self._saving, self._lost = None, self._lost if keep_lost else set()
 
     def _unsaved(self, directory: CheckpointDirectory) -> list[Snapshot]:
-        """Return this node's snapshots, or nothing if the newest is already on disk."""
+        """Return this node's snapshots, or nothing if the newest is already on disk. Sets the job."""
         snapshots = snapshots_in(self._slots.get(directory.path, ()))
+        directory.job = snapshots[0].metadata.part.job if snapshots else None
         return snapshots if snapshots and not directory.has_step_or_later(snapshots[0].step) else []
 
     def _write(
@@ -305,7 +306,8 @@ class SnapshotKeeper:
             ):
                 _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
                 return
-        _log.warning("Saved the newest snapshot as %s", directory.dir_of(directory.steps()[0]))
+        if (step := directory.saved_step(min(each.step for each in snapshots))) is not None:
+            _log.warning("Saved the newest snapshot as %s", directory.dir_of(step))
 
     def _record_progress(self) -> None:
         self._progress_at = time.monotonic()

@@ -25,6 +25,7 @@ class CheckpointOptions:
     keep_checkpoints: int = 3
     snapshot_every: int | None = None
     snapshot_buffers: int | None = None
+    keep_every: int | None = None
 
     def __post_init__(self) -> None:
         every = self.checkpoint_every
@@ -36,6 +37,8 @@ class CheckpointOptions:
             raise UsageError(
                 f"snapshot_every is {self.snapshot_every!r}; use a number of steps, or None to adapt it"
             )
+        if self.keep_every is not None and not _is_count(self.keep_every, 1):
+            raise UsageError(f"keep_every is {self.keep_every!r}; use a number of steps, or None")
         buffers = self.snapshot_buffers
         if buffers is not None and not (_is_count(buffers, 0) and buffers <= SLOTS_MAX):
             raise UsageError(

@@ -11,14 +11,43 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cache
+from pathlib import Path
 
 from procguard.errors import CheckpointError, ProcGuardError
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
 from procguard.snapshots.format import Chunk, Part
+from procguard.snapshots.handover import markers
+from procguard.snapshots.owners import running_sessions
+from procguard.snapshots.slots import session_of
 
 POLL_S = 0.02
 
 _log = logging.getLogger(__name__)
+
+
+def free_space(directory: CheckpointDirectory, part: Part, *, is_only_write: bool) -> None:
+    """Delete staging files that can no longer become a checkpoint, before ``part`` is written.
+
+    A bucket does not fill up, so there they stay until a later checkpoint is published.
+
+    Args:
+        is_only_write: whether all ranks of this replica have finished their earlier writes.
+    """
+    if not isinstance(path := directory.path, Path):
+        return
+
+    @cache
+    def writing() -> set[str]:
+        return running_sessions(path) | {each.session for each in markers(directory).values()}
+
+    def is_dead(name: str) -> bool:
+        return session_of(name) != own and writing().isdisjoint((session_of(name), ""))
+
+    own = session_of(part.snapshot)
+    if is_only_write:  # earlier steps stayed incomplete because another rank's write failed
+        directory.remove_staged(part.step, own)
+    directory.remove_sessions(is_dead)
 
 
 class Write:

@@ -68,7 +68,7 @@ class Checkpointer:
         optimizer: an optimizer over parameters of ``model``, or a list of them with disjoint parameters.
         state: other objects with ``state_dict`` and ``load_state_dict``, keyed by name, such as a scheduler,
             a ``GradScaler`` or a ``StatefulDataLoader``. Each rank's values are saved separately.
-        checkpoint_every, keep_checkpoints, snapshot_every, snapshot_buffers: see ``prepare``.
+        checkpoint_every, keep_checkpoints, keep_every, snapshot_every, snapshot_buffers: see ``prepare``.
         stop_signals: these signals make all ranks save a checkpoint at the same step and exit with code 143.
 
     Raises:
@@ -85,6 +85,7 @@ class Checkpointer:
         *,
         checkpoint_every: int | timedelta | None = None,
         keep_checkpoints: int | None = None,
+        keep_every: int | None = None,
         snapshot_every: int | None = None,
         snapshot_buffers: int | None = None,
         stop_signals: Sequence[str | int] = STOP_SIGNALS,
@@ -95,6 +96,7 @@ class Checkpointer:
                 "checkpoint_dir": checkpoint_dir,
                 "checkpoint_every": checkpoint_every,
                 "keep_checkpoints": keep_checkpoints,
+                "keep_every": keep_every,
                 "snapshot_every": snapshot_every,
                 "snapshot_buffers": snapshot_buffers,
             }

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 import torch
+from msgspec.structs import replace
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
@@ -52,7 +53,7 @@ from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.owners import check_owner, claim
 from procguard.snapshots.schedule import Schedule, Vote
 from procguard.snapshots.slots import PIECE_BYTES, Index, Slot, Snapshot, snapshots_in
-from procguard.snapshots.writing import DiskStatus, Write
+from procguard.snapshots.writing import DiskStatus, Write, free_space
 from procguard.system.threads import JobThread
 
 STALL_S = 30.0
@@ -236,6 +237,7 @@ class Snapshotter:
     def _resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
         ranks = self._ranks
         self._model.compare_optimizers(ranks)
+        self._job = replace(self._job, since=ranks.gather(time.time())[0])
         ranks.run_on_all_ranks(partial(self._use_directory, self.directory.storage.check))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
         with ExitStack() as stack:
@@ -252,6 +254,7 @@ class Snapshotter:
             ranks.run_on_all_ranks(partial(self._load, load, resumed))
         ranks.run_on_all_ranks(partial(self._on_rank_0, partial(self._acquire_directory, resumed)))
         self._disk.newest = (found := ranks.gather(self._disk.newest)[0]) and tuple(found)
+        self.directory.job = self._job
         self._plan_buffers(resumed, self._pair(resumed, mirrors))
 
     def _held_mirrors(self, stack: ExitStack) -> list[Snapshot]:
@@ -403,6 +406,8 @@ class Snapshotter:
         self._last_commit_vote = self._num_votes
         if self._resumed_slot is not None:
             self._resumed_slot.resumes, self._resumed_slot = 0, None
+        if self._options.keep_every and step % self._options.keep_every == 0:
+            self._schedule.request_checkpoint()
         timing = self._schedule.vote(step, time.monotonic(), is_writer=is_writer)
         vote = self._own_vote._replace(
             skip_snapshot=timing.skip_snapshot,
@@ -465,6 +470,7 @@ class Snapshotter:
         _, chunks, end = self._layout
         name, size = f"{self._session}-{self._last_commit_vote}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
+        part = replace(part, job=self._job, keep_every=self._options.keep_every or 0)
         return part, capture.sources, end
 
     def _begin_snapshot(
@@ -574,8 +580,7 @@ class Snapshotter:
         return part, read
 
     def _write_periodic(self, write: Write, part: Part, read: ReadChunk) -> None:
-        # Remove the files of earlier checkpoints that stayed incomplete because another rank's write failed.
-        self.directory.remove_staged(part.step, self._session)
+        free_space(self.directory, part, is_only_write=True)
         write.write(part, read)
         if not write.is_published:  # another rank may complete the checkpoint later
             self._disk.watch_for_publication(part.step)
@@ -660,6 +665,8 @@ class Snapshotter:
                     write.await_others(0.0)
             if not is_writer:
                 write.await_others(OTHER_WRITER_TIMEOUT_S)
+            else:
+                free_space(self.directory, part, is_only_write=False)
             write.write(part, read)
             write.await_others(max_wait_s, self._ranks.check)
             if is_complete and write.is_published and not self._ranks.rank:
