@@ -116,10 +116,11 @@ chaos: $(INTEGRATIONS_READY)
 	$(BIN)/python -m fuzz.codec
 	$(BIN)/python -m fuzz.live
 
-nemesis: $(TORCH_READY) $(READY)
+nemesis: $(INTEGRATIONS_READY)
 	$(BIN)/python -m nemesis
 	$(BIN)/python -m nemesis --checkpoints
 	$(BIN)/python -m nemesis --nodes
+	$(BIN)/python -m nemesis --bucket
 
 # A sample of chaos and nemesis, in at most 20 minutes on an idle machine. SEED=n repeats one.
 release-check: $(INTEGRATIONS_READY)
@@ -220,5 +221,5 @@ $(PEERS)/.ready: pyproject.toml benchmarks/peers.txt
 	$(PYTHON) -m venv $(PEERS)
 	$(PEERS)/bin/python $(PIP_INSTALL) torch==2.13.0
 	$(PEERS)/bin/python $(PIP_INSTALL) --requirement benchmarks/peers.txt \
-		--editable '.[demo,web]'
+		--editable '.[bucket,demo,web]'
 	touch $@

@@ -17,6 +17,7 @@ from typing import Any
 
 import click
 
+from benchmarks.checkpoint_bucket import add_bucket
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, median, new_report
 from benchmarks.warm_restart import read_lines
 
@@ -109,6 +110,7 @@ def add_kills(report: Report, kills: int, spacing: int, intervals: tuple[int, ..
 @click.option("--megabytes", type=click.IntRange(100), default=1000, help="Size of the AdamW state.")
 @click.option("--saves", type=click.IntRange(0), default=MEDIAN_SAMPLES, help="Samples per method; 0 skips.")
 @click.option("--lora-saves", type=click.IntRange(0), help="Samples for LoRA; 0 skips. Default: --saves.")
+@click.option("--uploads", type=click.IntRange(0), help="Samples for MinIO; 0 skips. Default: --saves.")
 @click.option("--kills", type=click.IntRange(0), default=5, help="Kills per job; 0 skips the jobs.")
 @click.option("--spacing", type=click.IntRange(4), default=50, help="Steps between kills.")
 @click.option("--interval", "intervals", type=click.IntRange(1), multiple=True, default=(2, 5, 15))
@@ -117,6 +119,7 @@ def main(
     megabytes: int,
     saves: int,
     lora_saves: int | None,
+    uploads: int | None,
     kills: int,
     spacing: int,
     intervals: tuple[int, ...],
@@ -127,6 +130,8 @@ def main(
         add_saves(report, megabytes, saves)
     if lora_saves := saves if lora_saves is None else lora_saves:
         add_lora(report, megabytes, lora_saves)
+    if uploads := saves if uploads is None else uploads:
+        add_bucket(report, megabytes, uploads)
     if kills:
         add_kills(report, kills, spacing, intervals)
     report.show(as_json)

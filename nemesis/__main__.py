@@ -14,6 +14,8 @@ from contextlib import closing
 import msgspec
 
 from nemesis import network, scripts
+from nemesis.bucket import minio
+from nemesis.bucket import schedule as bucket
 from nemesis.faults import FAULTS
 from nemesis.layout import LAYOUTS, Layout
 from nemesis.node_loss.schedule import SCENARIOS, make_node_plan
@@ -34,6 +36,7 @@ def _parser() -> argparse.ArgumentParser:
         help=f"test checkpoint_dir ({CHECKPOINT_SEEDS} seeds by default)",
     )
     add("--nodes", action="store_true", help=f"lose whole nodes ({len(SCENARIOS)} seeds by default)")
+    add("--bucket", action="store_true", help=f"save to MinIO ({len(bucket.SCENARIOS)} seeds by default)")
     add("--layout", help="use this layout, REPLICASxRANKS[-fsdp][-NODESn][-separate], for all seeds")
     add("--jobs", type=int, default=2, help="seeds to run concurrently (default: %(default)s)")
     add("--json", action="store_true", help="print the results as JSON, and progress to stderr")
@@ -60,7 +63,9 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
     settings = Settings(options.script, run_args, options.pace, options.max_stall, options.timeout)
     layout = None if options.layout is None else Layout.parse(options.layout)
     names = None if options.faults is None else [name for name in options.faults.split(",") if name]
-    if options.nodes:
+    if options.nodes and options.bucket:
+        raise ValueError("--bucket also loses nodes. Remove --nodes.")
+    if options.nodes or options.bucket:
         if (
             names is not None
             or layout is not None
@@ -68,8 +73,12 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
             or options.script != Settings().script
         ):
             raise ValueError(
-                "Only the seed defines a --nodes run. Remove --faults, --layout, --script and --checkpoints."
+                f"Only the seed defines a --{'bucket' if options.bucket else 'nodes'} run. Remove --faults, "
+                "--layout, --script and --checkpoints."
             )
+        if options.bucket:
+            chosen = options.seed or range(1, 1 + (options.seeds or len(bucket.SCENARIOS)))
+            return [bucket.make_bucket_plan(seed, settings) for seed in chosen]
         chosen = options.seed or range(1, 1 + (options.seeds or len(SCENARIOS)))
         return [make_node_plan(seed, settings) for seed in chosen]
     if options.checkpoints:
@@ -84,12 +93,17 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
 def _check_machine(plans: list[Plan]) -> None:
     if importlib.util.find_spec("torch") is None:
         raise ValueError("PyTorch is not installed. Run: pip install -e '.[torch]'")
+    if Feature.BUCKET in plans[0].features:
+        if importlib.util.find_spec("obstore") is None:
+            raise ValueError("obstore is not installed. Run: pip install -e '.[bucket]'")
+        if problem := minio.missing():
+            raise ValueError(f"{problem}.")
     if any(plan.layout.nodes > 1 for plan in plans):
         try:
             network.check_support()
         except network.NetworkError as error:
             fix = (
-                "omit --nodes"
+                "omit --nodes and --bucket"
                 if Feature.NODE_LOSS in plans[0].features
                 else "pass a layout such as --layout 2x2"
             )

@@ -52,6 +52,7 @@ class Directory:
         self.last_step = path / "last_step.json"
         self.checkpoints = path / "checkpoints"
         self.hang_lock = path / "hang.lock"
+        self.pause = path / "pause"
         self._events: list[Event] = []
         self._offset = 0
 

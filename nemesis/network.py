@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 
 SWITCH_ADDRESS = "10.77.0.254"
+CLONE_NEWNET = 0x40000000
 
 
 class NetworkError(Exception):
@@ -63,6 +65,12 @@ class Network:
     def prefix(self, node: int | None) -> list[str]:
         """Return the words that run a command on a node, or with None, on the switch."""
         return ["ip", "netns", "exec", self._name(node)]
+
+    def enter_switch(self) -> None:
+        """Move this thread, and the threads and processes that it starts later, to the switch."""
+        with open(f"/run/netns/{self._switch}", "rb") as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
+                raise NetworkError(f"cannot enter {self._switch}: {os.strerror(ctypes.get_errno())}")
 
     def pids(self, node: int) -> set[int]:
         """Return the processes on a node."""

@@ -15,6 +15,8 @@ class Feature(Enum):
     """Sets ``progress_timeout="auto"``, as ``checkpoint_dir`` does."""
     BALLAST = "ballast"
     """Additional state, so that healing takes long enough to be interrupted."""
+    BUCKET = "bucket"
+    """The checkpoint directory is in MinIO. The faults are those of ``bucket.schedule``."""
     BUILT_IN = "checkpoint_dir"
     """Selects the script ``built_in``, which takes a snapshot in every step."""
     CHECKPOINTS = "checkpoints"

@@ -51,7 +51,10 @@ def command_for(plan: Plan) -> str:
     words = [f"--seed={plan.seed}", f"--layout={plan.layout}", f"--faults={','.join(plan.faults)}"]
     settings, defaults = plan.settings, Settings()
     if Feature.NODE_LOSS in plan.features:
-        words, defaults = ["--nodes", words[0]], Settings(settings.script)
+        words, defaults = (
+            ["--bucket" if Feature.BUCKET in plan.features else "--nodes", words[0]],
+            Settings(settings.script),
+        )
     options = {
         "script": (settings.script, defaults.script),
         "run-args": (shlex.join(settings.run_args), ""),

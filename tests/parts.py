@@ -217,6 +217,7 @@ PARTS = {
 
 PACKAGES = (
     *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "torchft", "transformers"),
+    "obstore",
 )
 MISSING_PACKAGE = re.compile(r"could not import|pip install")
 """Matches the reason of a skip for a missing Python package."""
@@ -244,13 +245,14 @@ def kind_of(item: pytest.Item) -> str:
 
 def missing_dependencies() -> list[str]:
     """Return what the integration tests need and this machine lacks."""
+    from nemesis.bucket import minio
     from tests.slurm import cluster
     from tests.web import browser
 
     problems = [f"{name} is not installed" for name in PACKAGES if find_spec(name) is None]
     if not shutil.which("promtool"):
         problems.append("promtool is not installed (Debian: prometheus)")
-    return [*problems, *filter(None, (browser.missing(), cluster.missing()))]
+    return [*problems, *filter(None, (browser.missing(), cluster.missing(), minio.missing()))]
 
 
 def pytest_addoption(parser):

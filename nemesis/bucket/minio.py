@@ -7,7 +7,6 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Sequence
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
@@ -26,12 +25,12 @@ def missing() -> str | None:
 
 
 class Minio:
-    """Serves ``directory`` from ``start`` until ``kill``. ``prefix`` is put before the server's command."""
+    """Serves ``directory`` from ``start`` until ``kill``."""
 
-    def __init__(self, directory: Path, host: str = "127.0.0.1", prefix: Sequence[str] = ()) -> None:
+    def __init__(self, directory: Path, host: str = "127.0.0.1") -> None:
         with closing(ReservedPort()) as reserved:
             self.address = host, reserved.port
-        self._directory, self._prefix = directory, prefix
+        self._directory = directory
         self.process: subprocess.Popen[bytes] | None = None
         (directory / "data" / BUCKET).mkdir(parents=True)
 
@@ -81,7 +80,7 @@ class Minio:
         command = ["minio", "server", "--quiet", "--address", "{}:{}".format(*self.address), "data"]
         with (self._directory / "minio.log").open("ab") as log:
             self.process = subprocess.Popen(
-                [*self._prefix, *command],
+                command,
                 env=settings,
                 cwd=self._directory,
                 stdin=subprocess.DEVNULL,

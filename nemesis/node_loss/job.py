@@ -39,6 +39,7 @@ class NodeJob(ObservedJob):
         names = Names.NONE if Feature.NO_NAMES in features else names
         count = self.layout.nodes + len(self.plan.faults)
         self._hosts = stack.enter_context(closing(Hosts(count, directory.path, names)))
+        self._checkpoint_dir = str(directory.checkpoints)
         self._unused = iter(range(count))
         self._running: dict[int, subprocess.Popen[bytes]] = {}
         self._training: dict[int, set[int]] = {}
@@ -64,11 +65,18 @@ class NodeJob(ObservedJob):
         if Feature.MASTER_ADDR in features:
             words += [f"--master-addr={host_name(0)}", f"--node-rank={node}"]
         else:
-            words += [f"--checkpoint-dir={self.directory.checkpoints}"]
+            words += [f"--checkpoint-dir={self._checkpoint_dir}"]
         script = PACKAGE / "scripts" / f"{settings.script}.py"
         command = ["procguard-run", *words, *settings.run_args, str(script), str(self.directory.path)]
         self.log(f"starting {host_name(node)}: {' '.join(words)}")
         self._running[node] = self._hosts.start(node, command)
+
+    def inject(self, fault: str) -> None:
+        """Inject one of the plan's faults."""
+        self.lose(*fault.split(":"))
+
+    def check_end(self) -> None:
+        """Check what the job has left behind. The oracle checks the rest."""
 
     def lose(self, victim: str, replacement: str) -> None:
         """Inject a fault of ``schedule``, and wait until the job trains at the size that remains."""
@@ -131,8 +139,11 @@ class NodeJob(ObservedJob):
     def _commits(self, since: float) -> list[Event]:
         return [each for each in self.events("commit", since=since) if each.began >= since]
 
+    def _lighthouse_host(self) -> str | None:
+        return lighthouse_host(self.directory.checkpoints)
+
     def _host(self) -> int | None:
-        name = lighthouse_host(self.directory.checkpoints)
+        name = self._lighthouse_host()
         return next((node for node in self._running if host_name(node) == name), None)
 
     def _node(self, name: str) -> int:

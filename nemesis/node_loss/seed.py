@@ -9,9 +9,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from nemesis import processes
+from nemesis.bucket.job import BucketJob
 from nemesis.directory import Directory, publish
 from nemesis.node_loss.job import NodeJob
 from nemesis.observed_job import Abandoned
+from nemesis.plan import Feature
 
 
 def _run(job: NodeJob) -> None:
@@ -20,11 +22,12 @@ def _run(job: NodeJob) -> None:
         job.launch()
     job.recover()
     for fault in job.plan.faults:
-        job.lose(*fault.split(":"))
+        job.inject(fault)
     job.episode.ended = time.monotonic()
     job.begin("end")
     job.schedule_end()
     job.wait(lambda: not job.launchers(), "procguard-run to exit")
+    job.check_end()
 
 
 def main(directory: Directory) -> None:
@@ -32,7 +35,7 @@ def main(directory: Directory) -> None:
     processes.adopt_orphans()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with ExitStack() as stack:
-        job = NodeJob(directory, stack)
+        job = (BucketJob if Feature.BUCKET in directory.read_plan().features else NodeJob)(directory, stack)
         try:
             _run(job)
         except Abandoned as error:

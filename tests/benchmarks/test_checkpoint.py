@@ -17,5 +17,5 @@ def test_a_small_run_reports_all_pass_criteria_and_ends_with_the_weights_of_an_u
     flags = "--json --megabytes 100 --saves 1 --kills 1 --spacing 4 --interval 2"
     result = CliRunner().invoke(main, flags.split(), catch_exceptions=False)
     targets = json.loads(result.stdout)["targets"]
-    assert len(targets) == 8
+    assert len(targets) == 10
     assert targets[-1]["measured"] == 0

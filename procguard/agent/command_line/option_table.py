@@ -60,8 +60,8 @@ OPTIONS = (
     Option(
         "checkpoint-dir",
         WORKERS,
-        "Default checkpoint_dir of the script. Nodes that share it need neither --master-addr nor "
-        "--node-rank, and those beyond --nnodes wait as spares.",
+        "Default checkpoint_dir of the script: a path or a bucket's URL. Nodes that share it need neither "
+        "--master-addr nor --node-rank, and those beyond --nnodes wait as spares.",
         values.directory,
         None,
         "DIR",
