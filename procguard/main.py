@@ -38,6 +38,9 @@ SUBCOMMANDS = {
         "check_config",
         "Validate a guard configuration file and list all errors.",
     ),
+    "checkpoints": Subcommand(
+        "procguard.cli.checkpoints", "checkpoints", "List, verify, and export checkpoints."
+    ),
     "demo": Subcommand(
         "procguard.demo.command", "demo", "Run a small training job and inject replica failures."
     ),

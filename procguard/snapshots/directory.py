@@ -161,6 +161,10 @@ class CheckpointDirectory:
                 parts.append(msgspec.json.decode(b"".join(_pieces(read)), type=Part))
         return parts, manifest.time
 
+    def published_at(self, step: int) -> float:
+        """Return the Unix time of a checkpoint, without reading its parts. Raises like ``read``."""
+        return self._manifest(self.place_of(step)).time
+
     def _manifest(self, place: str) -> _Manifest:
         with _as_damage():
             content = self.storage.read(f"{place}/{MANIFEST}", MANIFEST_BYTES_MAX + 1)

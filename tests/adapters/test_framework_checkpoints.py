@@ -26,7 +26,8 @@ from procguard.errors import UsageError
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters import framework_checkpoints, framework_scripts
-from tests.adapters.torch.checkpointing.runs import Runs, assert_equals_reference
+from tests.adapters.torch.checkpointing import trainer
+from tests.adapters.torch.checkpointing.runs import Runs, assert_equals_reference, exported
 from tests.forkserver import ForkServer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
@@ -65,6 +66,13 @@ def test_by_default_a_nan_gradient_never_reaches_the_weights_and_states_are_comp
         train(tmp_path, 4, lambda manager: checks.append(manager._state_check.is_due(1000)))
     assert not factors and set(checks) == {True}
     assert_trained(tmp_path, 4)
+
+
+@FRAMEWORKS
+def test_an_export_has_the_keys_and_weights_of_the_users_model(tmp_path, framework):
+    getattr(framework_checkpoints, f"with_{framework}")(tmp_path, 2, lambda manager: None)
+    expected = torch.nn.ModuleDict({"net": trainer.reference(2)[0]}).state_dict()
+    torch.testing.assert_close(exported(tmp_path / "checkpoints"), expected, rtol=1e-9, atol=1e-12)
 
 
 @FRAMEWORKS

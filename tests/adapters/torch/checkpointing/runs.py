@@ -9,10 +9,13 @@ import time
 import warnings
 from contextlib import closing, suppress
 
+import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from click.testing import CliRunner
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
+from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.system.network.servers import ReservedPort
 from tests.adapters.torch.checkpointing import trainer
@@ -45,6 +48,16 @@ def assert_equals_reference(place, steps, prefix=None):
     expected = dict(zip(keys, get_state_dict(named(model), optimizer), strict=True))
     assert loaded["optimizer"].pop("param_groups") == expected["optimizer"].pop("param_groups")
     torch.testing.assert_close(loaded, expected, rtol=1e-9, atol=1e-12)
+
+
+def exported(directory, *options):
+    """Return the weights that ``procguard checkpoints export`` writes, as safetensors reads them."""
+    safetensors, file = pytest.importorskip("safetensors.torch"), directory.with_suffix(".safetensors")
+    result = CliRunner().invoke(
+        main, ["checkpoints", "export", str(directory), str(file), "--force", *options]
+    )
+    assert result.exit_code == 0, result.output
+    return safetensors.load(file.read_bytes())
 
 
 class Runs:

@@ -7,7 +7,10 @@ import errno
 import json
 import os
 import shutil
+import subprocess
+import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -23,6 +26,7 @@ from procguard.adapters.torch.checkpointing.reader import bytes_of
 from procguard.snapshots import keeper
 from procguard.snapshots.slots import snapshots_in
 from procguard.system.page_writes import PageWrites
+from tests.adapters.torch.checkpointing.runs import exported
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
 
@@ -210,3 +214,17 @@ def test_without_hard_links_each_checkpoint_is_written_in_full(tmp_path, monkeyp
 
     monkeypatch.setattr(os, "link", link)
     assert [own_layers(save(tmp_path)) for _ in range(2)] == [2, 2]
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+def test_two_ranks_that_are_killed_end_like_an_uninterrupted_torchrun_job(tmp_path, layout):
+    script = Path(__file__).with_name("frozen_trainer.py")
+    for launcher, name in (("torch.distributed.run", "plain"), ("procguard.agent", "killed")):
+        options = ["--standalone", "--nproc-per-node=2", "--max-restarts=1"]
+        command = [sys.executable, "-m", launcher, *options, script, layout, name]
+        subprocess.run(command, cwd=tmp_path, check=True, timeout=600)
+    assert (tmp_path / "marker").exists()
+    expected = torch.load(tmp_path / "plain.pt", weights_only=True)
+    torch.testing.assert_close(exported(tmp_path / "killed"), expected, rtol=0, atol=0)
+    assert any(each.stat().st_nlink > 1 for each in (tmp_path / "killed/step-000000020.dcp").iterdir())

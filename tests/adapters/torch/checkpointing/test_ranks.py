@@ -21,13 +21,14 @@ from click.testing import CliRunner
 pytest.importorskip("torch")
 
 import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from benchmarks.fleet import lighthouse
 from procguard.main import main
 from procguard.snapshots import keeper
 from procguard.snapshots.keeper import SnapshotKeeper
 from tests.adapters.torch.checkpointing import trainer
-from tests.adapters.torch.checkpointing.runs import DEADLINE_S, Runs, until
+from tests.adapters.torch.checkpointing.runs import DEADLINE_S, Runs, exported, until
 from tests.adapters.torch.jobs import require_fsdp2
 from tests.forkserver import ForkServer
 
@@ -129,11 +130,15 @@ def losses(runs, rank):
     return [event["loss"] for event in runs.events("step") if event["rank"] == rank]
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
 def test_losses_match_plain_pytorch_when_resuming_across_tp_fsdp_hsdp_and_unsharded_layouts(runs):
     require_fsdp2()
     for index, (layout, ranks) in enumerate([("tp+fsdp", 4), ("hsdp", 4), ("tp", 2), ("plain", 1)], 1):
         runs.run(f"--layout={layout}", f"--steps={2 * index}", ranks=ranks)
     assert losses(runs, 0) == list(plain_losses(8))
+    dcp_to_torch_save(runs.checkpoints.dir_of(6), runs.directory / "tp.pt")
+    expected = torch.load(runs.directory / "tp.pt", weights_only=True)["model"]
+    torch.testing.assert_close(exported(runs.checkpoints.path, "--step=6"), expected, rtol=0, atol=0)
 
 
 def test_each_pipeline_stage_restores_its_own_weights_and_a_different_world_size_is_rejected(runs):

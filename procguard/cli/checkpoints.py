@@ -1,0 +1,209 @@
+"""``procguard checkpoints``: lists, verifies and exports the checkpoints in a directory or bucket."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import BinaryIO
+from uuid import uuid4
+
+import click
+
+from procguard.errors import CheckpointError, ProcGuardError, UsageError
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.export import ModelExport
+from procguard.snapshots.format import Damaged
+from procguard.snapshots.inspection import OnProgress, StoredCheckpoint, Summary, checkpoints_at, summarize
+from procguard.snapshots.storage.locations import locate
+from procguard.system.text import format_bytes, join_names, printable, table
+
+TERMINAL_PROGRESS_S, LOG_PROGRESS_S = 0.5, 5.0
+
+_directory = click.argument("location", metavar="DIR")
+_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+
+
+@click.group()
+def checkpoints() -> None:
+    """List, verify, and export checkpoints.
+
+    DIR is a job's checkpoint_dir, which may be the URL of a bucket, or the directory of one checkpoint. These
+    commands never change it, and do not need PyTorch.
+    """
+
+
+@checkpoints.command("list")
+@_directory
+@_json
+def list_checkpoints(location: str, as_json: bool) -> None:
+    """Show the step, time, and size of each checkpoint, and whether the job finished."""
+    with _opened(location) as directory:
+        summaries = [summarize(directory, step) for step in reversed(directory.steps())]
+    if as_json:
+        finished = bool(summaries) and summaries[-1].finished
+        _print_json(directory=location, finished=finished, checkpoints=[each._asdict() for each in summaries])
+    elif summaries:
+        rows = [("STEP", "TIME", "SIZE", "STATUS"), *map(_row, summaries)]
+        click.echo("\n".join(table(rows, right=(0, 2), indent="")))
+    else:
+        click.echo(f"{printable(location)} has no checkpoints")
+
+
+@checkpoints.command()
+@_directory
+@click.option("--step", type=click.IntRange(0), help="Verify only this checkpoint.")
+@_json
+@click.pass_context
+def verify(ctx: click.Context, location: str, step: int | None, as_json: bool) -> None:
+    """Check the checksums of all checkpoints, newest first.
+
+    Exits with code 1 if one is damaged or cannot be read.
+    """
+    results = []
+    with _opened(location) as directory:
+        for each in _steps(directory, location, step):
+            error = _problem_of(directory, each)
+            if error is not None and each not in directory.steps() and step is None:
+                continue  # the running job has deleted it
+            results.append({"step": each, "ok": error is None, "error": error})
+            if not as_json:
+                click.echo(f"step {each}: {'ok' if error is None else printable(error)}")
+    is_ok = bool(results) and all(each["ok"] for each in results)
+    if as_json:
+        _print_json(directory=location, ok=is_ok, checkpoints=results)
+    ctx.exit(0 if is_ok else 1)
+
+
+@checkpoints.command()
+@_directory
+@click.argument("output", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--step", type=click.IntRange(0), help="The checkpoint to export. Default: the newest.")
+@click.option("--rank", type=click.IntRange(0), help="Export this rank's model, such as one pipeline stage.")
+@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@_json
+def export(
+    location: str, output: Path, *, step: int | None, rank: int | None, force: bool, as_json: bool
+) -> None:
+    """Write the model's weights to FILE as safetensors.
+
+    Shards are merged, and the keys are those of the model without DDP and torch.compile.
+    """
+    if os.path.lexists(output) and not (force and output.is_file()):
+        raise UsageError(f"{str(output)!r} exists; choose another name, or pass --force to replace a file")
+    if not output.parent.is_dir():
+        raise UsageError(
+            f"{str(output.parent)!r} is not a local directory; create it, or choose another FILE"
+        )
+    with _opened(location) as directory:
+        step = _steps(directory, location, step)[0]
+        try:
+            with closing(StoredCheckpoint(directory, step)) as checkpoint:
+                model = ModelExport(checkpoint, rank)
+                with _new_file(output) as file, _progress(f"Exporting step {step}") as on_progress:
+                    model.write(file, on_progress)
+                    size = file.tell()
+        except Damaged as error:
+            raise Damaged(f"step {step} is damaged: {error}; choose another with --step") from None
+        except OSError as error:
+            raise CheckpointError(f"cannot export step {step} to {str(output)!r}: {error}") from None
+    if skipped := sorted(model.skipped):
+        names = printable(join_names(skipped))
+        click.echo(f"Warning: omitted {names}: not tensors. Load the file with strict=False.", err=True)
+    if as_json:
+        _print_json(step=step, file=str(output), tensors=len(model.tensors), bytes=size, skipped=skipped)
+    else:
+        content = f"{len(model.tensors)} tensors, {format_bytes(size)}"
+        click.echo(f"Exported step {step} to {printable(str(output))} ({content})")
+
+
+@contextmanager
+def _opened(text: str) -> Iterator[CheckpointDirectory]:
+    """Errors can quote the checkpoint's content, so their control characters are escaped."""
+    location = locate(text)
+    try:
+        if isinstance(location, Path) and not location.is_dir():
+            raise UsageError(f"{text!r} is not a directory; pass the job's checkpoint_dir")
+        yield checkpoints_at(location)
+    except UsageError as error:
+        raise UsageError(printable(str(error))) from None
+    except CheckpointError as error:
+        raise CheckpointError(printable(str(error))) from None
+    except BrokenPipeError:
+        raise  # click exits quietly
+    except OSError as error:
+        raise CheckpointError(printable(f"cannot read {text!r}: {error}")) from None
+
+
+def _steps(directory: CheckpointDirectory, location: str, wanted: int | None) -> list[int]:
+    if not (steps := directory.steps()):
+        raise CheckpointError(f"{location!r} has no checkpoints; pass the job's checkpoint_dir")
+    if wanted is not None and wanted not in steps:
+        choices = join_names([str(each) for each in steps])
+        raise UsageError(
+            f"{location!r} has no checkpoint of step {wanted}; pass --step with one of {choices}"
+        )
+    return steps if wanted is None else [wanted]
+
+
+def _problem_of(directory: CheckpointDirectory, step: int) -> str | None:
+    try:
+        with (
+            closing(StoredCheckpoint(directory, step)) as stored,
+            _progress(f"Verifying step {step}") as show,
+        ):
+            stored.verify(show)
+    except (ProcGuardError, OSError) as error:
+        return f"{'damaged' if isinstance(error, Damaged) else 'unreadable'}: {error}"
+    return None
+
+
+def _row(summary: Summary) -> tuple[str, ...]:
+    if summary.time is None or summary.bytes is None:
+        return str(summary.step), "-", "-", f"unreadable: {summary.error}"
+    when = f"{datetime.fromtimestamp(summary.time).astimezone():%Y-%m-%d %H:%M:%S %Z}"
+    status = "job finished" if summary.finished else "job not finished"
+    return str(summary.step), when, format_bytes(summary.bytes), status
+
+
+def _print_json(**fields: object) -> None:
+    click.echo(json.dumps(fields, indent=2))
+
+
+@contextmanager
+def _new_file(path: Path) -> Iterator[BinaryIO]:
+    """Create or replace a file atomically, so that a failed export leaves nothing behind."""
+    temporary = path.with_name(f".procguard-{uuid4().hex[:8]}.partial")
+    try:
+        with temporary.open("xb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+@contextmanager
+def _progress(label: str) -> Iterator[OnProgress]:
+    """Show progress on stderr: in one line on a terminal, and otherwise in a new line every few seconds."""
+    is_terminal = sys.stderr is not None and sys.stderr.isatty()
+    interval_s = TERMINAL_PROGRESS_S if is_terminal else LOG_PROGRESS_S
+    began = shown_at = time.monotonic()
+
+    def show(done: int, total: int) -> None:
+        nonlocal shown_at
+        if (now := time.monotonic()) - shown_at >= interval_s:
+            shown_at, line = now, f"{label}: {100 * done // total}% of {format_bytes(total)}"
+            click.echo(f"\r{line}" if is_terminal else line, nl=not is_terminal, err=True)
+
+    try:
+        yield show
+    finally:
+        if is_terminal and shown_at != began:
+            click.echo("\r\x1b[K", nl=False, err=True)

@@ -1,0 +1,122 @@
+"""Describes and verifies stored checkpoints, without PyTorch and without changing them."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import NamedTuple
+
+from procguard.errors import ProcGuardError
+from procguard.snapshots import dcp_files
+from procguard.snapshots.directory import MANIFEST, CheckpointDirectory
+from procguard.snapshots.finished import has_finished
+from procguard.snapshots.format import Chunk, Damaged, missing_tensor
+from procguard.snapshots.storage.interface import ReadInto
+from procguard.snapshots.storage.locations import Location, absolute, locate
+
+PIECE_BYTES = 4 << 20
+OPEN_FILES_MAX = 64
+
+OnProgress = Callable[[int, int], None]
+"""Takes the number of bytes that are done, and their total."""
+
+
+class Summary(NamedTuple):
+    step: int
+    path: str
+    """The directory to pass to ``dcp.load``."""
+    time: float | None
+    """The Unix time of publication."""
+    bytes: int | None
+    """Includes files that other checkpoints share."""
+    finished: bool
+    """Whether the job ended normally with this checkpoint."""
+    error: str | None
+
+
+class _OneCheckpoint(CheckpointDirectory):
+    """Presents the directory of a single checkpoint, such as a renamed copy, as a job's directory."""
+
+    def __init__(self, location: Location) -> None:
+        parent, _, self._place = absolute(str(location)).rpartition("/")
+        super().__init__(locate(parent or "/"))
+
+    def dir_of(self, step: int) -> Location:
+        return self.path / self._place
+
+    def place_of(self, step: int) -> str:
+        return self._place
+
+    def steps(self) -> list[int]:
+        return [self._manifest(self._place).step]
+
+
+def checkpoints_at(location: Location) -> CheckpointDirectory:
+    """Open a job's ``checkpoint_dir``, or the directory of one checkpoint."""
+    directory = CheckpointDirectory(location)
+    names = directory.storage.names()
+    is_one = dcp_files.NON_TENSOR_FILE in names or (MANIFEST in names and not directory.steps())
+    return _OneCheckpoint(location) if is_one else directory
+
+
+def summarize(directory: CheckpointDirectory, step: int) -> Summary:
+    """Describe a checkpoint. Only its manifest is verified."""
+    try:
+        place = directory.place_of(step)
+        time, size = directory.published_at(step), sum(each.size for each in directory.storage.entries(place))
+        return Summary(step, str(directory.path / place), time, size, has_finished(directory, step), None)
+    except (ProcGuardError, OSError) as error:
+        return Summary(step, str(directory.dir_of(step)), None, None, False, str(error))
+
+
+class StoredCheckpoint:
+    """A checkpoint that is open for reading until ``close``. Raises ``Damaged`` and ``OSError``."""
+
+    def __init__(self, directory: CheckpointDirectory, step: int) -> None:
+        self._directory, self.step, self._place = directory, step, directory.place_of(step)
+        self.parts = directory.read(step)[0]
+        self._files: dict[str, ReadInto] = {}
+        self._stack = ExitStack()
+        self._buffer = memoryview(bytearray(PIECE_BYTES))
+
+    def read(self, rank: int, chunk: Chunk) -> Iterator[memoryview]:
+        """Yield a chunk's bytes, each piece valid until the next, and then verify their checksum."""
+        name, done, crc32 = dcp_files.data_file(rank, chunk.file), 0, 0
+        read_into = self._open(name)
+        while done < chunk.length:
+            if not (count := read_into(self._buffer[: chunk.length - done], chunk.start + done)):
+                raise Damaged(f"{name} is truncated")
+            done, crc32 = done + count, zlib.crc32(self._buffer[:count], crc32)
+            yield self._buffer[:count]
+        if crc32 != chunk.crc32:
+            raise Damaged(f"{chunk.key!r} in {name} does not match its checksum")
+
+    def verify(self, on_progress: OnProgress) -> None:
+        """Check all checksums, and that the files that only ``dcp.load`` reads are present."""
+        if key := missing_tensor(self.parts):
+            raise Damaged(f"part of {key!r} is missing")
+        sizes = {each.name: each.size for each in self._directory.storage.entries(self._place)}
+        chunks = {(part.rank, each.file, each.start): each for part in self.parts for each in part.chunks}
+        needed = {dcp_files.METADATA: 1, dcp_files.NON_TENSOR_FILE: 1}
+        for (rank, number, _), chunk in chunks.items():
+            name = dcp_files.data_file(rank, number)
+            needed[name] = max(needed.get(name, 0), sum(chunk.record))
+        for name, size in needed.items():
+            if sizes.get(name, 0) < size:
+                raise Damaged(f"{name} is {'truncated' if name in sizes else 'missing'}")
+        done, total = 0, sum(each.length for each in chunks.values())
+        for position in sorted(chunks):
+            for piece in self.read(position[0], chunks[position]):
+                on_progress(done := done + len(piece), total)
+
+    def close(self) -> None:
+        self._files.clear()
+        self._stack.close()
+
+    def _open(self, name: str) -> ReadInto:
+        if name not in self._files:
+            if len(self._files) >= OPEN_FILES_MAX:
+                self.close()
+            self._files[name] = self._stack.enter_context(self._directory.open(self._place, name))
+        return self._files[name]
