@@ -107,10 +107,14 @@ class Capturer:
         if kind in (dict, OrderedDict, Counter):
             node = [kind.__name__]
             for key, each in value.items():
-                if type(key) not in (str, int):
+                if type(key) is str and key.isascii():
+                    name = key
+                elif type(key) in (str, int):
+                    name = _scalar(key, path)
+                else:
                     raise _unsupported(path, f"its key {key!r} is neither a str nor an int")
                 visit = self._tensor if type(each) in PLAIN_TENSOR_TYPES else self._node
-                node += _scalar(key, path), visit(each, (*path, key))
+                node += name, visit(each, (*path, key))
             return node
         if kind in (list, tuple):
             return [kind.__name__, *(self._node(each, (*path, index)) for index, each in enumerate(value))]
@@ -146,7 +150,7 @@ class Capturer:
             known is None
             or known.fingerprint != fingerprint
             or known.shard.key in self._sources
-            or (known.is_weight and known.shard.is_frozen != self._is_frozen(path))
+            or (known.is_weight and known.shard.is_frozen != self._is_frozen(tensor, path))
         ):
             known = self._describe(tensor, _dense(data, path), path, fingerprint)
         self._cache[path] = known
@@ -174,12 +178,12 @@ class Capturer:
             lowest_rank, offsets = holders[0], (0,) * tensor.dim()
         node = ["tensor", key, lowest_rank, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
         is_weight = parameter is not None and path[0] == "model"
-        is_frozen = is_weight and self._is_frozen(path)
+        is_frozen = is_weight and self._is_frozen(tensor, path)
         shard = ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None, is_frozen)
         return _CacheEntry(fingerprint, node, shard, parameter is not None, is_weight)
 
-    def _is_frozen(self, path: KeyPath) -> bool:
-        parameter = self._model.parameter_at(path)
+    def _is_frozen(self, tensor: torch.Tensor, path: KeyPath) -> bool:
+        parameter = tensor if type(tensor) is torch.nn.Parameter else self._model.parameter_at(path)
         return parameter is not None and not parameter.requires_grad
 
     def _sharding(self, tensor: Any, path: KeyPath) -> _Sharding:
