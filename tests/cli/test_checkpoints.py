@@ -12,12 +12,12 @@ import time
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from procguard.snapshots.finished import mark_finished
 from tests.snapshots.conftest import minio_process, place, server, url  # noqa: F401  # fixtures
 
 from procguard.cli import checkpoints
 from procguard.main import main
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.finished import mark_finished
 from procguard.snapshots.format import Chunk, Part
 from procguard.snapshots.storage.locations import locate
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +24,8 @@ from procguard.snapshots.slots import DATA_START
 ALIGNMENT = 64
 EXACT_INTEGER_MAX = 2**53
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
-_new_tuple = tuple.__new__
+_new_tuple: Any = tuple.__new__
+_metadata_of = attrgetter("shape", "dtype", "layout", "is_meta")
 
 
 class ShardSpec(NamedTuple):
@@ -64,12 +67,24 @@ class _Sharding(NamedTuple):
 
 class _CacheEntry(NamedTuple):
     fingerprint: tuple[Any, ...]
-    """The tensor's address, layout, dtype and sharding. A change invalidates this cache entry."""
+    """The tensor's shape, dtype, sharding and role. A change invalidates this cache entry."""
     node: list[Any]
     """The placeholder for the tensor in ``Capture.structure``."""
     shard: ShardSpec
     is_trained: bool
-    is_weight: bool
+    spec: Any
+    """The sharding specification of a DTensor, or None."""
+
+
+class _Description(NamedTuple):
+    """All tensors of a state dict, in the order of its traversal."""
+
+    signature: object
+    """Equal for two state dicts only if they have the same description."""
+    nodes: list[list[Any]]
+    keys: list[str]
+    are_trained: list[bool]
+    shards: list[ShardSpec]
 
 
 class Capture(NamedTuple):
@@ -86,17 +101,35 @@ class Capturer:
         self._model, self._only_this_rank = model, (rank,)
         self._shardings: dict[Any, _Sharding] = {}
         self._cache: dict[KeyPath, _CacheEntry] = {}
+        self._last = _Description(None, [], [], [], [])
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
-        self._shards: list[ShardSpec] = []
-        self._sources: dict[str, Source] = {}
-        self._seen: dict[Any, _CacheEntry] = {}
-        self._known, self._cache = self._cache, {}
+        self._found: list[tuple[KeyPath, torch.Tensor, list[Any]]] = []
         try:
-            return Capture(self._node(state, ()), self._shards, self._sources)
+            structure = self._node(state, ())
+            paths, tensors, placeholders = zip(*self._found, strict=True) if self._found else ((), (), ())
         finally:
-            self._sources = {}
+            self._found = []
+        data: Sequence[torch.Tensor] = tensors
+        specs: Sequence[Any] = (None,) * len(tensors)
+        if not {*map(type, tensors)} <= {*PLAIN_TENSOR_TYPES}:
+            data, specs = zip(*map(_local_data, tensors, paths), strict=True)
+        # A state has thousands of tensors and rarely changes its form, so compare them all at once.
+        metadata = list(map(_metadata_of, data))
+        for path, each, (_, _, layout, _) in zip(paths, data, metadata, strict=True):
+            if layout is not torch.strided:
+                _dense(each, path)  # raises, because it has no address
+        parameters = self._model.parameters
+        frozen = [name for name, each in parameters.items() if not each.requires_grad]
+        signature = paths, metadata, specs, len(parameters), frozen, (aliases := _aliases(data))
+        if signature != self._last.signature:
+            self._last = self._describe_all(signature, zip(paths, tensors, data, specs, strict=True), aliases)
+        last = self._last
+        for placeholder, node in zip(placeholders, last.nodes, strict=True):
+            placeholder.extend(node)
+        sources = map(_new_tuple, repeat(Source), zip(tensors, data, last.are_trained, strict=True))
+        return Capture(structure, last.shards, dict(zip(last.keys, sources, strict=True)))
 
     def _node(self, value: Any, path: KeyPath) -> Any:
         kind = type(value)
@@ -137,54 +170,59 @@ class Capturer:
         return ["ndarray", self._tensor(tensor, path), dtype.str, list(value.shape)]
 
     def _tensor(self, tensor: torch.Tensor, path: KeyPath) -> Any:
-        data, spec = tensor, None
-        if type(tensor) not in PLAIN_TENSOR_TYPES and is_dtensor(tensor):
-            data, spec = internals.shard_and_spec(tensor)
-        if type(data) not in PLAIN_TENSOR_TYPES or data.layout is not torch.strided:
-            data = _dense(local(tensor), path)
-        # The rest runs for every tensor of every snapshot, so it avoids calls and temporary objects.
-        address = data.data_ptr()
-        fingerprint = address, data.shape, data.stride(), data.dtype, data.is_conj(), data.is_neg(), spec
-        known = self._known.get(path)
-        if (
-            known is None
-            or known.fingerprint != fingerprint
-            or known.shard.key in self._sources
-            or (known.is_weight and known.shard.is_frozen != self._is_frozen(tensor, path))
-        ):
-            known = self._describe(tensor, _dense(data, path), path, fingerprint)
-        self._cache[path] = known
-        _, node, shard, is_trained, _ = known
-        self._sources[shard.key] = _new_tuple(Source, (tensor, data, is_trained))
-        if 0 not in shard.sizes:
-            first = self._seen.setdefault(address, known)
-            if first is not known and first.fingerprint != fingerprint:
-                first = self._seen.setdefault(fingerprint, known)
-            is_tied = first is not known and first.shard.holders == shard.holders
-            self._shards.append(shard._replace(same_as=first.shard.key) if is_tied else shard)
-        return node
+        """Return an empty placeholder, which ``capture`` fills."""
+        placeholder: list[Any] = []
+        self._found.append((path, tensor, placeholder))
+        return placeholder
+
+    def _describe_all(
+        self,
+        signature: object,
+        found: Iterable[tuple[KeyPath, Any, torch.Tensor, Any]],
+        aliases: dict[int, int],
+    ) -> _Description:
+        cache: dict[KeyPath, _CacheEntry] = {}
+        taken: set[str] = set()
+        for path, tensor, data, spec in found:
+            parameter = self._model.parameter_at(path)
+            is_frozen = parameter is not None and path[0] == "model" and not parameter.requires_grad
+            fingerprint = _metadata_of(data), spec, parameter is not None, is_frozen
+            entry = self._cache.get(path)
+            if entry is None or entry.fingerprint != fingerprint or entry.shard.key in taken:
+                key = ".".join(map(str, path))
+                while key in taken:  # different paths can give one key: {"a.b": x, "a": {"b": y}}
+                    key += "#"
+                node, shard = self._describe(tensor, _dense(data, path), path, key)
+                entry = _CacheEntry(
+                    fingerprint, node, shard._replace(is_frozen=is_frozen), parameter is not None, spec
+                )
+            cache[path] = entry
+            taken.add(entry.shard.key)
+        self._cache, entries = cache, list(cache.values())
+        shards = [each.shard for each in entries]
+        for index, first in aliases.items():
+            tied, original = entries[index], entries[first]
+            if (tied.spec, tied.shard.holders) == (original.spec, original.shard.holders):
+                shards[index] = tied.shard._replace(same_as=original.shard.key)
+        return _Description(
+            signature,
+            [each.node for each in entries],
+            [each.key for each in shards],
+            [each.is_trained for each in entries],
+            [each for each in shards if 0 not in each.sizes],
+        )
 
     def _describe(
-        self, tensor: Any, data: torch.Tensor, path: KeyPath, fingerprint: tuple[Any, ...]
-    ) -> _CacheEntry:
-        key = ".".join(map(str, path))
-        while key in self._sources:  # different paths can give one key: {"a.b": x, "a": {"b": y}}
-            key += "#"
-        parameter, dimensions = self._model.parameter_at(path), None
+        self, tensor: Any, data: torch.Tensor, path: KeyPath, key: str
+    ) -> tuple[list[Any], ShardSpec]:
+        dimensions = None
         if is_dtensor(tensor):
             lowest_rank, offsets, holders, dimensions = self._sharding(tensor, path)
         else:
             holders = self._model.holders_of(path) or self._only_this_rank
             lowest_rank, offsets = holders[0], (0,) * tensor.dim()
         node = ["tensor", key, lowest_rank, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
-        is_weight = parameter is not None and path[0] == "model"
-        is_frozen = is_weight and self._is_frozen(tensor, path)
-        shard = ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None, is_frozen)
-        return _CacheEntry(fingerprint, node, shard, parameter is not None, is_weight)
-
-    def _is_frozen(self, tensor: torch.Tensor, path: KeyPath) -> bool:
-        parameter = tensor if type(tensor) is torch.nn.Parameter else self._model.parameter_at(path)
-        return parameter is not None and not parameter.requires_grad
+        return node, ShardSpec(key, lowest_rank, data.dtype, offsets, tuple(data.shape), holders, None)
 
     def _sharding(self, tensor: Any, path: KeyPath) -> _Sharding:
         mesh, placements = tensor.device_mesh, tuple(tensor.placements)
@@ -199,6 +237,26 @@ class Capturer:
             holders = tuple(sorted(mesh.mesh[along].flatten().tolist()))
             self._shardings[key] = _Sharding(int(mesh.mesh.min()), offsets_of(tensor), holders, dimensions)
         return self._shardings[key]
+
+
+def _local_data(tensor: torch.Tensor, path: KeyPath) -> tuple[torch.Tensor, Any]:
+    """Return this rank's data of a tensor, and the sharding specification of a DTensor."""
+    data, spec = tensor, None
+    if type(tensor) not in PLAIN_TENSOR_TYPES and is_dtensor(tensor):
+        data, spec = internals.shard_and_spec(tensor)
+    return data if type(data) in PLAIN_TENSOR_TYPES else _dense(local(tensor), path), spec
+
+
+def _aliases(tensors: Sequence[torch.Tensor]) -> dict[int, int]:
+    """Map the index of each tensor that is the same view of memory as an earlier one to the first's index."""
+    addresses = list(map(torch.Tensor.data_ptr, tensors))
+    counts, first, aliases = Counter(addresses), dict[Any, int](), {}
+    for index, address in enumerate(addresses) if len(counts) < len(addresses) else ():
+        if counts[address] > 1 and (each := tensors[index]).numel():
+            view = address, each.device, each.shape, each.stride(), each.dtype, each.is_conj(), each.is_neg()
+            if first.setdefault(view, index) != index:
+                aliases[index] = first[view]
+    return aliases
 
 
 def lay_out(shards: Sequence[ShardSpec], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
