@@ -12,7 +12,6 @@ import time
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from tests.snapshots.conftest import minio_process, place, server, url  # noqa: F401  # fixtures
 
 from procguard.cli import checkpoints
 from procguard.main import main
@@ -57,8 +56,8 @@ def flip(file, content=None):
     file.write_bytes(data)
 
 
-def test_all_three_commands_work_on_a_job(place, tmp_path):  # noqa: F811
-    began = time.time()
+def test_all_three_commands_work_on_a_job(tmp_path):
+    place, began = tmp_path / "job", time.time()
     directory = save(place, 5)
     assert not json.loads(run("list", place, "--json").stdout)["finished"]
     mark_finished(save(place, 10), 10)
