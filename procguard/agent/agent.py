@@ -109,6 +109,7 @@ class LocalElasticAgent:
         diagnosis: Load a hook into Python workers that reports their collectives, stacks and exceptions.
         warm_restart: Restart Python workers from a standby process that has already imported their packages.
             Packages that are known to be safe are preloaded. Pass a list of names to preload more.
+        auto_prepare: Make the Transformers and Lightning trainers of Python workers fault tolerant.
     """
 
     def __init__(
@@ -133,6 +134,7 @@ class LocalElasticAgent:
         node_check_timeout: float = 30.0,
         diagnosis: bool = True,
         warm_restart: bool | Sequence[str] = False,
+        auto_prepare: bool = False,
     ) -> None:
         preload = package_patterns(warm_restart) if isinstance(warm_restart, Sequence) else ()
         self._options = AgentOptions(
@@ -145,6 +147,7 @@ class LocalElasticAgent:
             signal_names=",".join(signals_to_handle),
             diagnosis_enabled=diagnosis,
             preload=preload if warm_restart else None,
+            auto_prepare=auto_prepare,
         )
         self.diagnosis = Diagnosis()
         """The root cause across all nodes, after a failed run."""

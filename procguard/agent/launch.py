@@ -79,6 +79,7 @@ class LaunchConfig:
     diagnosis: bool = True
     warm_restart: bool | Sequence[str] = False
     checkpoint_dir: str | None = None
+    auto_prepare: bool = False
 
 
 class elastic_launch:
@@ -172,6 +173,7 @@ def _run(
         node_check_timeout=config.node_check_timeout,
         diagnosis=config.diagnosis,
         warm_restart=config.warm_restart,
+        auto_prepare=config.auto_prepare,
     )
     result = agent.run()
     raise_if_failed(agent, result)

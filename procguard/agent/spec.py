@@ -103,6 +103,7 @@ class AgentOptions(NamedTuple):
     """Whether Python workers report their collectives, stacks and exceptions for root cause analysis."""
     preload: tuple[str, ...] | None
     """Extra packages to import ahead of time, so that workers restart faster. None disables warm restarts."""
+    auto_prepare: bool = False
 
 
 @dataclass

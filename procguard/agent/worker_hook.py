@@ -19,6 +19,7 @@ from typing import Any
 from procguard.agent import hook
 from procguard.agent.hook import channel
 from procguard.agent.store_host import StoreHost
+from procguard.errors import UsageError
 
 _log = logging.getLogger(__name__)
 
@@ -35,22 +36,35 @@ class WorkerHook:
         hosts_store: Whether the agent, instead of rank 0, hosts the default ``TCPStore``. Ignored unless
             ``diagnose`` or ``log_imports`` is set.
         interval_s: How often workers check their collectives for progress.
+        auto_prepare: Whether workers call ``auto_prepare()`` before the script starts.
     """
 
     def __init__(
-        self, stack: ExitStack, *, diagnose: bool, log_imports: bool, hosts_store: bool, interval_s: float
+        self,
+        stack: ExitStack,
+        *,
+        diagnose: bool,
+        log_imports: bool,
+        hosts_store: bool,
+        interval_s: float,
+        auto_prepare: bool = False,
     ) -> None:
         self.diagnosis_enabled = diagnose
         self._settings = {"diagnose": diagnose, "log_imports": log_imports, "interval_s": interval_s}
+        self._settings["auto_prepare"] = auto_prepare
         self._directory: Path | None = None
         self._store: StoreHost | None = None
-        if diagnose or log_imports:
+        if diagnose or log_imports or auto_prepare:
             try:
                 directory = TemporaryDirectory(prefix="procguard_hook_", ignore_cleanup_errors=True)
                 self._directory = Path(stack.enter_context(directory))
-                if hosts_store:
+                if hosts_store and (diagnose or log_imports):
                     self._store = stack.enter_context(closing(StoreHost(self._directory / STORE_SOCKET)))
             except OSError as error:
+                if auto_prepare and self._directory is None:
+                    raise UsageError(
+                        f"--auto-prepare needs a temporary directory: {error}. Set TMPDIR."
+                    ) from None
                 _log.warning("Hang diagnosis and warm restarts are unavailable: %s", error)
 
     def begin_round(self) -> None:

@@ -65,6 +65,7 @@ class WorkerMonitor:
             log_imports=options.preload is not None,
             hosts_store=options.on_agent_death == "kill",
             interval_s=steps.interval_s,
+            auto_prepare=options.auto_prepare,
         )
         steps.reports_collectives = self.hook.is_running_in
         self.investigator = Investigator(

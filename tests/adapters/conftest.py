@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -17,3 +17,12 @@ def replica_set() -> Iterator[ReplicaSet]:
     replica_set = ReplicaSet([ProcessGroupGloo(LONG) for _ in range(2)])
     yield replica_set
     replica_set.close()
+
+
+@pytest.fixture
+def auto_prepare(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return ``auto_prepare``, whose effect lasts until the end of the test."""
+    from procguard.adapters import auto
+
+    monkeypatch.setattr(auto._patches, "options", None)
+    return auto.auto_prepare

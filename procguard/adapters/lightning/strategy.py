@@ -31,7 +31,7 @@ from procguard.adapters.lightning.ranks import ReplicaStrategy
 from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.lightning.unsupported_options import BATCH_COUNT_EXAMPLES, reject_unsupported_options
-from procguard.adapters.torch import TrainingManager
+from procguard.adapters.torch import ElasticLoader, TrainingManager
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.data.generator_order import generator_seed
@@ -148,13 +148,9 @@ class ProcGuardStrategy(ReplicaStrategy):
                 "ProcGuardStrategy requires automatic_optimization=True to retry uncommitted steps; for "
                 "manual optimization, see docs/guides/custom-loop.md"
             )
-        reject_unsupported_options(trainer)
-        self._replica.options.check_accumulation("accumulate_grad_batches", trainer.accumulate_grad_batches)
-        self._loops, self._estimated_total_steps, self._has_started_training = (
-            TrainingLoops(trainer),
-            None,
-            False,
-        )
+        self._check_options(trainer)
+        self._loops = TrainingLoops(trainer)
+        self._estimated_total_steps, self._has_started_training = None, False
         self._manager = self._replica.join(
             self.root_device,
             self._heal,
@@ -165,6 +161,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         self._writer = CheckpointWriter(self._manager, self._is_written, self._set_replica_index)
         self._loops.wrap_validation(partial(evaluation, self._manager, self.root_device))
+
+    def _check_options(self, trainer: Any) -> None:
+        reject_unsupported_options(trainer)
+        self._replica.options.check_accumulation("accumulate_grad_batches", trainer.accumulate_grad_batches)
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
@@ -261,15 +261,17 @@ class ProcGuardStrategy(ReplicaStrategy):
     def process_dataloader(self, dataloader: Any) -> Any:
         if not self._trainer.training:
             return dataloader  # every replica validates on the full data, so the results agree
-        accumulation_steps = self._trainer.accumulate_grad_batches
-        has_generator = isinstance(dataloader, DataLoader) and generator_seed(dataloader) is not None
-        seed = self._seed or (None if has_generator else 0)
-        elastic = self._replica.loader(self.manager, dataloader, seed, accumulation_steps)
+        elastic = self._elastic_loader(dataloader)
         if elastic.is_streaming and self._trainer.reload_dataloaders_every_n_epochs:
             raise UsageError(
                 "reloading an IterableDataset loses its position; set reload_dataloaders_every_n_epochs=0"
             )
         return TrainLoader(elastic, self._begin_epoch, self._before_batch, self._after_batch)
+
+    def _elastic_loader(self, dataloader: Any) -> ElasticLoader:
+        has_generator = isinstance(dataloader, DataLoader) and generator_seed(dataloader) is not None
+        seed = self._seed or (None if has_generator else 0)
+        return self._replica.loader(self.manager, dataloader, seed, self._trainer.accumulate_grad_batches)
 
     def _begin_epoch(self) -> None:
         self._loaders = self._loops.loaders()  # the Trainer may have reloaded the data loaders

@@ -34,7 +34,8 @@ UNSUPPORTED_CALLBACKS = {
 }
 
 
-def reject_unsupported_options(trainer: Any) -> None:
+def reject_unsupported_options(trainer: Any, *, has_fixed_epochs: bool = False) -> None:
+    """``has_fixed_epochs`` is whether each epoch has a known number of whole steps."""
     for callback in trainer.callbacks:
         for kind, reason in UNSUPPORTED_CALLBACKS.items():
             if isinstance(callback, kind):
@@ -45,8 +46,9 @@ def reject_unsupported_options(trainer: Any) -> None:
             "continues where the previous one ended. Use a DataLoader over a subset, such as "
             "torch.utils.data.Subset(dataset, range(320))"
         )
-    _reject_epoch_fractions(trainer)
-    _reject_partial_steps(trainer)
+    if not has_fixed_epochs:
+        _reject_epoch_fractions(trainer)
+        _reject_partial_steps(trainer)
 
 
 def _reject_epoch_fractions(trainer: Any) -> None:

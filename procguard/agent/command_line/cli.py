@@ -129,6 +129,7 @@ def build_launch_config(line: CommandLine, environment: Mapping[str, str]) -> La
         master_port=None if ignores_master else options["master_port"],
         numa_options=options["numa_binding"] and plugins.numa_options(options["numa_binding"]),
         diagnosis=options["diagnosis"] == "on",
+        auto_prepare=options["auto_prepare"],
         warm_restart=options["warm_restart"],
         checkpoint_dir=options["checkpoint_dir"],
     )

@@ -67,6 +67,11 @@ OPTIONS = (
         "DIR",
     ),
     Option(
+        "auto-prepare",
+        WORKERS,
+        "Make the script's Transformers and Lightning trainers fault tolerant, without changes to its code.",
+    ),
+    Option(
         "role",
         WORKERS,
         "Worker role name, used in the --tee prefix.  [default: default]",

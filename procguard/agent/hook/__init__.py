@@ -5,6 +5,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 
 - ``monitor`` reports progress, and ``inspector`` reports stacks and exceptions.
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
+- ``joining`` applies ``--auto-prepare``, and warns about a replica that trains on its own.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
   that has already imported the script's packages.
 """
@@ -20,7 +21,7 @@ from typing import Any
 VARIABLE = "PROCGUARD_HOOK"
 """The environment variable that holds the hook's settings as JSON. See ``procguard.agent.worker_hook``."""
 
-# Makes procguard/system/stacks.py importable as ``.stacks``.
+# Makes the modules of procguard/system importable, such as ``.stacks``.
 __path__.append(os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__file__))), "system"))
 
 
@@ -33,6 +34,14 @@ def install() -> None:
 
         standby.serve()
     settings = take_settings()
+    is_replicated = os.environ.get("NUM_REPLICA_GROUPS", "") not in ("", "1")
+    if settings.get("auto_prepare") or is_replicated:
+        from . import joining
+
+        if settings.get("auto_prepare"):
+            joining.auto_prepare()
+        if is_replicated and os.environ.get("RANK") == "0":
+            joining.warn_at_first_independent_step()
     try:
         from . import monitor
 

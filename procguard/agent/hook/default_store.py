@@ -7,15 +7,19 @@ script that does not use torch's store can bind it for another purpose.
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import socket
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import channel
+
+if TYPE_CHECKING:
+    from procguard.system.after_import import after_import
+else:
+    from .after_import import after_import
 
 C10D = "torch.distributed.distributed_c10d"
 STORE_PARAMETERS = (
@@ -32,38 +36,15 @@ STORE_PARAMETERS = (
 
 
 class DefaultStore:
-    """A meta path finder that patches ``torch.distributed`` once it is imported."""
+    """Patches ``torch.distributed`` once it is imported."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._agent, self._prefix = settings["store"], settings["prefix"]
         self._port = int(os.environ["MASTER_PORT"])
-        self._is_searching = self._has_opened_store = False
+        self._has_opened_store = False
 
     def install(self) -> None:
-        if C10D in sys.modules:
-            self._patch(sys.modules[C10D])
-        else:
-            sys.meta_path.insert(0, self)
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
-        if name != C10D or self._is_searching:
-            return None
-        self._is_searching = True
-        try:
-            spec: Any = importlib.util.find_spec(name)
-        finally:
-            self._is_searching = False
-        # Patch the loader only if it is specific to this module. Some loaders are shared by many modules.
-        if spec is not None and getattr(spec.loader, "name", None) == name:
-            execute = spec.loader.exec_module
-
-            def execute_and_patch(module: Any) -> None:
-                del spec.loader.exec_module
-                execute(module)
-                self._patch(module)
-
-            spec.loader.exec_module = execute_and_patch
-        return spec
+        after_import(C10D, self._patch)
 
     def _patch(self, c10d: Any) -> None:
         store_class = getattr(sys.modules.get("torch._C._distributed_c10d"), "TCPStore", None)

@@ -154,6 +154,7 @@ class Supervision:
         self._signal: int | None = None
         self._lost_steps_at_start = self._lost_steps_logged = 0
         self._log_late_at: float | None = None
+        self._has_logged_unjoined = False
         self.hosts_lighthouse = settings.hosts_lighthouse
         self.has_successor = False
         """Whether another node would host the lighthouse, and a spare could take this node's place."""
@@ -236,6 +237,7 @@ class Supervision:
                 )
                 self._lost_steps_logged = view.lost_steps
             yield from self._log_late_groups(view, now)
+            yield from self._log_unjoined_groups(view)
         serial = self._serial
         for name, group in self._groups.items():
             yield from self._step_group(name, group, status, now)
@@ -258,6 +260,23 @@ class Supervision:
                 yield Log(
                     f"The job finished at step {view.step}. Waiting for replicas to exit: {', '.join(names)}"
                 )
+
+    def _log_unjoined_groups(self, view: OutcomeView) -> Iterator[Effect]:
+        """Warn once if a group ran to its end without joining. Only a trainer's departure has an attempt."""
+        if self._has_logged_unjoined or self._settings.replicas == 1:
+            return
+        for each in view.departures:
+            group = self._groups.get(each.group)
+            if group is None or each.attempt or each.exit_code != DONE or group.status.departure:
+                continue
+            if group.starts == 1 and group.status.attempt <= 1:
+                self._has_logged_unjoined = True
+                yield Log(
+                    f"Replica {each.group} exited without joining the job, so it ran as an independent copy. "
+                    "Add --auto-prepare for a Transformers or Lightning script, or call prepare() in a "
+                    "training loop"
+                )
+                return
 
     def _current_status(self, now: float) -> LaunchStatus | None:
         """Return the lighthouse's reply to the latest report, or None while the reply is pending.

@@ -29,6 +29,12 @@ class _Epoch(NamedTuple):
         return zlib.crc32(self.indices, 0 if self.bounds is None else zlib.crc32(self.bounds))
 
 
+class WholeSteps:
+    """Marks a batch sampler whose batches each count as ``batch_size`` samples, even if they are shorter."""
+
+    batch_size: int
+
+
 class CustomOrder:
     """Gives random access to a sampler's output in any epoch. Pass ``batch_size=None`` for a batch sampler.
 
@@ -70,8 +76,10 @@ class CustomOrder:
                 "global random number generators"
             )
         self.batch_size = batch_size or int(np.diff(first.bounds).max(initial=1))
+        if isinstance(sampler, WholeSteps):
+            self.batch_size = sampler.batch_size
         self.size = self._length * (self.batch_size if self._yields_batches else 1)
-        self.has_equal_batches = self.size == len(first.indices)
+        self.has_equal_batches = isinstance(sampler, WholeSteps) or self.size == len(first.indices)
 
     def __str__(self) -> str:
         return f"{self._name} (first epoch {self._checksum:08x})"

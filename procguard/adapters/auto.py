@@ -1,0 +1,120 @@
+"""``auto_prepare``: makes the Transformers and Lightning trainers of an unchanged script fault tolerant.
+
+This module imports no framework. It patches a framework's ``Trainer`` once the script has imported it, and
+loads the integration when the script creates a trainer.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+from functools import wraps
+from typing import Any
+
+from procguard.errors import UsageError
+from procguard.system.after_import import after_import
+
+__all__ = ["auto_prepare"]
+
+_log = logging.getLogger(__name__)
+
+
+def auto_prepare(**options: Any) -> None:
+    """Make every Transformers and Lightning ``Trainer`` that is created from now on fault tolerant.
+
+    This is what ``procguard-run --auto-prepare`` does. It covers subclasses, such as TRL's, and
+    ``LightningCLI``. The global batch is fixed at the size that it has under ``torchrun`` with the same total
+    number of ranks. A trainer that already uses ProcGuard is left as it is.
+
+    Example::
+
+        auto_prepare(checkpoint_dir="run1")
+        SFTTrainer(model, args, train_dataset=dataset).train()
+
+    Args:
+        **options: Arguments of ``ProcGuardStrategy``, such as ``checkpoint_dir``, ``checkpoint_every`` or
+            ``min_replica_size``, for both frameworks. Another call replaces them.
+    """
+    _patches.install()
+    _patches.options = options
+
+
+class _Patches:
+    def __init__(self) -> None:
+        self.options: dict[str, Any] | None = None
+        """The patches have no effect while this is None."""
+        self._is_installed = self._has_found_trainer = False
+
+    def install(self) -> None:
+        if not self._is_installed:
+            self._is_installed = True
+            after_import("transformers.trainer", self._patch_transformers)
+            after_import("lightning.pytorch.trainer.trainer", self._patch_lightning)
+            after_import("pytorch_lightning.trainer.trainer", self._reject_pytorch_lightning)
+            atexit.register(self._warn_if_unused)
+
+    def _patch_transformers(self, module: Any) -> None:
+        # Choose the class before any ``__init__`` runs, so that a subclass is constructed as usual.
+        def create(cls: type, *args: Any, **kwargs: Any) -> Any:
+            if self.options is not None:
+                from procguard.adapters.transformers.mixing import fault_tolerant_class
+
+                original, cls = cls, fault_tolerant_class(cls, self.options)
+                self._report("" if cls is original else f"{cls.__name__} now trains as a ProcGuardTrainer")
+            return object.__new__(cls)
+
+        # ``inspect.signature(Trainer)`` reads ``__new__``, and must still show the constructor's arguments.
+        create.__wrapped__ = module.Trainer.__init__  # type: ignore[attr-defined]
+        module.Trainer.__new__ = staticmethod(create)
+
+    def _patch_lightning(self, module: Any) -> None:
+        original = module.Trainer.__init__
+
+        @wraps(original)  # LightningCLI derives its options from the signature
+        def initialize(trainer: Any, *args: Any, **kwargs: Any) -> None:
+            if self.options is not None:
+                from procguard.adapters.lightning.auto import replaced_arguments
+
+                replaced = replaced_arguments(kwargs, self.options)
+                kwargs |= replaced
+                self._report("Lightning's Trainer now uses ProcGuardStrategy" if replaced else "")
+            original(trainer, *args, **kwargs)
+
+        module.Trainer.__init__ = initialize
+
+    def _reject_pytorch_lightning(self, module: Any) -> None:
+        original = module.Trainer.fit
+
+        @wraps(original)
+        def fit(*args: Any, **kwargs: Any) -> None:
+            if self.options is not None:
+                raise UsageError(
+                    "auto-prepare does not support pytorch_lightning.Trainer; import lightning.pytorch "
+                    "instead of pytorch_lightning, which has the same API (pip install lightning)"
+                )
+            original(*args, **kwargs)
+
+        module.Trainer.fit = fit
+
+    def _report(self, change: str) -> None:
+        self._has_found_trainer = True
+        if change and _is_first_rank():
+            _log.warning("ProcGuard auto-prepare: %s, with a fixed global batch", change)
+
+    def _warn_if_unused(self) -> None:
+        has_crashed = hasattr(sys, "last_value")
+        if self.options is not None and not (self._has_found_trainer or has_crashed) and _is_first_rank():
+            _log.warning(
+                "ProcGuard auto-prepare found nothing to prepare: this process created no Transformers or "
+                "Lightning Trainer. For a training loop of your own, call prepare() instead of using "
+                "--auto-prepare"
+            )
+
+
+def _is_first_rank() -> bool:
+    return os.environ.get("RANK", "0") == "0"
+
+
+_patches = _Patches()

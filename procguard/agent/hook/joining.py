@@ -1,0 +1,59 @@
+"""Makes the script join the job (``--auto-prepare``), or warns if it trains without having joined."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from functools import wraps
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from procguard.system.after_import import after_import
+else:
+    from .after_import import after_import
+
+USAGE = 2
+TRAINER_MODULE = "procguard.client.manager"
+"""A process that has not imported this module cannot have joined."""
+NOT_JOINED = (
+    "procguard-run: this replica trains without having joined the job, so the replicas are independent "
+    "copies. Add --auto-prepare for a Transformers or Lightning script, or call prepare() in a training loop"
+)
+
+
+def auto_prepare() -> None:
+    """Exits if ProcGuard is missing, because Python would ignore an exception and run the script as it is."""
+    try:
+        importlib.import_module("procguard.adapters.auto").auto_prepare()
+    except (ImportError, SyntaxError) as error:
+        print(
+            f"procguard-run: --auto-prepare cannot load ProcGuard in {sys.executable} ({error}). Install it "
+            "for that interpreter.",
+            file=sys.stderr,
+            flush=True,
+        )
+        os._exit(USAGE)
+
+
+def warn_at_first_independent_step() -> None:
+    after_import("torch.optim.optimizer", _watch_optimizers)
+
+
+def _watch_optimizers(module: Any) -> None:
+    initialize, has_warned = module.Optimizer.__init__, False
+
+    def after_step(*_: Any) -> None:
+        nonlocal has_warned
+        if not (has_warned or sys.modules["torch"].compiler.is_compiling() or TRAINER_MODULE in sys.modules):
+            has_warned = True
+            print(NOT_JOINED, file=sys.stderr, flush=True)
+
+    @wraps(initialize)
+    def initialize_and_watch(optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(optimizer, *args, **kwargs)
+        is_supported = hasattr(sys.modules.get("torch.compiler"), "is_compiling")  # from PyTorch 2.3 on
+        if is_supported and TRAINER_MODULE not in sys.modules:
+            optimizer.register_step_post_hook(after_step)
+
+    module.Optimizer.__init__ = initialize_and_watch
