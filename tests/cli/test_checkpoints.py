@@ -19,6 +19,7 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import mark_finished
 from procguard.snapshots.format import Chunk, Part
 from procguard.snapshots.storage.locations import locate
+from tests.snapshots.conftest import minio_process, place, server, url  # noqa: F401  # fixtures
 
 WEIGHT = np.arange(5 * 6 * 4, dtype=np.float32).reshape(5, 6, 4)
 WHOLE = [np.s_[0:5, 0:6, 0:4]]
@@ -56,8 +57,8 @@ def flip(file, content=None):
     file.write_bytes(data)
 
 
-def test_all_three_commands_work_on_a_job(tmp_path):
-    place, began = tmp_path / "job", time.time()
+def test_all_three_commands_work_on_a_job(place, tmp_path):  # noqa: F811
+    began = time.time()
     directory = save(place, 5)
     assert not json.loads(run("list", place, "--json").stdout)["finished"]
     mark_finished(save(place, 10), 10)
