@@ -194,18 +194,21 @@ class CheckpointDirectory:
             return
         self._layout.begin(part.step, part.snapshot)
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
-        chunks, stored = [], self._stage_shared(part, read)
         non_finite: set[str] = set()
+
+        def scanned(chunk: Chunk) -> Iterable[bytes | memoryview]:
+            if not chunk.key.startswith("model."):
+                return read(chunk)
+            return retention.scan(read(chunk), chunk.dtype, partial(non_finite.add, chunk.key))
+
+        chunks, stored = [], self._stage_shared(part, scanned)
         size = sum(chunk.length + _ARCHIVE_BYTES for chunk in part.chunks if not chunk.is_spare)
         with new_file(dcp_files.data_file(part.rank), size) as file:
             for chunk in part.chunks:
                 if not chunk.is_spare:
                     # Tied weights are written only once.
                     if (source := (chunk.start, chunk.length)) not in stored:
-                        pieces = read(chunk)
-                        if chunk.key.startswith("model."):
-                            pieces = retention.scan(pieces, chunk.dtype, partial(non_finite.add, chunk.key))
-                        location = dcp_files.write_tensor(file, chunk, pieces)
+                        location = dcp_files.write_tensor(file, chunk, scanned(chunk))
                         stored[source] = replace(chunk, **location._asdict())
                     at = stored[source]
                     chunks.append(

@@ -208,6 +208,16 @@ def test_a_damaged_file_is_not_linked(tmp_path, damage):
     assert own_layers(save(tmp_path)) == 0
 
 
+def test_the_last_checkpoint_with_finite_frozen_parameters_is_kept(tmp_path):
+    finite = save(tmp_path)
+    for _ in range(3):
+        job = Job(tmp_path, keep_checkpoints=1)
+        job.model.teacher.weight.data[-1, -1] = torch.nan
+        job.step()
+        job.checkpointer.close()
+    assert sorted(tmp_path.glob("step-*")) == [finite, tmp_path / "step-000000004.dcp"]
+
+
 def test_without_hard_links_each_checkpoint_is_written_in_full(tmp_path, monkeypatch):
     def link(*_):
         raise OSError(errno.EOPNOTSUPP, "no links")
