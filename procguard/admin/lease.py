@@ -18,6 +18,7 @@ from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.local import NotRegularFile
 from procguard.snapshots.storage.locations import Location, storage_at
+from procguard.system.decoding import resolved
 from procguard.wire.lease_record import LeaseRecord
 
 LEASE_DIRECTORY = ".procguard-lease"
@@ -36,7 +37,9 @@ def read_lease(directory: Location) -> LeaseRecord | None:
     numbers = _numbers(storage)
     for number in numbers:
         with suppress(FileNotFoundError, NotRegularFile, ValueError, RecursionError, UsageError):
-            record = msgspec.json.decode(storage.read(_name(number), RECORD_BYTES_MAX), type=LeaseRecord)
+            record = msgspec.json.decode(
+                storage.read(_name(number), RECORD_BYTES_MAX), type=resolved(LeaseRecord)
+            )
             parse_address(record.address)
             return replace(
                 record,

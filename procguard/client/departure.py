@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from procguard.client import uncaught
+from procguard.system.decoding import resolved
 from procguard.wire.messages import LeaveReason, Provenance, StopScope
 from procguard.wire.outcome_messages import Departure
 
@@ -48,7 +49,7 @@ def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
 
 def read_departure(path: Path) -> Departure | None:
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(path.read_bytes(), type=Departure)
+        return msgspec.json.decode(path.read_bytes(), type=resolved(Departure))
     return None
 
 

@@ -29,6 +29,7 @@ from procguard.snapshots.storage.bucket import BucketStorage
 from procguard.snapshots.storage.interface import ReadInto
 from procguard.snapshots.storage.local import LocalStorage, NotRegularFile
 from procguard.snapshots.storage.locations import Location, storage_at
+from procguard.system.decoding import resolved
 
 MANIFEST = "manifest.json"
 MANIFEST_BYTES_MAX = 16 << 20
@@ -158,7 +159,7 @@ class CheckpointDirectory:
             # An index holds the user's values and has no size limit, so verify it before loading it.
             with self.open(place, _index_file(rank)) as read, _as_damage():
                 _verify(_index_file(rank), _pieces(read), crc32)
-                parts.append(msgspec.json.decode(b"".join(_pieces(read)), type=Part))
+                parts.append(msgspec.json.decode(b"".join(_pieces(read)), type=resolved(Part)))
         return parts, manifest.time
 
     def published_at(self, step: int) -> float:
@@ -170,16 +171,15 @@ class CheckpointDirectory:
             content = self.storage.read(f"{place}/{MANIFEST}", MANIFEST_BYTES_MAX + 1)
             if len(content) > MANIFEST_BYTES_MAX:
                 raise Damaged(f"{MANIFEST} is larger than {MANIFEST_BYTES_MAX >> 20} MiB")
-            sealed = msgspec.json.decode(content, type=_ManifestEnvelope)
+            sealed = msgspec.json.decode(content, type=resolved(_ManifestEnvelope))
             _verify(MANIFEST, [bytes(sealed.checkpoint)], sealed.crc32)
-            if (version := msgspec.json.decode(sealed.checkpoint, type=_Versioned).format) not in range(
-                1, FORMAT + 1
-            ):
+            version = msgspec.json.decode(sealed.checkpoint, type=resolved(_Versioned)).format
+            if not 1 <= version <= FORMAT:
                 raise UsageError(
                     f"{self.path / place} has checkpoint format {version}, but this release reads formats "
                     f"1 to {FORMAT}; upgrade ProcGuard"
                 )
-            return msgspec.json.decode(sealed.checkpoint, type=_Manifest)
+            return msgspec.json.decode(sealed.checkpoint, type=resolved(_Manifest))
 
     def mark_damaged(self, step: int) -> None:
         """Rename a damaged checkpoint, so that it no longer counts as published and can be rewritten."""
@@ -244,7 +244,7 @@ class CheckpointDirectory:
         for rank in sorted(ranks):
             with self.storage.open(f"{staged}/{_index_file(rank)}") as read:
                 indexes[rank] = b"".join(_pieces(read))
-        parts = [msgspec.json.decode(content, type=Part) for content in indexes.values()]
+        parts = [msgspec.json.decode(content, type=resolved(Part)) for content in indexes.values()]
         if key := missing_tensor(parts):
             raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
         new_file = partial(self._layout.new_file, part.step, part.snapshot)

@@ -16,6 +16,7 @@ import msgspec
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.layouts import STAGING
 from procguard.snapshots.slots import Snapshot
+from procguard.system.decoding import resolved
 
 STALL_S = 60.0
 """A write that makes no progress for this long is abandoned, by its node and by those that wait for it."""
@@ -69,7 +70,9 @@ def markers(directory: CheckpointDirectory) -> dict[str, Marker]:
                 if time.time() - entry.modified > 10 * STALL_S:  # generous, because clocks differ
                     storage.delete(path)
                 else:
-                    found[path] = msgspec.json.decode(storage.read(path, MARKER_BYTES_MAX), type=Marker)
+                    found[path] = msgspec.json.decode(
+                        storage.read(path, MARKER_BYTES_MAX), type=resolved(Marker)
+                    )
     return found
 
 

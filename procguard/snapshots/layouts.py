@@ -26,6 +26,7 @@ from procguard.snapshots.format import Damaged
 from procguard.snapshots.storage.bucket import BucketStorage
 from procguard.snapshots.storage.interface import Entry
 from procguard.snapshots.storage.local import LocalStorage
+from procguard.system.decoding import resolved
 from procguard.system.files import opened
 
 STAGING = ".procguard-staging"
@@ -150,7 +151,9 @@ class CommitLayout:
     def place_of(self, step: int) -> str:
         name = self.entry_of(step)
         with suppress(ValueError, RecursionError, msgspec.DecodeError):
-            place = msgspec.json.decode(self._storage.read(name, _COMMIT_BYTES_MAX), type=_Commit).directory
+            place = msgspec.json.decode(
+                self._storage.read(name, _COMMIT_BYTES_MAX), type=resolved(_Commit)
+            ).directory
             if (match := self._DIRECTORY.fullmatch(place)) and int(match[1]) == step:
                 return place
         raise Damaged(f"{name} does not name a directory of that step")

@@ -26,6 +26,7 @@ import msgspec
 from procguard.errors import UsageError
 from procguard.snapshots.format import Job
 from procguard.snapshots.storage.locations import BucketUrl, Location, storage_at
+from procguard.system.decoding import resolved
 from procguard.system.files import opened
 
 OWNERS = ".procguard-owners"
@@ -164,7 +165,7 @@ def _check_bucket(directory: BucketUrl, job: Job) -> list[str]:
 
     def read(name: str) -> _Owner | None:
         with suppress(FileNotFoundError, ValueError, msgspec.DecodeError, RecursionError):
-            return msgspec.json.decode(storage.read(name, OWNER_BYTES_MAX), type=_Owner)
+            return msgspec.json.decode(storage.read(name, OWNER_BYTES_MAX), type=resolved(_Owner))
         return None
 
     for entry in entries:
@@ -209,5 +210,5 @@ def _running_owner(path: Path) -> _Owner | None:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError as error:
             if error.errno in (errno.EACCES, errno.EAGAIN):
-                return msgspec.json.decode(os.read(file, OWNER_BYTES_MAX), type=_Owner)
+                return msgspec.json.decode(os.read(file, OWNER_BYTES_MAX), type=resolved(_Owner))
     return None

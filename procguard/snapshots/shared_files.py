@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from procguard.snapshots.dcp_files import data_file, write_tensor
 from procguard.snapshots.format import Chunk, Part
+from procguard.system.decoding import resolved
 from procguard.system.files import opened
 
 SHARED_BYTES_MIN = 1 << 20
@@ -134,7 +135,9 @@ def _files_in(index: Path) -> dict[int, list[Chunk]]:
     """Return the chunks of each shared file. The index needs no checksum, since the data is compared."""
     files: dict[int, list[Chunk]] = {}
     with suppress(OSError, ValueError, RecursionError, msgspec.DecodeError):
-        chunks = msgspec.json.decode(index.read_bytes(), type=Part).chunks if index.is_file() else ()
+        chunks = (
+            msgspec.json.decode(index.read_bytes(), type=resolved(Part)).chunks if index.is_file() else ()
+        )
         for chunk in _distinct(each for each in chunks if each.file).values():
             files.setdefault(chunk.file, []).append(chunk)
     return files

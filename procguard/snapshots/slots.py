@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from procguard.errors import CheckpointError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Job, Part, missing_tensor
+from procguard.system.decoding import resolved
 from procguard.system.kernel_calls import memfd_create, posix_fallocate
 
 SLOTS_MAX = 3
@@ -91,7 +92,7 @@ class Slot:
         content = os.pread(self.descriptor, length, start)
         if self.header() != header:
             return None
-        return SealedSlot(self, header, msgspec.json.decode(content, type=Index))
+        return SealedSlot(self, header, msgspec.json.decode(content, type=resolved(Index)))
 
     def header(self) -> bytes:
         return os.pread(self.descriptor, _HEADER.size, 0)

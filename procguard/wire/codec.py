@@ -18,6 +18,7 @@ from msgspec import Raw, Struct, ValidationError
 from msgspec.msgpack import Decoder, Encoder
 
 from procguard.errors import ProtocolError
+from procguard.system.decoding import resolved
 from procguard.wire.capabilities import downgrade
 from procguard.wire.messages import CAPABILITY_LEVEL, Claim, Hello, Incarnation, QuorumClaim, Welcome
 from procguard.wire.protocol import KINDS, PROTOCOL_VERSION, Message
@@ -164,9 +165,9 @@ class Codec(Generic[M]):
     def _add_decoder(self, number: int, kind: type[M]) -> tuple[type[M], Callable[[bytes], tuple[Any, ...]]]:
         key = bytes((self.version, number))
         if key not in self._decoders:
-            fields_of: Callable[[bytes], tuple[Any, ...]] = Decoder(_frame_type(kind)).decode
+            fields_of: Callable[[bytes], tuple[Any, ...]] = Decoder(resolved(_frame_type(kind))).decode
             if kind is Hello:
-                decode_shallow = Decoder(_frame_type(kind, claim=_RawClaim | None)).decode
+                decode_shallow = Decoder(resolved(_frame_type(kind, claim=_RawClaim | None))).decode
                 fields_of = _with_claim_cache(decode_shallow, fields_of)
             self._decoders[key] = kind, fields_of
         return self._decoders[key]

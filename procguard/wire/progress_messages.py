@@ -60,9 +60,12 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         return Signal.LEAVE if self.restart_timeout_s is None else Signal.RESUME
 
 
+_decode_report = msgspec.json.Decoder(Report).decode
+
+
 def parse(text: bytes | str) -> Report | None:
     """Parse a report, or return None if ``text`` is not a valid one."""
     try:
-        return msgspec.json.decode(text, type=Report)
+        return _decode_report(text)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         return None

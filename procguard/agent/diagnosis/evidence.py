@@ -275,13 +275,16 @@ def encode(report: NodeReport) -> bytes:
     return data if len(data) <= DATA_BYTES_MAX else b""
 
 
+_decode_report = msgspec.json.Decoder(NodeReport).decode
+
+
 def decode(values: Sequence[bytes]) -> list[NodeReport]:
     """Deserialize the nodes' reports, skipping any that this version cannot read."""
     notes = []
     for value in values:
         try:
             text = zlib.decompressobj().decompress(value, DECODED_BYTES_MAX)
-            notes.append(msgspec.json.decode(text, type=NodeReport))
+            notes.append(_decode_report(text))
         except (zlib.error, msgspec.DecodeError):
             continue
     return notes

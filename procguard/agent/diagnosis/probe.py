@@ -32,6 +32,7 @@ from procguard.agent.worker_hook import WorkerHook, query_hook
 from procguard.process.health.process_tree import descendants
 from procguard.process.health.stacks import dump_via_signal
 from procguard.system import proc, stacks
+from procguard.system.decoding import resolved
 
 ANSWER_TIMEOUT_S = 2.0
 EXIT_GRACE_S = 1.0
@@ -109,7 +110,7 @@ def parse(answer: dict[str, Any], base_state: RankState) -> RankState:
             chain = []
         if errors := [link for link in chain if not link["error"].startswith("SystemExit:")] or chain:
             fields["caught"] = {**exception, **errors[-1], "when": when}
-    return msgspec.convert({**fields, "rank": base_state.rank, "host": base_state.host}, RankState)
+    return msgspec.convert({**fields, "rank": base_state.rank, "host": base_state.host}, resolved(RankState))
 
 
 def _with_remote_frames(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:

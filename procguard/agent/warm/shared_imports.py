@@ -23,6 +23,7 @@ from procguard.agent.hosting.identity import digest
 from procguard.agent.warm.plan import SeatImports
 from procguard.env import TrainerSettings
 from procguard.snapshots.storage.locations import locate
+from procguard.system.decoding import resolved
 from procguard.system.files import opened, write_all
 
 _log = logging.getLogger(__name__)
@@ -129,7 +130,7 @@ class SharedImports:
             with open(file, "rb", closefd=False) as stream:
                 content = stream.read(FILE_BYTES_MAX)
             self._versions[name] = version
-            imports = msgspec.json.decode(content, type=SeatImports)
+            imports = msgspec.json.decode(content, type=resolved(SeatImports))
             if imports.key == self._key:
                 self.seats = _with_one_module_list({**self.seats, name.removeprefix(PREFIX): imports})
 

@@ -29,6 +29,9 @@ class Timer(Struct, frozen=True):
     version: Literal[1] = 1
 
 
+_decode_timer = json.Decoder(Timer).decode
+
+
 class Timers:
     def __init__(self) -> None:
         self._timers: dict[tuple[int, str], Timer] = {}
@@ -39,7 +42,7 @@ class Timers:
         Raises ``ProtocolError`` if the line is invalid or too many timers are active.
         """
         try:
-            timer = json.decode(line, type=Timer)
+            timer = _decode_timer(line)
         except (DecodeError, UnicodeError, RecursionError) as error:
             raise ProtocolError(f"{line[:100]!r} is not a valid timer request: {error}") from None
         key = timer.pid, str(timer.scope)

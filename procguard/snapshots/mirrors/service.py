@@ -24,6 +24,7 @@ from procguard.snapshots.mirrors import transfer
 from procguard.snapshots.mirrors.store import MirrorStore
 from procguard.snapshots.mirrors.transfer import Heartbeat, Hello, Peer, Reply, Sender
 from procguard.snapshots.slots import Overwritten, Slot
+from procguard.system.decoding import resolved
 from procguard.system.network import peer_ports
 
 HEARTBEAT_S = 1.0
@@ -69,13 +70,13 @@ class MirrorService:
                 self.end_session()
                 self.store.expect(ranks, keep)
                 session = self._session = _Session(name)
-                _start(self._watch, msgspec.convert(watched, Peer), session)
+                _start(self._watch, msgspec.convert(watched, resolved(Peer)), session)
                 channel.send(connection, {})
             case {"op": "drop"}:
                 self.store.expect(())
                 channel.send(connection, {})
             case {"op": "copy", "target": target, "session": name, "rank": rank}:
-                self._send_copies(connection, msgspec.convert(target, Peer), Hello(name, rank))
+                self._send_copies(connection, msgspec.convert(target, resolved(Peer)), Hello(name, rank))
 
     def end_session(self) -> None:
         """Stop watching and being watched. The mirrors remain."""

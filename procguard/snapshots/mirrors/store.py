@@ -15,6 +15,7 @@ from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.mirrors import transfer
 from procguard.snapshots.mirrors.transfer import Offer, Reply
 from procguard.snapshots.slots import DATA_START, Index, Slot
+from procguard.system.decoding import resolved
 
 PIECE_BYTES = 1 << 20
 
@@ -107,7 +108,7 @@ class MirrorStore:
         if transfer.receive(connection, int) != zlib.crc32(content, crc32):
             return Reply("the copy does not match its checksum")
         try:
-            index = msgspec.json.decode(content, type=Index)
+            index = msgspec.json.decode(content, type=resolved(Index))
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             return Reply(f"the index is invalid: {error}")
         part = index.part

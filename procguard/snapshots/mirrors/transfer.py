@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import DATA_START, Index, SealedSlot
+from procguard.system.decoding import resolved
 
 T = TypeVar("T")
 
@@ -99,7 +100,7 @@ def receive(connection: socket.socket, kind: type[T]) -> T:
     if length > MESSAGE_BYTES_MAX:
         raise ConnectionError(f"a message of {length} bytes is too long")
     try:
-        return msgspec.json.decode(read(connection, length), type=kind)
+        return msgspec.json.decode(read(connection, length), type=resolved(kind))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise ConnectionError(f"invalid message: {error}") from None
 

@@ -24,6 +24,7 @@ from procguard.snapshots.mirrors.schedule import Pace, targets
 from procguard.snapshots.mirrors.transfer import Peer
 from procguard.snapshots.schedule import Vote
 from procguard.snapshots.slots import Slot, Snapshot
+from procguard.system.decoding import resolved
 from procguard.system.network.addresses import reachable_address
 
 CONSEQUENCE = "so a lost node takes the job back to its last checkpoint"
@@ -87,7 +88,7 @@ class Mirroring:
         if len(found) < len(set(self._nodes)):
             self.drop()
             return False
-        peers = [msgspec.convert(peer, Peer) for _, peer in found]
+        peers = [msgspec.convert(peer, resolved(Peer)) for _, peer in found]
         place = next(index for index, peer in enumerate(peers) if ranks.rank in peer.ranks)
         target_of = targets([name for name, _ in found])
         target, is_paired = peers[target_of[place]], True
