@@ -18,7 +18,7 @@ except ModuleNotFoundError as error:
     ) from None
 
 from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
-from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus
+from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.data.elastic_loader import ElasticLoader
 from procguard.adapters.torch.data.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.data.micro_batches import MicroBatches

@@ -27,7 +27,8 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
-from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
+from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
+from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.checkpointing.user_values import with_plain_values
 from procguard.adapters.torch.gradients.optimizer import Optimizer
 from procguard.adapters.torch.groups.rank_group import RankGroup

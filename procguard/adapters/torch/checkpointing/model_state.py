@@ -7,6 +7,7 @@ activation checkpointing.
 from __future__ import annotations
 
 import zlib
+from itertools import islice
 from typing import Any
 
 import torch
@@ -15,7 +16,7 @@ from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.groups.rank_group import RankGroup
-from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state
+from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
 from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.model.parameter_groups import parameters_of, restore_groups
 from procguard.client.healing.shards import is_dtensor
@@ -24,6 +25,8 @@ from procguard.snapshots.format import KeyPath, TensorNode
 
 ADDED_PARAMS_KEY = "optimizer_added"
 """The checkpoint entry for parameters added by ``add_param_group``: a list of ``(fqn, requires_grad)``."""
+GROUP_COUNTS_KEY = "optimizer_groups"
+"""The checkpoint entry for the number of parameter groups in each optimizer."""
 
 
 class ModelState:
@@ -46,7 +49,7 @@ class ModelState:
         prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
         self._ddp_prefixes = prefixes[::-1]
         self._names: dict[str, str] = {}
-        self._initial_groups = len(optimizer.param_groups)
+        self._initial_groups = self._group_counts()
         self.parameters: dict[str, torch.Tensor] = {}
         """The model's parameters by FQN, as of the last ``read``."""
 
@@ -69,12 +72,19 @@ class ModelState:
         by_name = {by_index.get(index, index): value for index, value in state["state"].items()}
         # Accelerate wraps the optimizer
         kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__
-        added = [name for group in names[self._initial_groups :] for name in group]
+        counts = self._group_counts()
+        added = [
+            name
+            for groups in _later_groups(names, counts, self._initial_groups)
+            for group in groups
+            for name in group
+        ]
         return {
             "model": weights,
             "optimizer": state | {"state": by_name, "param_groups": groups},
             "optimizer_class": kind,
             ADDED_PARAMS_KEY: [(name, self.parameters[name].requires_grad) for name in added],
+            GROUP_COUNTS_KEY: counts,
         }
 
     def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
@@ -140,7 +150,11 @@ class ModelState:
         """
         saved = state["optimizer"]
         theirs = [group["params"] for group in saved["param_groups"]]
-        self._add_groups(theirs[len(self.optimizer.param_groups) :], dict(state[ADDED_PARAMS_KEY] or ()))
+        counts, own_counts = state[GROUP_COUNTS_KEY] or [len(theirs)], self._group_counts()
+        if len(counts) == len(own_counts):
+            missing = _later_groups(theirs, counts, own_counts)
+            for optimizer, later in zip(optimizers_in(self.optimizer), missing, strict=True):
+                self._add_groups(optimizer, later, dict(state[ADDED_PARAMS_KEY] or ()))
         ours = self._param_group_fqns()
         if list(map(set, ours)) != list(map(set, theirs)):
             raise UsageError(
@@ -160,11 +174,14 @@ class ModelState:
         }
         load_optimizer_state(self.optimizer, saved | {"state": by_index, "param_groups": groups}, converted)
 
-    def _add_groups(self, missing: list[list[str]], added: dict[str, bool]) -> None:
+    def _group_counts(self) -> list[int]:
+        return [len(each.param_groups) for each in optimizers_in(self.optimizer)]
+
+    def _add_groups(self, optimizer: Any, missing: list[list[str]], added: dict[str, bool]) -> None:
         """Replay the ``add_param_group`` calls that were made before the checkpoint was saved."""
         names = {name for group in missing for name in group}
         if names and names <= added.keys() - {name for group in self._param_group_fqns() for name in group}:
-            restore_groups(self.optimizer, [[self.parameters[name] for name in group] for group in missing])
+            restore_groups(optimizer, [[self.parameters[name] for name in group] for group in missing])
             for name in names:
                 self.parameters[name].requires_grad_(added[name])
 
@@ -190,3 +207,9 @@ class ModelState:
             parts = (each for each in name.split(".") if each not in internals.WRAPPER_ATTRS)
             self._names[key] = ".".join(parts)
         return self._names[key]
+
+
+def _later_groups(groups: list[list[str]], counts: list[int], skipped: list[int]) -> list[list[list[str]]]:
+    """Divide ``groups`` among optimizers that have ``counts`` of them, and omit each one's first groups."""
+    remaining = iter(groups)
+    return [list(islice(remaining, count))[skip:] for count, skip in zip(counts, skipped, strict=True)]

@@ -38,6 +38,7 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption, report_borrowed_optimizer_state
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
+from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.healing.device import QueuedWork
 from procguard.env import TrainerSettings, Variable
@@ -62,30 +63,6 @@ OTHER_WRITER_TIMEOUT_S = 2.0
 """One replica writes the final checkpoint. If it stalls for this long, the others write the checkpoint."""
 
 _log = logging.getLogger(__name__)
-
-
-class _StatusFields(NamedTuple):
-    snapshot_step: int | None
-    """The step of the newest snapshot that would outlive this process."""
-    snapshot_age_s: float | None
-    checkpoint_step: int | None
-    """The step of the newest checkpoint that this replica has found or written."""
-    checkpoint_age_s: float | None
-    buffers: int
-    """The number of snapshot buffers in use, which is less than requested if memory is short."""
-    error: str | None
-    """Why the last write failed or is stalled. A successful write resets it to None."""
-
-
-class CheckpointStatus(_StatusFields):
-    """What this rank knows about its saved state. Steps and ages are None if nothing was saved.
-
-    The mirror's attributes are not items of the tuple, because scripts may unpack it.
-    """
-
-    mirror_step: int | None = None
-    """The step of the newest snapshot of which every node's part has a copy on another node."""
-    mirror_age_s: float | None = None
 
 
 class _SnapshotHandle(NamedTuple):

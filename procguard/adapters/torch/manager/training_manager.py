@@ -21,7 +21,7 @@ from torch import nn
 from procguard.adapters.torch.checkpointing.manager_checkpoints import ManagerCheckpoints
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
-from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus
+from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.checkpointing.user_values import with_plain_values
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values

@@ -105,6 +105,24 @@ def test_the_checkpointer_resumes_several_optimizers_exactly(tmp_path):
         Checkpointer(tmp_path, model, [torch.optim.SGD(model.parameters()) for _ in range(2)])
 
 
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_parameter_group_that_was_added_to_one_of_several_optimizers_is_restored(tmp_path, index):
+    def model_after(api, *limits):
+        for steps in limits:
+            model = two_layers()
+            both = [torch.optim.Adam([each.weight]) for each in model]
+
+            def add_group(step, model=model, both=both):
+                model[0].bias.grad = model[0].bias.grad if step > 1 else None
+                if step == 1:
+                    both[index].add_param_group({"params": [model[0].bias]})
+
+            run(api, tmp_path, steps, model, both, in_step=add_group)
+        return model
+
+    assert_same(model_after("Checkpointer", 3, 6), model_after("plain", 6))
+
+
 def test_a_fused_optimizer_that_the_checkpointer_does_not_know_waits_for_the_snapshot(tmp_path, monkeypatch):
     """The background copy starts only when training waits for it, so an update that does not wait is torn."""
     is_awaited, seal, wait = threading.Event(), snapshotter.Snapshotter._seal, snapshotter.Snapshotter.wait

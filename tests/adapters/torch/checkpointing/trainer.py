@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import time
+from collections import deque
 from pathlib import Path
 
 import torch
@@ -72,7 +73,7 @@ def with_prepare(options, model, data, arguments):
     from procguard.adapters.torch import prepare
 
     optimizer, scheduler = optimizers(model)
-    seen = {"steps": 0}
+    seen = {"steps": 0, "recent": deque(maxlen=2)}
     manager, model, optimizer, loader = prepare(
         model,
         optimizer,
@@ -92,10 +93,12 @@ def with_prepare(options, model, data, arguments):
             (nn.functional.mse_loss(model(inputs), targets) / len(batches)).backward()
         if optimizer.step():
             seen["steps"] += 1
+            seen["recent"].append({seen["steps"]})
             note(options, event="step", step=manager.current_step())
             inject(options, manager.current_step())
             time.sleep(options.pause)
     assert seen["steps"] == manager.current_step()
+    assert seen["recent"] == deque(({step + 1} for step in range(seen["steps"])), 2)
     note(options, event="finished")
     manager.shutdown()
 
