@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 import logging
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
@@ -213,7 +214,8 @@ def _fields(value: Any) -> dict[str, Any] | None:
 
 def _defaults(kind: Any) -> dict[str, Any]:
     if issubclass(kind, tuple):
-        return dict(getattr(kind, "_field_defaults", {}))
+        parameters = inspect.signature(kind).parameters.values()
+        return {each.name: each.default for each in parameters if each.default is not each.empty}
     return {
         each.name: each.default if each.default_factory is dataclasses.MISSING else each.default_factory()
         for each in dataclasses.fields(kind)

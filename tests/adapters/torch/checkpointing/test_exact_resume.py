@@ -439,6 +439,16 @@ def test_a_saved_class_that_the_live_state_lacks_is_replaced_by_a_stand_in_and_n
         from_plain({TYPE_KEY: "os.getcwd"}, dict)
 
 
+def test_a_field_that_was_added_since_the_save_takes_its_default(caplog):
+    class Best(NamedTuple):
+        step: int
+        loss: float = 9.0
+
+    saved = [{TYPE_KEY: "namedtuple Best", "step": step} for step in (1, 2)]
+    assert from_plain(saved, lambda: [Best(0)]) == [Best(1, 9.0), Best(2, 9.0)]
+    assert "['loss']" in caplog.text
+
+
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 @pytest.mark.parametrize("stop", [3, 4, 8])
