@@ -211,6 +211,7 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
 	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
+		trl peft sentence-transformers 'jsonargparse[signatures]' \
 		--editable '.[bucket,dev,lightning,transformers,torchft]'
 	touch $@
 

@@ -217,6 +217,7 @@ PARTS = {
 
 PACKAGES = (
     *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "torchft", "transformers"),
+    *("jsonargparse", "peft", "sentence_transformers", "trl"),
     "obstore",
 )
 MISSING_PACKAGE = re.compile(r"could not import|pip install")

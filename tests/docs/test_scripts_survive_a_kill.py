@@ -112,9 +112,9 @@ def launched(directory, *command, ranks=1):
         launcher.wait(DEADLINE_S)
 
 
-def assert_survives(directory, *command, ranks=1):
+def assert_survives(directory, *command, ranks=1, options=()):
     """Kill one replica once, and check that both finish at the same step with the same weights."""
-    with launched(directory, DRIVER, *command, ranks=ranks) as launcher:
+    with launched(directory, *options, DRIVER, *command, ranks=ranks) as launcher:
         assert launcher.wait(DEADLINE_S) == 0, (directory / "log").read_text()
     assert (directory / "killed").exists()
     for rank in range(ranks):
@@ -133,7 +133,7 @@ def save_tiny_gpt(directory):
 
 def test_every_script_in_the_examples_directory_has_a_test_case():
     found = {str(each.relative_to(REPOSITORY / "examples")) for each in REPOSITORY.glob("examples/**/*.py")}
-    assert found == {*EXAMPLES, "guarded_worker.py"}
+    assert found == {*EXAMPLES, "guarded_worker.py", "finetune_with_trl.py"}
 
 
 @pytest.mark.parametrize(
