@@ -34,6 +34,12 @@ class BucketJob(NodeJob):
         self._server.start()
         self._client, self._checkpoint_dir = self._server.client(), URL
         self._verified: set[int] = set()
+        # PyTorch takes seconds to import. Later, checkpoints would be rotated out before they were checked.
+        import torch.distributed.checkpoint  # noqa: F401
+
+        from nemesis.reference import Reference
+
+        self._reference = Reference()
 
     def inject(self, fault: str) -> None:
         """Inject a fault of ``schedule``, and check that an intact checkpoint follows it."""
@@ -72,15 +78,14 @@ class BucketJob(NodeJob):
         while True:
             paused = self._pause_until(lambda steps: len(steps) > 1, "two replicas to upload")
             self._resume_uploads()
-            if len(set(paused.values())) < len(paused):
-                break
-            # A replica was still busy with the previous checkpoint, and wrote a later step.
-            if time.monotonic() - began > self.plan.settings.timeout_s:
-                self.check(False, "the replicas never wrote the same step")
+            self.log(f"steps that the replicas write concurrently: {paused}")
+            self._await_checkpoint(max(paused.values()))
+            # A replica that was still busy with the previous checkpoint writes a later step. Then try again.
+            if any(list(paused.values()).count(step) > 1 for step in self._verified):
                 return
-            self.recover(4)
-        self.log(f"steps that the replicas wrote concurrently: {paused}")
-        self._await_checkpoint(max(paused.values()))
+            if time.monotonic() - began > self.plan.settings.timeout_s:
+                self.check(False, "no step that two replicas wrote was published")
+                return
 
     def _next_episode(self, fault: str) -> None:
         self.recover()
@@ -131,7 +136,6 @@ class BucketJob(NodeJob):
         import torch.distributed.checkpoint as dcp
 
         from nemesis import problem
-        from nemesis.reference import Reference
 
         copy, model = self.directory.path / "download", problem.build()[2]
         shutil.rmtree(copy, ignore_errors=True)
@@ -142,7 +146,7 @@ class BucketJob(NodeJob):
             warnings.simplefilter("ignore")  # DCP warns about loading in a single process
             dcp.load(state, checkpoint_id=copy)
         weights = torch.cat([each.detach().flatten() for each in model.parameters()])
-        error = (weights - torch.tensor(Reference().weights(step))).abs().max()
+        error = (weights - torch.tensor(self._reference.weights(step))).abs().max()
         return bool(error < TOLERANCE and (ballast == 1).all())
 
     def _read(self, path: str) -> Any:

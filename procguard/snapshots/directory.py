@@ -294,8 +294,13 @@ class CheckpointDirectory:
         try:
             if self.has_step_or_later(part.step):
                 return True
-            self.stage(part, read)
-            if not self.publish(part, keep, ranks):
+            try:
+                self.stage(part, read)
+                is_saved = self.publish(part, keep, ranks)
+            except ConnectionError:  # a streamed upload cannot repeat a request that was reset
+                self.stage(part, read)
+                is_saved = self.publish(part, keep, ranks)
+            if not is_saved:
                 return False
         except OSError:
             # Another writer may have published this step and deleted the staging directory.

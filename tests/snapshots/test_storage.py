@@ -32,6 +32,7 @@ from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.storage import bucket, locations
 from procguard.snapshots.storage.locations import absolute, locate, storage_at
 from procguard.snapshots.writing import free_space
+from procguard.system.network.servers import ReservedPort
 from procguard.wire.lease_record import LeaseRecord
 
 JOB, OTHER_JOB = Job("job", ("here",)), Job("job", ("there",))
@@ -236,8 +237,9 @@ def test_a_server_that_is_killed_during_an_upload_damages_no_checkpoint(url, ser
 
     def read(chunk):
         yield data[: 20 * MIB]
-        server.kill()
-        restart.start()
+        if restart.ident is None:
+            server.kill()
+            restart.start()
         yield data[20 * MIB :]
 
     save(url, 1)
@@ -250,6 +252,29 @@ def test_a_server_that_is_killed_during_an_upload_damages_no_checkpoint(url, ser
         save(url, 2, data)
     restart.join()
     assert (load(url, 1), load(url, 2) == data) == (ONE, True)
+
+
+def test_a_write_whose_connection_was_reset_is_repeated(place):
+    failures = [ConnectionError("reset")]
+
+    def read(chunk):
+        if failures:
+            raise failures.pop()
+        yield ONE
+
+    assert CheckpointDirectory(locate(place), JOB).write(part_of(1), read, 2) and load(place, 1) == ONE
+
+
+@pytest.mark.integration
+def test_an_unreachable_server_gives_one_message_for_every_request(url, monkeypatch):
+    with closing(ReservedPort()) as unused:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint := f"http://127.0.0.1:{unused.port}")
+        storage, messages = storage_at(locate(url), retry_s=0.2), set()
+        for request in (storage.names, lambda: storage.put("name", b"")):
+            with pytest.raises(ConnectionError, match=f"^{endpoint}: ") as caught:
+                request()
+            messages.add(str(caught.value))
+    assert len(messages) == 1
 
 
 @pytest.mark.integration

@@ -11,11 +11,13 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import lru_cache
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, TypeVar
 from uuid import uuid4
 
 from procguard.errors import UsageError
 from procguard.snapshots.storage.interface import Entry, ReadInto
+
+T = TypeVar("T")
 
 RETRY_S = 60.0
 PART_BYTES = 16 << 20
@@ -27,6 +29,7 @@ WINDOWS_MAX = 4
 _COALESCE_BYTES = 1 << 20
 _SETTING_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
 _SERVER_ERROR = re.compile(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", re.DOTALL)
+_FAILED_REQUEST = re.compile(r"Error performing [A-Z]+ (https?://[^/\s]+)\S* in .*? - (.*)", re.DOTALL)
 
 
 def require_obstore(url: str) -> None:
@@ -73,18 +76,19 @@ class BucketStorage:
         ]
 
     def read(self, name: str, limit: int) -> bytes:
-        content = bytearray()
-        with self._client() as store:
+        def download(store: Any) -> bytes:
+            content = bytearray()
             for piece in store.get(name).stream(_COALESCE_BYTES):
                 content += piece
                 if len(content) >= limit:
                     break
-        return bytes(content[:limit])
+            return bytes(content[:limit])
+
+        return self._request(download)
 
     @contextmanager
     def open(self, name: str) -> Iterator[ReadInto]:
-        with self._client() as store:
-            size = store.head(name)["size"]
+        size = self._request(lambda store: store.head(name)["size"])
 
         def fetch(start: int, end: int) -> memoryview:
             # A rank may read from the files of thousands of ranks, so only the last few keep their windows.
@@ -93,8 +97,7 @@ class BucketStorage:
             self._windows.append(download)
             if len(self._windows) > WINDOWS_MAX:
                 self._windows.popleft().forget()
-            with self._client() as store:
-                return memoryview(store.get_range(name, start=start, end=end))
+            return memoryview(self._request(lambda store: store.get_range(name, start=start, end=end)))
 
         download = _Download(size, fetch)
         try:
@@ -103,16 +106,14 @@ class BucketStorage:
             download.forget()
 
     def put(self, name: str, content: bytes) -> None:
-        with self._client() as store:
-            store.put(name, content, use_multipart=False)
+        self._request(lambda store: store.put(name, content, use_multipart=False))
 
     def create(self, name: str, content: bytes) -> bool:
         """A file that already has this content counts as created, because a response can be lost."""
         deadline, pause_s = time.monotonic() + self._retry_s, 0.05
         while True:
             try:
-                with self._client() as store:
-                    store.put(name, content, mode="create")
+                self._request(lambda store: store.put(name, content, mode="create"))
                 return True
             except FileExistsError:
                 # S3 also reports a conflict with a concurrent request, which may then fail.
@@ -120,14 +121,11 @@ class BucketStorage:
                     return self.read(name, len(content) + 1) == content
                 if time.monotonic() > deadline:
                     raise
-            except ConnectionError:  # obstore does not repeat a conditional request whose connection broke
-                if time.monotonic() > deadline:
-                    raise
             time.sleep(pause_s := min(2 * pause_s, 1.0))
 
     def delete(self, name: str) -> None:
-        with suppress(FileNotFoundError), self._client() as store:
-            store.delete(name)
+        with suppress(FileNotFoundError):
+            self._request(lambda store: store.delete(name))
 
     def identity(self, directory: str) -> int:
         return 0
@@ -147,8 +145,19 @@ class BucketStorage:
                 upload.flush()
 
     def _list(self, directory: str) -> Any:
-        with self._client() as store:
-            return store.list_with_delimiter(directory or None)
+        return self._request(lambda store: store.list_with_delimiter(directory or None))
+
+    def _request(self, send: Callable[[Any], T]) -> T:
+        """Call ``send`` with the client. obstore repeats most failed requests, but not every reset one."""
+        deadline, pause_s = time.monotonic() + self._retry_s, 0.02
+        while True:
+            try:
+                with self._client() as store:
+                    return send(store)
+            except ConnectionError:
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(pause_s := min(2 * pause_s, 1.0))
 
     @contextmanager
     def _client(self) -> Iterator[Any]:
@@ -167,10 +176,12 @@ class BucketStorage:
                 kind = FileExistsError
             elif isinstance(error, (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError)):
                 kind = PermissionError
-            elif "HTTP error" in text:
+            elif isinstance(error, ConnectionError) or "HTTP error" in text:
                 kind = ConnectionError
             if match := _SERVER_ERROR.search(text):
                 text = f"{match[2].rstrip('.')} ({match[1]})"
+            elif match := _FAILED_REQUEST.search(text):  # without timings, so that repeats are logged once
+                text = f"{match[1]}: {match[2]}"
             raise kind(text) from None
 
 
