@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
 from procguard.adapters.torch.data.global_batch import GlobalBatch
@@ -57,7 +57,8 @@ class BatchSchedule:
             description += f", global_batch_size={global_batch_size}"
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         self.step_places: list[BatchPosition] = []
-        self.step_shares = self.own_shares = range(0)
+        self.step_shares = range(0)
+        self.own_shares: Sequence[int] = range(0)
         self.skips_bad_batches = False
         self.contributes = False
         self.requested_epoch: int | None = None
@@ -185,14 +186,13 @@ class BatchSchedule:
             division, start = self.global_batch, self._shares_committed()
         self.step_shares = range(start, start + division.shares)
 
-        def shares_of(batch_number: int) -> range:
-            part = division.shares_for(0, batch_number - first, participants)
-            return range(start + part.start, start + part.stop)
+        def shares_of(batch_number: int) -> Sequence[int]:
+            return self._divide(batch_number - first, participants)
 
         self.own_shares = shares = range(0) if number is None else shares_of(number)
         self.contributes = bool(shares) and number not in bad
         if self.global_batch is not None or bad:
-            counted = division.shares - sum(len(shares_of(each)) for each in bad)
+            counted = len(self._divide(0, 1)) - sum(len(shares_of(each)) for each in bad)
             weight = len(shares) / counted if self.contributes else 0.0
             loop_of(manager).contribution = Contribution(
                 self._assigned_step, weight, weight, self.global_batch is not None
@@ -204,6 +204,11 @@ class BatchSchedule:
         self.step_places = [
             BatchPosition(share, part) for share in shares for part in range(self.order.batches_per_step)
         ]
+
+    def _divide(self, index: int, participants: int) -> Sequence[int]:
+        """Return the shares of the step that replica ``index`` trains on."""
+        part = GlobalBatch(len(self.step_shares)).shares_for(0, index, participants)
+        return self.step_shares[part.start : part.stop]
 
     def _bad_batches(self) -> dict[int, str]:
         """Return this step's batches that have repeatedly caused failures, as ``{batch number: reason}``."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -44,26 +44,26 @@ class CustomOrder:
     """
 
     def __init__(self, sampler: Any, seed: int, batch_size: int | None) -> None:
-        self._sampler, self._seed, self._yields_batches = sampler, seed, batch_size is None
-        self._name = type(sampler).__name__
+        self.source, self._seed, self.yields_batches = sampler, seed, batch_size is None
+        self.name = type(sampler).__name__
         if not isinstance(sampler, Sized):
-            raise UsageError(f"{self._name} has no __len__; define it as the length of one epoch")
+            raise UsageError(f"{self.name} has no __len__; define it as the length of one epoch")
         for each in sampler_chain(sampler):
             if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) != 1:
                 raise UsageError(
                     f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
                     "itself; pass a sampler over the whole dataset"
                 )
-        self._length = len(sampler)
-        has_replacement = type(sampler) is RandomSampler and self._sampler.replacement
-        self._is_lazy = has_replacement and self._length > LAZY_LENGTH_THRESHOLD
+        self.length = len(sampler)
+        has_replacement = type(sampler) is RandomSampler and self.source.replacement
+        self._is_lazy = has_replacement and self.length > LAZY_LENGTH_THRESHOLD
         if self._is_lazy and batch_size is not None:
-            self.batch_size, self.size, self.has_equal_batches = batch_size, self._length, True
-            self._checksum = zlib.crc32(repr(self._slice(0, 0, LAZY_BLOCK_SIZE)).encode())
+            self.batch_size, self.size, self.has_equal_batches = batch_size, self.length, True
+            self._checksum = zlib.crc32(repr(self.indices(0, 0, LAZY_BLOCK_SIZE)).encode())
             return
-        if self._length > LENGTH_MAX:
+        if self.length > LENGTH_MAX:
             raise UsageError(
-                f"{self._name} has {self._length:,} items per epoch, which every rank would hold in memory; "
+                f"{self.name} has {self.length:,} items per epoch, which every rank would hold in memory; "
                 "make the epochs shorter and loop over more of them"
             )
         first = self._draw(0)
@@ -71,39 +71,52 @@ class CustomOrder:
         self._checksum = first.checksum()
         if self._draw(0).checksum() != self._checksum:
             raise UsageError(
-                f"{self._name} yields a different order each time, so replicas cannot agree on it; derive "
+                f"{self.name} yields a different order each time, so replicas cannot agree on it; derive "
                 "the order from set_epoch(epoch), a torch.Generator in the attribute 'generator', or the "
                 "global random number generators"
             )
         self.batch_size = batch_size or int(np.diff(first.bounds).max(initial=1))
         if isinstance(sampler, WholeSteps):
             self.batch_size = sampler.batch_size
-        self.size = self._length * (self.batch_size if self._yields_batches else 1)
+        self.size = self.length * (self.batch_size if self.yields_batches else 1)
         self.has_equal_batches = isinstance(sampler, WholeSteps) or self.size == len(first.indices)
 
     def __str__(self) -> str:
-        return f"{self._name} (first epoch {self._checksum:08x})"
+        return f"{self.name} (first epoch {self._checksum:08x})"
 
     def reseed(self, seed: int) -> None:
         self._seed, self._epochs = seed, {}
 
     def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
-        if not self._yields_batches:
-            return order.samples(place, self._slice)
-        epoch, batch = divmod(order.batch_index(place), self._length)
-        return self._slice(epoch, *self._epoch(epoch).bounds[batch : batch + 2])
+        if not self.yields_batches:
+            return order.samples(place, self.indices)
+        epoch, batch = divmod(order.batch_index(place), self.length)
+        return self.indices(epoch, *self.drawn_epoch(epoch).bounds[batch : batch + 2])
 
-    def _slice(self, epoch: int, first: int, end: int) -> list[int]:
+    def divide(self, shares: range, index: int, participants: int) -> Sequence[int] | None:
+        """Return replica ``index``'s part of a fixed global batch, or None to divide the shares evenly."""
+        return None
+
+    def items(self, epoch: int, seed: int) -> Iterable[Any]:
+        for each in sampler_chain(self.source):
+            if isinstance(getattr(each, "generator", None), torch.Generator):
+                each.generator.manual_seed(seed)
+            if hasattr(each, "set_epoch"):
+                each.set_epoch(epoch)
+        items: Iterable[Any] = self.source
+        return items
+
+    def indices(self, epoch: int, first: int, end: int) -> list[int]:
         if self._is_lazy:
-            end, size = min(end, self._length), len(self._sampler.data_source)
+            end, size = min(end, self.length), len(self.source.data_source)
             blocks = range(first // LAZY_BLOCK_SIZE, -(-end // LAZY_BLOCK_SIZE))
             generators = (np.random.RandomState([self._seed, epoch, block]) for block in blocks)
             drawn = np.concatenate([each.randint(size, size=LAZY_BLOCK_SIZE) for each in generators])
             return list(map(int, drawn[first % LAZY_BLOCK_SIZE :][: end - first]))
-        indices: list[int] = self._epoch(epoch).indices[first:end].tolist()
+        indices: list[int] = self.drawn_epoch(epoch).indices[first:end].tolist()
         return indices
 
-    def _epoch(self, epoch: int) -> _Epoch:
+    def drawn_epoch(self, epoch: int) -> _Epoch:
         if epoch not in self._epochs:
             if len(self._epochs) >= EPOCH_CACHE_SIZE:
                 del self._epochs[max(self._epochs, key=lambda kept: abs(kept - epoch))]
@@ -113,24 +126,20 @@ class CustomOrder:
     def _draw(self, epoch: int) -> _Epoch:
         seed = derived_seed(self._seed, epoch)
         with seeded(seed):
-            for each in sampler_chain(self._sampler):
-                if isinstance(getattr(each, "generator", None), torch.Generator):
-                    each.generator.manual_seed(seed)
-                if hasattr(each, "set_epoch"):
-                    each.set_epoch(epoch)
+            items = self.items(epoch, seed)
             try:
-                if self._yields_batches:
-                    batches = [list(batch) for batch in self._sampler]
+                if self.yields_batches:
+                    batches = [list(batch) for batch in items]
                     bounds = np.cumsum([0, *map(len, batches)], dtype=np.int64)
                     drawn, length = _Epoch(np.fromiter(chain(*batches), np.int64), bounds), len(batches)
                 else:
-                    drawn = _Epoch(np.fromiter(self._sampler, np.int64), None)
+                    drawn = _Epoch(np.fromiter(items, np.int64), None)
                     length = len(drawn.indices)
             except (TypeError, ValueError) as error:
-                raise UsageError(f"{self._name} must yield integer indices: {error}") from error
-        if length != self._length:
+                raise UsageError(f"{self.name} must yield integer indices: {error}") from error
+        if length != self.length:
             raise UsageError(
-                f"{self._name} yields {length} items in epoch {epoch}, but its length was {self._length}; "
+                f"{self.name} yields {length} items in epoch {epoch}, but its length was {self.length}; "
                 "make all epochs equally long"
             )
         return drawn

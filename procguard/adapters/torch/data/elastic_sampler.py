@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any
 
 from torch.utils.data import Sampler
@@ -85,6 +85,10 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
     def __iter__(self) -> Iterator[list[int]]:
         for place in self.places():
             yield self.samples(place)
+
+    def _divide(self, index: int, participants: int) -> Sequence[int]:
+        own = None if self._custom is None else self._custom.divide(self.step_shares, index, participants)
+        return super()._divide(index, participants) if own is None else own
 
     def samples(self, place: BatchPosition) -> list[int]:
         """Return the dataset indices of a batch."""

@@ -124,20 +124,33 @@ def _sampler_for(manager: Replica, loader: DataLoader[Any], **options: Any) -> E
     dataset: Any = loader.dataset
     if batches is None:
         raise UsageError("the DataLoader has batch_size=None; set batch_size or batch_sampler")
-    if type(batches) is BatchSampler or type(batches).__module__ == TORCHDATA_SAMPLERS:
-        sampler = batches.sampler
-        is_random = isinstance(sampler, RandomSampler) or (
-            (type(sampler).__module__, type(sampler).__name__) == (TORCHDATA_SAMPLERS, "RandomSampler")
-        )
-        shuffles = is_random and not sampler.replacement and sampler.num_samples == len(dataset)
-        if shuffles or isinstance(sampler, SequentialSampler):
-            return ElasticSampler(manager, dataset, batches.batch_size, shuffle=shuffles, **options)
-        custom = CustomOrder(sampler, options["seed"], batches.batch_size)
+    if isinstance(batches, CustomOrder):  # a front end has chosen the order
+        custom = batches
     else:
-        custom = CustomOrder(batches, options["seed"], None)
-        if options["global_batch_size"] is not None and not custom.has_equal_batches:
-            raise UsageError(
-                f"global_batch_size requires batches of one size, but those of {type(batches).__name__} "
-                "differ; drop its incomplete batches, or pass a sampler and batch_size"
-            )
+        sampler, batch_size = split_batch_sampler(batches)
+        if batch_size is not None and (shuffles := standard_shuffle(sampler, dataset)) is not None:
+            return ElasticSampler(manager, dataset, batch_size, shuffle=shuffles, **options)
+        custom = CustomOrder(sampler, options["seed"], batch_size)
+    if options["global_batch_size"] is not None and not custom.has_equal_batches:
+        raise UsageError(
+            f"global_batch_size requires batches of one size, but those of {custom.name} differ; drop its "
+            "incomplete batches, or pass a sampler and batch_size"
+        )
     return ElasticSampler(manager, dataset, custom.batch_size, custom=custom, **options)
+
+
+def split_batch_sampler(batches: Any) -> tuple[Any, int | None]:
+    """Return the sampler and batch size of a standard ``BatchSampler``, or else ``batches`` and None."""
+    if type(batches) is BatchSampler or type(batches).__module__ == TORCHDATA_SAMPLERS:
+        return batches.sampler, batches.batch_size
+    return batches, None
+
+
+def standard_shuffle(sampler: Any, dataset: Any) -> bool | None:
+    """Return True if a sampler permutes the dataset, False if it is sequential, and None for other orders."""
+    is_random = isinstance(sampler, RandomSampler) or (
+        (type(sampler).__module__, type(sampler).__name__) == (TORCHDATA_SAMPLERS, "RandomSampler")
+    )
+    if is_random and not sampler.replacement and sampler.num_samples == len(dataset):
+        return True
+    return False if isinstance(sampler, SequentialSampler) else None

@@ -107,10 +107,20 @@ class ReplicaBuilder:
                     tensor.detach().copy_(dense)
 
     def loader(
-        self, manager: TrainingManager, loader: Any, seed: int | None = None, batches_per_step: int = 1
+        self,
+        manager: TrainingManager,
+        loader: Any,
+        seed: int | None = None,
+        batches_per_step: int = 1,
+        global_batch_size: int | None = None,
     ) -> ElasticLoader:
-        """Divide the data among replicas and data-parallel ranks. The options override the arguments."""
+        """Divide the data among replicas and data-parallel ranks.
+
+        The options override ``seed`` and ``batches_per_step``, and ``global_batch_size`` overrides them.
+        """
         options: dict[str, Any] = {"seed": seed, "batches_per_step": batches_per_step, **self.options.data}
+        if global_batch_size is not None:
+            options["global_batch_size"] = global_batch_size
         sampler: Any = getattr(loader, "sampler", None)
         seed, keeps_order = options.pop("seed"), False
         if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
