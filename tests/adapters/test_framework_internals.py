@@ -103,6 +103,10 @@ def test_private_attributes_that_the_adapter_uses_exist_in_the_installed_framewo
     own |= {
         node.attr for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
     }
+    classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
+    own |= {
+        ast.unparse(each.targets[0]) for node in classes for each in node.body if isinstance(each, ast.Assign)
+    }
     used = {
         name
         for tree in modules.values()

@@ -7,6 +7,7 @@ long epoch, and this module derives the real epoch boundaries from ``global_step
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from transformers import TrainerCallback
@@ -19,8 +20,10 @@ class SkipEpochEnd(Exception):
 class Epochs(TrainerCallback):
     """Calls the epoch hooks of the trainer's callbacks every ``steps_per_epoch`` steps."""
 
-    def __init__(self, trainer: Any, steps_per_epoch: int) -> None:
-        self._trainer = trainer
+    def __init__(
+        self, trainer: Any, steps_per_epoch: int, before_epoch: Callable[[], None] = lambda: None
+    ) -> None:
+        self._trainer, self._before_epoch = trainer, before_epoch
         self._steps_per_epoch = steps_per_epoch
         self.has_begun = self._has_ended = False
         self.needs_step_hooks = False
@@ -30,6 +33,7 @@ class Epochs(TrainerCallback):
         self.has_begun = True
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._before_epoch()
         if state.global_step % self._steps_per_epoch:
             self._trainer.on_epoch_resumed()
 

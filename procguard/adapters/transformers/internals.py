@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
@@ -21,6 +23,7 @@ from procguard.adapters.torch.setup.builder import ReplicaBuilder
 from procguard.adapters.torch.trainers.checkpoint_directory import staged
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
+from procguard.adapters.transformers.held_modules import HeldModules
 from procguard.adapters.transformers.totals import JobTotals
 
 LOSS_START_STEP_ATTRIBUTES = ("_own_losses_start_step", "_initial_global_step", "_globalstep_last_logged")
@@ -56,6 +59,7 @@ class BaseTrainer(Trainer):
     _writer: CheckpointWriter
     _totals: JobTotals
     _epochs: Epochs
+    _held: HeldModules
     control: Any
     _total_loss_scalar: float
     _own_losses_start_step: int
@@ -79,6 +83,26 @@ class BaseTrainer(Trainer):
             self.current_flos += flops
         else:
             self._totals.flops += flops
+
+    def generate_inputs(self, batch: Any, number: int, buffer: Any) -> tuple[Any, Any]:
+        """Return the inputs of micro-batch ``number`` and the new ``buffer``, for a trainer of TRL."""
+        self._step, self._buffered_inputs = number, buffer
+        # Without ``ignore_data_skip``, TRL derives the number from the step if it has no buffer.
+        ignores, self.args.ignore_data_skip = self.args.ignore_data_skip, True
+        self.model.train()
+        try:
+            return self._prepare_inputs(batch), self._buffered_inputs
+        finally:
+            self.args.ignore_data_skip = ignores
+
+    @contextmanager
+    def using_inputs(self, inputs: Any) -> Iterator[None]:
+        """Make ``training_step`` train on the result of ``generate_inputs``."""
+        self.__dict__["_prepare_inputs"] = lambda batch: inputs
+        try:
+            yield
+        finally:
+            del self.__dict__["_prepare_inputs"]
 
     def own_losses(self) -> tuple[float, int]:
         """Return the total training loss and the step count for the steps that this process ran."""
@@ -142,6 +166,7 @@ class BaseTrainer(Trainer):
                 super()._save_checkpoint(model, trial)
             finally:
                 self._staging_dir = None
+            self._held.save(directory, self._replica.rank)
             # Restore the best checkpoint's path, which Trainer may have pointed at the staging directory.
             self.state.best_model_checkpoint = best
             if is_first_rank:

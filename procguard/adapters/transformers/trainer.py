@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from procguard.adapters.torch import MicroBatches, TrainingManager
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
@@ -26,13 +28,21 @@ from procguard.adapters.torch.trainers.evaluation import evaluation
 from procguard.adapters.torch.wrappers.prepared import PreparedModel
 from procguard.adapters.transformers.callback_state import CallbackState
 from procguard.adapters.transformers.epochs import Epochs
+from procguard.adapters.transformers.generations import Generations
+from procguard.adapters.transformers.held_modules import HeldModules
 from procguard.adapters.transformers.internals import (
     BaseTrainer,
     StopRequested,
     dump_progress,
     load_progress,
 )
+from procguard.adapters.transformers.libraries import (
+    drops_last_on_several_ranks,
+    generates_samples,
+    without_completion_logs,
+)
 from procguard.adapters.transformers.totals import JobTotals
+from procguard.adapters.transformers.training_data import TrainingData
 from procguard.adapters.transformers.weights import Weights
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.client.writer_election import WriterElection
@@ -43,6 +53,7 @@ PROGRESS = "progress of the trainer"
 CALLBACKS = "state of the callbacks"
 TOTALS = "totals of the job"
 EPOCHS = "state of the epoch"
+MODULES = "modules outside the model"
 
 MODEL_AND_OPTIMIZER_KEYS = ("model", "optimizer")
 VERIFIED_STATE_KEYS = [f"{DEFAULT_PART}.{name}" for name in (*MODEL_AND_OPTIMIZER_KEYS, "schedule")]
@@ -108,6 +119,13 @@ class ProcGuardTrainer(BaseTrainer):
         self._reducer: Any = None
         self._batches: MicroBatches
         self._remaining_batches: list[Any] = []
+        self._generations: Generations | None = None
+        self._generated: list[Any] = []
+        self._lane_counts: list[Any] = []
+        self._step_losses: list[Any] = []
+        self._calls_left = 0
+        """How often Trainer's loop has yet to call ``training_step`` in this step."""
+        self._single_replica_error: str | None = None
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
         self._is_checkpoint_writer = True
@@ -132,11 +150,12 @@ class ProcGuardTrainer(BaseTrainer):
                 "launch it with torchrun, and set use_cpu=True to train on CPUs"
             )
         self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
+        self._held, self._generations, self._step_losses = HeldModules(self), None, []
         self._manager = manager = replica.join(
             self.args.device,
             self._heal,
             self._healing_state,
-            [PROGRESS, CALLBACKS, TOTALS, EPOCHS],
+            [PROGRESS, CALLBACKS, TOTALS, EPOCHS, MODULES],
             [self, *self.callback_handler.callbacks],
         )
         self._writer = CheckpointWriter(
@@ -146,6 +165,8 @@ class ProcGuardTrainer(BaseTrainer):
         # ``prepare_data_loader`` a no-op until Trainer has prepared the training loader, which it prepares
         # before any other loader.
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
+        if self._matches_torchrun and self._expected_replicas > 1 and drops_last_on_several_ranks(self.args):
+            self.args.dataloader_drop_last = True
         persistent = self.args.dataloader_persistent_workers
         # Disable persistent DataLoader workers, which keep their RNG state between evaluations. A healed
         # replica has run fewer evaluations than its peers, so its results would differ from theirs.
@@ -173,26 +194,28 @@ class ProcGuardTrainer(BaseTrainer):
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
         """Make Trainer run all steps as one long epoch. ``Epochs`` emits the real epoch events."""
         self.accelerator.__dict__.pop("prepare_data_loader", None)
-        replica, max_steps = self._replica, args.max_steps
-        seed = args.seed if args.data_seed is None else args.data_seed
-        replica.detect_parallelism(self.model)
-        self._loader = replica.loader(self.manager, dataloader, seed, args.gradient_accumulation_steps)
-        order = self._loader.sampler.order
-        if self._replicas is None:
-            self._replicas = self.manager.expected_replicas
-        step_size = replica.options.global_batch_size or order.share_size * (self._replicas or 1)
-        if self._loader.is_streaming and max_steps <= 0:
-            raise UsageError("the length of a stream is unknown; set max_steps in TrainingArguments")
-        size = max_steps * step_size if self._loader.is_streaming else order.dataset_size
-        steps_per_epoch = -(-size // step_size)
-        if max_steps <= 0:
-            max_steps = round(args.num_train_epochs * steps_per_epoch)
+        self._replica.detect_parallelism(self.model)
+        self._data = data = TrainingData(
+            self, self._replica, dataloader, self._expected_replicas, self._matches_torchrun
+        )
+        self._loader, max_steps = data.loader, data.max_steps()
+        if data.torchrun is not None and generates_samples(self):
+            self._generations = Generations(self, data.torchrun, self._loader.sampler)
         self.pop_callback(Epochs)
-        self._epochs = Epochs(self, steps_per_epoch)
+        self._epochs = Epochs(self, data.steps_per_epoch(), self._held.train_begun)
         self.callback_handler.callbacks.insert(0, self._epochs)
         self.manager.require_alike(f"trainer: {max_steps} steps")
-        counted = replica.options.global_batch_size or order.share_size
-        return 1, max_steps, size, max_steps * counted, counted, max_steps * order.batches_per_step, max_steps
+        counted = self._loader.sampler.order.share_size if data.global_batch_size is None else data.step_size
+        batches = max_steps * args.gradient_accumulation_steps
+        return 1, max_steps, data.size(), max_steps * counted, counted, batches, max_steps
+
+    @property
+    def _expected_replicas(self) -> int:
+        return self._replicas or self.manager.expected_replicas
+
+    @property
+    def _has_fixed_batch(self) -> bool:
+        return self._loader.sampler.global_batch is not None
 
     def on_prepared(self, resume_from_checkpoint: Any) -> None:
         """Set up gradient averaging for the model that Trainer has wrapped, and restore the data position."""
@@ -205,14 +228,23 @@ class ProcGuardTrainer(BaseTrainer):
                 f"the data was divided among {data_ranks} ranks, but parallelism_config leaves "
                 f"{replica.parallelism.data_ranks} data-parallel ranks; use DDP or FSDP2 over all ranks"
             )
+        self._single_replica_error = self._data.single_replica_error
+        if outside := self._held.trained_outside_model():
+            self._single_replica_error = (
+                f"the optimizer trains parameters that are not in the model ({outside}), so their gradients "
+                "would not be averaged and checkpoint_dir could not save them; make their module an "
+                "attribute of the model"
+            )
+            if self.manager.has_checkpoints:
+                raise UsageError(self._single_replica_error)
+        self._check_replicas(self._expected_replicas)
         loop_of(self.manager).has_scaler = self.accelerator.scaler is not None
         # ``_reducer`` wraps the model only to install the gradient-averaging hooks.
         self._reducer = PreparedModel(self.manager, model, replica.parallelism.local_group, None)
-        if resume_from_checkpoint and not resume_from(
-            self.manager, self._loader, Path(resume_from_checkpoint)
-        ):
-            step = self.state.global_step
-            resume(self.manager, {"step": step, "batches_committed": step * (self._replicas or 1)})
+        if resume_from_checkpoint:
+            self._held.load(Path(resume_from_checkpoint), replica.rank)
+            if not resume_from(self.manager, self._loader, Path(resume_from_checkpoint)):
+                resume(self.manager, self._data.progress_at(self.state.global_step))
         self.manager.exclude_from_state_check(buffer_keys(self.model, "model"))
         self.manager.settings.add_scheduler("the scheduler", self.lr_scheduler)
         trained = ModelState(self.model, self.optimizer, replica.all_ranks, Weights(self.model))
@@ -220,6 +252,11 @@ class ProcGuardTrainer(BaseTrainer):
             trained, self._loader.sampler, {DEFAULT_PART: ("transformers", self._other_state)}
         )
         replica.start(self.manager, state, [self.optimizer], VERIFIED_STATE_KEYS, lambda: self._loader.epoch)
+        self._data.align_repeats()
+
+    def _check_replicas(self, count: int) -> None:
+        if count > 1 and self._single_replica_error is not None:
+            raise UsageError(self._single_replica_error)
 
     @property
     def _other_state(self) -> StateFns:
@@ -233,20 +270,23 @@ class ProcGuardTrainer(BaseTrainer):
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Start a step and load its micro-batches.
 
-        With ``global_batch_size``, only the first is returned, and ``training_step`` runs the rest.
+        Trainer expects ``gradient_accumulation_steps`` batches. With a fixed global batch, a replica can have
+        more, which the last ``training_step`` runs, or fewer, in which case the first calls do nothing.
         """
         if self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
         self._writer.flush()
         self._batches = self._loader.micro_batches()
         self._remaining_batches = self._batches.peek()
+        self._check_replicas(self.manager.num_participants())
+        self._generated, self._lane_counts, self._step_losses = [], [], []
         self._writer.elect()
         self.state.is_world_process_zero = self.is_world_process_zero()
         self._totals.begin_step(self._remaining_batches, contributes=self._loader.sampler.contributes)
         count = self.count_items(self._remaining_batches, device)
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
-            if self._replica.options.global_batch_size is None:
+            if not self._has_fixed_batch:
                 # Divide the loss by the mean token count across replicas, to weight all tokens equally.
                 self.manager.allreduce(count).wait()
             else:
@@ -255,15 +295,35 @@ class ProcGuardTrainer(BaseTrainer):
                 # loss by the number of ranks.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
-        return self._remaining_batches[: self.args.gradient_accumulation_steps], count
+        elif count is not None and self._data.torchrun is not None:
+            self._lane_counts = self._count_by_lane(self._data.torchrun.layout.lanes, device)
+        self._calls_left = calls = self.args.gradient_accumulation_steps
+        idle = self._remaining_batches[:1] * (calls - len(self._remaining_batches))
+        return idle + self._remaining_batches[:calls], count
+
+    def _count_by_lane(self, lanes: int, device: Any) -> list[Any]:
+        """Return the loss divisor of each batch, if each rank of torchrun divides by its own token count."""
+        own = [place.share % lanes for place in self._loader.sampler.step_places]
+        batches: dict[int, list[Any]] = {}
+        for lane, batch in zip(own, self._remaining_batches, strict=True):
+            batches.setdefault(lane, []).append(batch)
+        counts = {lane: self.count_items(each, device) * len(batches) for lane, each in batches.items()}
+        return [counts[lane] for lane in own]
 
     # --- the step -----------------------------------------------------------------------------------
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        if self._is_nested:
+            return self._forward_and_backward(model, inputs, num_items_in_batch)
+        if 0 < len(self._remaining_batches) < self._calls_left:
+            self._calls_left -= 1
+            return torch.zeros((), device=self.args.device)
         loss = self._forward_and_backward(model, inputs, num_items_in_batch)
-        if self._is_nested or (self._remaining_batches and self._replica.options.global_batch_size is None):
-            return loss
-        loss = self._finish_batches(model, num_items_in_batch, [loss])
+        self._calls_left -= 1
+        self._step_losses.append(loss)
+        if self._calls_left:  # with a fixed global batch, the last call returns the loss of the whole job
+            return torch.zeros_like(loss) if self._has_fixed_batch else loss
+        loss = self._finish_batches(model, num_items_in_batch, self._step_losses)
         while not self._try_commit():
             if self.manager.should_stop():  # stop retrying, because a new quorum may never form
                 raise StopRequested
@@ -288,7 +348,7 @@ class ProcGuardTrainer(BaseTrainer):
                     raise UsageError(BAD_OVERRIDE_ERROR)
         finally:
             self._is_nested = False
-        if self._replica.options.global_batch_size is None:
+        if not self._has_fixed_batch:
             return losses[-1]
         return losses[-1].new_tensor(self._batches.average(sum(losses)))
 
@@ -299,10 +359,17 @@ class ProcGuardTrainer(BaseTrainer):
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
         if not self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
+        if self._generations is not None and not self._generated:
+            self._generated = self._generations.inputs(self._remaining_batches)
+        if self._lane_counts:
+            num_items_in_batch = self._lane_counts.pop(0)
         del self._remaining_batches[0]
         self._loader.take()
         self.current_gradient_accumulation_steps = len(self._batches)
-        with self._reducer.no_sync() if self._remaining_batches else nullcontext():
+        with (
+            self._reducer.no_sync() if self._remaining_batches else nullcontext(),
+            self.using_inputs(self._generated.pop(0)) if self._generated else nullcontext(),
+        ):
             return super().training_step(model, inputs, num_items_in_batch)
 
     # --- evaluation and logs ------------------------------------------------------------------------
@@ -319,7 +386,8 @@ class ProcGuardTrainer(BaseTrainer):
             self.state.is_world_process_zero = (
                 not self._replica.rank and WriterElection(self._manager).is_first_alive()
             )
-        super().log(*args, **kwargs)
+        with nullcontext() if self.state.is_world_process_zero else without_completion_logs(self):
+            super().log(*args, **kwargs)
 
     # --- state --------------------------------------------------------------------------------------
 
@@ -327,17 +395,22 @@ class ProcGuardTrainer(BaseTrainer):
         parts = {
             name: part.state_dict() for name, part in self._stateful_objects().items() if name not in exclude
         }
-        return parts | {
-            PROGRESS: dump_progress(self),
-            TOTALS: self._totals.state_dict(),
-            EPOCHS: self._epochs.state(),
-        }
+        return (
+            parts
+            | {
+                PROGRESS: dump_progress(self),
+                TOTALS: self._totals.state_dict(),
+                EPOCHS: self._epochs.state(),
+            }
+            | ({MODULES: held} if (held := self._held.state_dict()) else {})
+        )
 
     def _resume(self, state: dict[str, Any]) -> None:
         """Load a ProcGuard checkpoint, but keep the current values of ``FIELDS_FROM_TRAINING_ARGS``."""
         for name, part in self._stateful_objects().items():
             if name in state:
                 part.load_state_dict(state[name])
+        self._held.load_state_dict(state.get(MODULES, {}))
         own = {name: getattr(self.state, name) for name in FIELDS_FROM_TRAINING_ARGS}
         load_progress(self, state[PROGRESS])
         if TOTALS in state:
@@ -357,6 +430,7 @@ class ProcGuardTrainer(BaseTrainer):
     def _load(self, state: dict[str, Any]) -> None:
         for name, part in self._stateful_objects().items():
             part.load_state_dict(state[name])
+        self._held.load_state_dict(state.get(MODULES, {}))
         load_progress(self, state[PROGRESS])
         self._totals.load_state_dict(state[TOTALS])
 

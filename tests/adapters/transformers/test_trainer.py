@@ -269,7 +269,7 @@ class Tokens:
 
     def __init__(self, learned: int) -> None:
         self._labels = torch.tensor([[1] * learned + [-100] * (10 - learned)])
-        self.sampler = SimpleNamespace(contributes=True)
+        self.sampler = SimpleNamespace(contributes=True, global_batch=None)
 
     def micro_batches(self):
         return SimpleNamespace(peek=lambda: [{"labels": self._labels}])

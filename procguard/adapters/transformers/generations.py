@@ -1,0 +1,59 @@
+"""Keeps the samples that TRL's trainers generate with their prompts, when lanes move between replicas."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from procguard.adapters.torch.data.batch_schedule import BatchSchedule
+from procguard.adapters.transformers.sample_order import TorchrunOrder
+
+TOKENS = "num_items_in_batch"
+
+
+class Generations:
+    """Gives each lane (see ``sample_order``) its own buffer, where the trainer has only one.
+
+    A replica that has no buffer for a lane generates again from the same prompts, as TRL does after a resume.
+    """
+
+    def __init__(self, trainer: Any, order: TorchrunOrder, schedule: BatchSchedule) -> None:
+        self._trainer, self._order, self._schedule = trainer, order, schedule
+        self._buffers: dict[tuple[int, int], Any] = {}
+        """By lane and number of the generation."""
+        self._inputs: dict[int, dict[str, Any]] = {}
+        """By share. A retried step does not generate again."""
+
+    def inputs(self, batches: list[Any]) -> list[dict[str, Any]]:
+        """Return the model inputs for all of the step's batches. This is a collective."""
+        layout, shares = self._order.layout, [place.share for place in self._schedule.step_places]
+        buffers, inputs = {}, {}
+        for share, batch in zip(shares, batches, strict=True):
+            epoch, index = self._order.locate(share)
+            number = epoch * self._order.batches_per_epoch + index
+            key = share % layout.lanes, number // layout.repeats
+            if share in self._inputs:
+                inputs[share] = self._inputs[share]
+            else:
+                inputs[share], self._buffers[key] = self._trainer.generate_inputs(
+                    batch, number, self._buffers.get(key)
+                )
+            buffers[key] = self._buffers[key]
+        self._buffers, self._inputs = buffers, inputs
+        return self._with_job_tokens(inputs)
+
+    def _with_job_tokens(self, inputs: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
+        """Replace each lane's token count, which normalizes the loss, with the mean over all lanes."""
+        if not all(TOKENS in each for each in inputs.values()):
+            return [dict(each) for each in inputs.values()]
+        layout = self._order.layout
+        parts = [share // layout.lanes % layout.accumulation for share in inputs]
+        sums = torch.zeros(2, layout.accumulation, device=self._trainer.args.device)
+        if self._schedule.contributes:
+            for part, each in zip(parts, inputs.values(), strict=True):
+                sums[0, part] += each[TOKENS]
+                sums[1, part] += 1
+        self._trainer.manager.allreduce(sums, "sum").wait()
+        means = sums[0] / sums[1].clamp(min=1)
+        return [each | {TOKENS: means[part]} for part, each in zip(parts, inputs.values(), strict=True)]

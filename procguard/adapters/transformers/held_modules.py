@@ -1,0 +1,114 @@
+"""The modules that a trainer or its callbacks hold in addition to the model, such as a reference model."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.model.parallelism import fsdp_modules
+from procguard.client.healing.shards import is_dtensor
+
+FILE = "procguard_modules_{rank}.pt"
+MAX_ITEMS = 1000
+"""How many items of a container are searched. A longer one, such as a dataset, holds no modules."""
+
+
+class HeldModules:
+    """Saves and restores the held modules that have changed since this object was created.
+
+    A constant reference model therefore adds nothing to heals and checkpoints. A module counts as held if it
+    is an attribute, or an item of an attribute that is a list, tuple or dict.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._initial = {name: _sums(tensors) for name, tensors in self._tensors().items()}
+        self._early: dict[str, dict[str, torch.Tensor]] | None = {}
+        """The state that was loaded before ``on_train_begin``, in which a callback may create its module."""
+
+    def state_dict(self) -> dict[str, dict[str, torch.Tensor]]:
+        return {
+            name: {key: tensor.detach() for key, tensor in tensors.items()}
+            for name, tensors in self._tensors().items()
+            if _sums(tensors) != self._initial.get(name)
+        }
+
+    def load_state_dict(self, state: dict[str, dict[str, torch.Tensor]]) -> None:
+        if self._early is not None:
+            self._early = {
+                name: {key: tensor.to("cpu", copy=True) for key, tensor in each.items()}
+                for name, each in state.items()
+            }
+        for name, tensors in self._tensors().items():
+            for key in tensors.keys() & state.get(name, {}).keys():
+                tensors[key].detach().copy_(state[name][key])
+
+    def train_begun(self) -> None:
+        """Call after the callbacks' ``on_train_begin``."""
+        early, self._early = self._early, None
+        if early:
+            self.load_state_dict(early)
+
+    def save(self, directory: Path, rank: int) -> None:
+        """Add the state to a checkpoint of ``Trainer``."""
+        if state := self.state_dict():
+            directory.mkdir(parents=True, exist_ok=True)
+            torch.save(state, directory / FILE.format(rank=rank))
+
+    def load(self, directory: Path, rank: int) -> None:
+        for path in (directory / FILE.format(rank=each) for each in (rank, 0)):
+            if path.exists():
+                self.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
+                return
+
+    def trained_outside_model(self) -> str | None:
+        """Describe the optimizer's parameters that the model does not have, or return None."""
+        groups = self._trainer.optimizer.param_groups
+        outside = {id(each) for group in groups for each in group["params"] if each.requires_grad}
+        if not (outside := outside - set(map(id, self._trainer.model.parameters()))):
+            return None
+        held = [(name, *item) for name, tensors in self._tensors().items() for item in tensors.items()]
+        names = [f"{name}.{key}" for name, key, tensor in held if id(tensor) in outside]
+        return ", ".join(names[:3]) or f"{len(outside)} tensors"
+
+    def _tensors(self) -> dict[str, dict[str, torch.Tensor]]:
+        """Return each module's parameters and buffers, without the model's and without duplicates."""
+        model, found = self._trainer.model, dict[str, dict[str, torch.Tensor]]()
+        modules = [
+            (name, each) for name, each in self._modules() if each not in (model, self._trainer.model_wrapped)
+        ]
+        seen = {id(each) for each in (*model.parameters(), *model.buffers())} if modules else set()
+        for name, module in modules:
+            for sharded in fsdp_modules(module):
+                sharded.reshard()
+            for key, tensor in (*module.named_parameters(), *module.named_buffers()):
+                if id(tensor) not in seen and not tensor.is_meta:
+                    seen.add(id(tensor))
+                    found.setdefault(name, {})[key] = tensor
+        return found
+
+    def _modules(self) -> Iterator[tuple[str, nn.Module]]:
+        owners, counts = {"trainer": self._trainer}, Counter[str]()
+        for callback in self._trainer.callback_handler.callbacks:
+            counts[kind := type(callback).__name__] += 1
+            owners[f"{kind} {counts[kind]}"] = callback
+        for owner, value in owners.items():
+            for attribute, held in sorted(getattr(value, "__dict__", {}).items()):
+                items: Iterable[tuple[Any, Any]] = [("", held)]
+                if isinstance(held, (dict, list, tuple)):
+                    items = held.items() if isinstance(held, dict) else enumerate(held)
+                for key, item in islice(items, MAX_ITEMS):
+                    if isinstance(item, nn.Module):
+                        yield f"{owner}.{attribute}" + ("" if item is held else f"[{key}]"), item
+
+
+def _sums(tensors: dict[str, torch.Tensor]) -> list[str]:
+    """Read the values: an update through ``.data`` leaves no other trace. As text, NaN equals NaN."""
+    local = (each.to_local() if is_dtensor(each) else each for each in tensors.values())
+    return [repr(each.detach().sum(dtype=torch.float64).item()) for each in local]

@@ -1,0 +1,46 @@
+"""Recognizes the ``Trainer`` subclasses of TRL and sentence-transformers, without importing them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+GENERATING_TRAINERS = ("GRPOTrainer", "RLOOTrainer", "DistillationTrainer")
+
+
+def generates_samples(trainer: Any) -> bool:
+    """Return whether a trainer generates from a batch of prompts, and uses the result in several batches."""
+    return _inherits(trainer, "trl.trainer.", *GENERATING_TRAINERS)
+
+
+def is_repeat_sampler(sampler: Any) -> bool:
+    """Return whether a sampler yields ``batch_size`` prompts ``repeat_count`` times, as TRL's does."""
+    return _inherits(sampler, "trl.", "RepeatSampler")
+
+
+def drops_last_on_several_ranks(args: Any) -> bool:
+    """Return whether the arguments turn on ``dataloader_drop_last`` under torchrun."""
+    return _inherits(
+        args,
+        "sentence_transformers.",
+        "BaseTrainingArguments",
+        "SentenceTransformerTrainingArguments",
+        "CrossEncoderTrainingArguments",
+    )
+
+
+@contextmanager
+def without_completion_logs(trainer: Any) -> Iterator[None]:
+    """Keep TRL from writing its table of completions, which it does on rank 0 of every replica."""
+    if is_logging := vars(trainer).get("log_completions"):
+        trainer.log_completions = False
+    try:
+        yield
+    finally:
+        if is_logging:
+            trainer.log_completions = is_logging
+
+
+def _inherits(value: Any, package: str, *names: str) -> bool:
+    return any(each.__module__.startswith(package) and each.__name__ in names for each in type(value).__mro__)

@@ -1,0 +1,183 @@
+"""The order in which ``Trainer`` draws samples, and the batches that it gives to each rank under torchrun.
+
+A job has an ``order_seed`` if it began in this order. A job without one continues in ``ElasticLoader``'s own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import cycle, islice
+from typing import Any
+
+import torch
+from torch.utils.data import RandomSampler, WeightedRandomSampler
+
+from procguard.adapters.torch.data.batch_order import BatchOrder, BatchPosition
+from procguard.adapters.torch.data.custom_order import CustomOrder, sampler_chain
+from procguard.adapters.torch.data.global_batch import GlobalBatch
+from procguard.adapters.torch.data.indexed_source import split_batch_sampler, standard_shuffle
+
+COMPARED_BATCHES = 256
+"""How many batches ``repeats_batches`` inspects."""
+
+
+class TrainerDraws:
+    """Iterates over a sampler as ``Trainer`` does, but in any epoch and as often as needed."""
+
+    def __init__(self, sampler: Any) -> None:
+        self.source, self._seed = sampler, 0
+        chain = list(sampler_chain(sampler))
+        self._shuffled = [each for each in chain if isinstance(each, RandomSampler)]
+        found = [getattr(each, "generator", None) for each in chain if each not in self._shuffled]
+        self._generators = [each for each in found if isinstance(each, torch.Generator)]
+        self._initial = self._states()
+        self._next = 0, self._initial
+        """An epoch, and the generators' states at its start."""
+        self._is_stateless: bool | None = None if self._generators else True
+
+    def draw(self, epoch: int, seed: int) -> list[Any]:
+        self._seed = seed
+        if self._is_stateless is None:  # a sampler that seeds its generator needs no earlier epochs
+            self._is_stateless = self._pass(0, self._initial) == self._pass(0, self._states())
+        if self._is_stateless:
+            return self._pass(epoch, self._initial)
+        first, states = self._next if self._next[0] <= epoch else (0, self._initial)
+        for each in range(first, epoch + 1):
+            items, states = self._pass(each, states), self._states()
+        self._next = epoch + 1, states
+        return items
+
+    def _states(self) -> list[torch.Tensor]:
+        return [each.get_state() for each in self._generators]
+
+    def _pass(self, epoch: int, states: list[torch.Tensor]) -> list[Any]:
+        for generator, state in zip(self._generators, states, strict=True):
+            generator.set_state(state)
+        for each in sampler_chain(self.source):
+            if hasattr(each, "set_epoch"):
+                each.set_epoch(epoch)
+        originals = [each.generator for each in self._shuffled]
+        for each in self._shuffled:  # like Accelerate's ``SeedableRandomSampler``
+            each.generator = torch.Generator().manual_seed(self._seed + epoch)
+        try:
+            # A batch sampler may reuse its list.
+            return [list(item) if isinstance(item, list) else item for item in self.source]
+        finally:
+            for each, generator in zip(self._shuffled, originals, strict=True):
+                each.generator = generator
+
+
+class TrainerOrder(CustomOrder):
+    """A sampler's epochs in ``Trainer``'s order, cut or extended to its ``len()``, which may be an estimate.
+
+    Args:
+        order_seed: returns the seed of the job, or None if it did not begin in ``Trainer``'s order.
+    """
+
+    def __init__(
+        self, sampler: Any, seed: int, batch_size: int | None, order_seed: Callable[[], int | None]
+    ) -> None:
+        self._draws = TrainerDraws(sampler)
+        self._order_seed: Callable[[], int | None] = lambda: None  # the checksum is the same in all releases
+        super().__init__(sampler, seed, batch_size)
+        self._order_seed = order_seed
+
+    def items(self, epoch: int, seed: int) -> Iterable[Any]:
+        order_seed = self._order_seed()
+        items = super().items(epoch, seed) if order_seed is None else self._draws.draw(epoch, order_seed)
+        return islice(cycle(items), self.length)
+
+    def repeats_batches(self, ranks: int) -> bool:
+        """Return whether a rank usually gets the same batch twice in a row."""
+        if isinstance(self.source, (RandomSampler, WeightedRandomSampler)):
+            return False
+        batches = [tuple(self._batch(0, index)) for index in range(min(COMPARED_BATCHES, self._batches))]
+        repeated = sum(first == second for first, second in zip(batches, batches[ranks:], strict=False))
+        return len(set(batches)) > 1 and 2 * repeated >= len(batches) - ranks > 0
+
+    @property
+    def _batches(self) -> int:
+        return self.length if self.yields_batches else -(-self.length // self.batch_size)
+
+    def _batch(self, epoch: int, index: int) -> list[int]:
+        if self.yields_batches:
+            return self.indices(epoch, *self.drawn_epoch(epoch).bounds[index : index + 2])
+        return self.indices(epoch, index * self.batch_size, (index + 1) * self.batch_size)
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The shape of the torchrun job. A *lane* is the data of one of the launched replicas."""
+
+    lanes: int
+    ranks: int
+    """The data-parallel ranks of one replica."""
+    accumulation: int
+    even_batches: bool = True
+    """Accelerate's option to fill the last batches of an epoch with its first samples."""
+    keeps_lanes: bool = False
+    """Whether one replica must train on all of a lane's batches in a step."""
+    repeats: int = 1
+    """For how many consecutive micro-batches a lane gets the same samples."""
+
+    @property
+    def world_size(self) -> int:
+        return self.lanes * self.ranks
+
+
+class TorchrunOrder(TrainerOrder):
+    """Gives each step the micro-batches that it has under torchrun, whichever replicas are alive.
+
+    A step has ``accumulation * lanes`` shares, and share ``n`` belongs to lane ``n % lanes``. If the last
+    step of an epoch has fewer micro-batches, its other shares are assigned to no replica.
+
+    Attributes:
+        batches_per_epoch: the micro-batches of one rank under torchrun.
+    """
+
+    def __init__(
+        self, batches: Any, dataset: Any, seed: int, layout: Layout, order_seed: Callable[[], int | None]
+    ) -> None:
+        sampler, batch_size = split_batch_sampler(batches)
+        super().__init__(sampler, seed, batch_size, order_seed)
+        self.layout, self._samples_per_epoch = layout, self.size
+        self._shuffles = None if batch_size is None else standard_shuffle(sampler, dataset)
+        drops_last, world_size = getattr(batches, "drop_last", False), layout.world_size
+        self._fills_batches = (
+            world_size > 1 and layout.even_batches and getattr(batches, "batch_size", None) is not None
+        )
+        self.batches_per_epoch = len(batches) // world_size if drops_last else -(-len(batches) // world_size)
+        self.steps_per_epoch = -(-self.batches_per_epoch // layout.accumulation)
+        self.global_batch_size = layout.accumulation * world_size * self.batch_size
+        self.size, self.has_equal_batches = self.steps_per_epoch * self.global_batch_size, True
+
+    @property
+    def _follows_torchrun(self) -> bool:
+        return self._order_seed() is not None or self.layout.repeats > 1
+
+    def locate(self, share: int) -> tuple[int, int]:
+        """Return a share's epoch, and the index of its micro-batch in its lane."""
+        return divmod(share // self.layout.lanes, self.steps_per_epoch * self.layout.accumulation)
+
+    def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
+        if not self._follows_torchrun:
+            ranks = order.group_rank, order.group_world_size
+            order = BatchOrder(
+                self._samples_per_epoch, self.batch_size, 1, *ranks, bool(self._shuffles), order.seed
+            )
+            return super().samples(order, place) if self._shuffles is None else order.samples(place)
+        epoch, index = divmod(order.batch_index(place), self.size // self.batch_size)
+        if self._fills_batches and index >= self._batches - 1:
+            indices = self.drawn_epoch(epoch).indices
+            own = self._batch(epoch, index) if index < self._batches else []
+            first = 0 if own else index * self.batch_size - len(indices)
+            return own + [int(indices[(first + n) % len(indices)]) for n in range(self.batch_size - len(own))]
+        return self._batch(epoch, index % self._batches)
+
+    def divide(self, shares: range, index: int, participants: int) -> Sequence[int]:
+        used = [n for n in shares if not self._follows_torchrun or self.locate(n)[1] < self.batches_per_epoch]
+        if not self.layout.keeps_lanes:
+            return [used[n] for n in GlobalBatch(len(used)).shares_for(0, index, participants)]
+        lanes = GlobalBatch(self.layout.lanes).shares_for(0, index, participants)
+        return [share for share in used if share % self.layout.lanes in lanes]
