@@ -150,7 +150,7 @@ class Faults(transformers.TrainerCallback):
             and (not step or step >= self._together)
             and manager.num_participants() < 2
         ):
-            manager.report_error(RuntimeError("waiting for the other replica"))
+            manager.abandon_step()
             time.sleep(0.05)
 
 
