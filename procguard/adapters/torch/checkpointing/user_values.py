@@ -27,6 +27,7 @@ from procguard.client.step.train_state import StateFns
 from procguard.errors import UsageError
 
 TYPE_KEY = "__procguard_type__"
+_ATTRIBUTES_KEY = "__procguard_attributes__"
 _MAPPINGS, _SEQUENCES = (dict, OrderedDict, Counter), (list, tuple)
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, torch.Tensor})
 _COLLECTIONS: dict[str, Any] = {"set": set, "frozenset": frozenset, "Size": torch.Size}
@@ -38,6 +39,11 @@ _log = logging.getLogger(__name__)
 
 class _StandIn(SimpleNamespace):
     """Holds the fields of a dataclass that the live state does not reveal."""
+
+    procguard_attributes: set[str]
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return hash(frozenset(vars(self).items()))
 
 
 def with_plain_values(load: Callable[[Any], Any], save: Callable[[], Any]) -> StateFns:
@@ -71,8 +77,24 @@ def to_plain(value: Any, parents: tuple[int, ...] = ()) -> Any:
     if isinstance(value, np.dtype) and value.kind in "biufcmMSU":
         return {TYPE_KEY: "numpy.dtype", "text": value.str}
     if (fields := _fields(value)) is not None:
-        return {TYPE_KEY: _record_tag(kind)} | {name: convert(each) for name, each in fields.items()}
+        record: dict[str, Any] = {name: convert(each) for name, each in fields.items()}
+        # ``__post_init__`` may add data, but also a logger or a model, which the live object keeps.
+        others = {
+            name: convert(each) for name, each in getattr(value, "__dict__", {}).items() if name not in fields
+        }
+        if others := {name: each for name, each in others.items() if _is_plain(each)}:
+            record[_ATTRIBUTES_KEY] = others
+        return {TYPE_KEY: _record_tag(kind)} | record
     return value
+
+
+def _is_plain(value: Any, depth: int = 0) -> bool:
+    if type(value) in _MAPPINGS or type(value) in _SEQUENCES:
+        items = [*value, *value.values()] if isinstance(value, dict) else value
+        return depth < DEPTH_MAX and all(_is_plain(each, depth + 1) for each in items)
+    return type(value) in _SCALARS or (
+        isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufc"
+    )
 
 
 def from_plain(state: Any, read_live: Callable[[], Any]) -> Any:
@@ -110,6 +132,7 @@ class _Restorer:
         return self._record(tag, fields, self._live_at(path))
 
     def _record(self, tag: str, fields: dict[str, Any], live: Any) -> Any:
+        attributes = fields.pop(_ATTRIBUTES_KEY, {})
         if _fields(live) is None or _record_tag(type(live)) != tag:
             live = None
         kind = self._classes.get(tag) if live is None else type(live)
@@ -121,7 +144,7 @@ class _Restorer:
             name = tag.partition(" ")[2]
             if tag.startswith("namedtuple"):
                 return namedtuple(name, list(fields), rename=True)(*fields.values())
-            return type(name, (_StandIn,), {})(**fields)
+            return type(name, (_StandIn,), {"procguard_attributes": set(attributes)})(**attributes | fields)
         names = _field_names(kind)
         if differing := sorted(fields.keys() ^ set(names)):
             self._warn(f"The fields {differing} are only in the saved {tag} or only in the script's")
@@ -134,6 +157,7 @@ class _Restorer:
         record = object.__new__(kind) if live is None else copy.copy(live)
         for name in names:
             object.__setattr__(record, name, values[name])
+        getattr(record, "__dict__", {}).update(attributes)
         return record
 
     @cached_property
@@ -205,7 +229,7 @@ def _field_names(kind: Any) -> list[str]:
 def _fields(value: Any) -> dict[str, Any] | None:
     """Return the fields of a dataclass or named tuple, or None for any other value."""
     if isinstance(value, _StandIn):
-        return vars(value)
+        return {name: each for name, each in vars(value).items() if name not in value.procguard_attributes}
     names = _field_names(type(value))
     if not names and not dataclasses.is_dataclass(type(value)):
         return None

@@ -439,6 +439,30 @@ def test_a_saved_class_that_the_live_state_lacks_is_replaced_by_a_stand_in_and_n
         from_plain({TYPE_KEY: "os.getcwd"}, dict)
 
 
+def test_a_set_can_hold_stand_ins():
+    saved = to_plain({Progress(1), Progress(2)})
+    assert to_plain(from_plain(saved, set)) == saved
+
+
+def test_a_dataclass_keeps_the_data_in_attributes_that_are_not_fields():
+    @dataclasses.dataclass
+    class Meter:
+        name: str
+
+        def __post_init__(self):
+            self.seen, self.report = {"count": 0}, lambda: None
+
+    meter, live = Meter("loss"), Meter("loss")
+    meter.seen["count"] = 9
+    encode(saved := to_plain(meter))
+    assert vars(from_plain(saved, lambda: live)) == {
+        "name": "loss",
+        "seen": {"count": 9},
+        "report": live.report,
+    }
+    assert to_plain(from_plain(saved, dict)) == saved
+
+
 def test_a_field_that_was_added_since_the_save_takes_its_default(caplog):
     class Best(NamedTuple):
         step: int
