@@ -19,7 +19,7 @@ from procguard.wire.codec import try_decode
 from procguard.wire.roster_messages import Presence, RosterAnswer
 from sim.clock import Alarm
 from sim.jobs.hosted.site import Host, Site
-from sim.jobs.hosted.storage import SharedPath
+from sim.jobs.hosted.storage import SharedStorage
 from sim.jobs.stage import Node
 from sim.jobs.system import Condition, JobThread, current_task
 from sim.network import MemberEnd
@@ -132,7 +132,7 @@ class HostingLoop:
         return Observer(MemberEnd(*self._site.route(self._host, address), on_input), RECONNECT_S)
 
     def _access(self, effect: core.AccessLease) -> None:
-        directory: Any = SharedPath(self._host.mount)
+        directory: Any = SharedStorage(self._host.mount)
         record = effect.record and replace(effect.record, address=str(self._host.address))
         try:
             newest = read_lease(directory) if record is None else append_lease(directory, record)

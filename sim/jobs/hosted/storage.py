@@ -9,9 +9,7 @@ import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import BytesIO
 from random import Random
-from types import SimpleNamespace
 from unittest.mock import patch
 
 from procguard.admin import lease
@@ -42,51 +40,42 @@ class Mount:
         return self.files
 
 
-class SharedPath:
-    """The methods of ``pathlib.Path`` that the lease uses. It also stands for an open file."""
+class SharedStorage:
+    """The methods of ``Storage`` that the lease uses, with the system calls of ``LocalStorage``."""
 
-    def __init__(self, mount: Mount, name: str = "") -> None:
-        self._mount, self._name = mount, name
+    def __init__(self, mount: Mount) -> None:
+        self._mount = mount
 
-    def __truediv__(self, name: str) -> SharedPath:
-        return SharedPath(self._mount, name)
+    def identity(self, directory: str) -> int:
+        return 1
 
-    def mkdir(self, parents: bool, exist_ok: bool) -> None:
-        """Do nothing, because there is only one directory."""
+    def delete(self, name: str) -> None:
+        self._mount.call().pop(os.path.basename(name), None)
 
-    def stat(self) -> SimpleNamespace:
-        return SimpleNamespace(st_ino=1)
-
-    def unlink(self) -> None:
-        if self._mount.call().pop(self._name, None) is None:
-            raise FileNotFoundError(self._name)
-
-    def names(self) -> list[str]:
+    def names(self, directory: str) -> list[str]:
         return list(self._mount.call())
 
-    def open(self, mode: str, opener: object) -> BytesIO:
-        if (content := self._mount.call().get(self._name)) is None:
-            raise FileNotFoundError(self._name)
-        return BytesIO(content)
+    def read(self, name: str, limit: int) -> bytes:
+        if (content := self._mount.call().get(os.path.basename(name))) is None:
+            raise FileNotFoundError(name)
+        return content[:limit]
 
-    def create(self, flags: int, mode: int) -> SharedPath:
-        files = self._mount.call()
-        if flags & os.O_EXCL and self._name in files:
-            raise FileExistsError(self._name)
-        files[self._name] = b""
-        return self
-
-    def write(self, content: bytes) -> None:
-        if self._name in (files := self._mount.call()):
-            files[self._name] = content
+    def create(self, name: str, content: bytes) -> bool:
+        name, files = os.path.basename(name), self._mount.call()
+        if name in files:
+            return False
+        files[name] = b""
+        try:
+            if name in self._mount.call():
+                files[name] = content
+        except OSError:
+            self.delete(name)
+            raise
+        return True
 
 
 @contextmanager
 def virtual_storage() -> Iterator[None]:
-    """Make ``admin.lease`` work on ``SharedPath`` objects."""
-    flags = {name: getattr(os, name) for name in ("O_WRONLY", "O_CREAT", "O_EXCL")}
-    system = SimpleNamespace(
-        listdir=SharedPath.names, open=SharedPath.create, close=lambda file: None, **flags
-    )
-    with patch.multiple(lease, create=True, os=system, open=SharedPath.open, write_all=SharedPath.write):
+    """Make ``admin.lease`` accept a ``SharedStorage`` in place of a directory."""
+    with patch.object(lease, "storage_at", lambda storage, retry_s: storage):
         yield
