@@ -38,13 +38,6 @@ REGISTERED_OBJECTS_KEY = "registered objects"
 _log = logging.getLogger(__name__)
 
 
-class _Default(int):
-    """Distinguishes an omitted argument from the same number, passed explicitly."""
-
-
-_ONE_OR_LAUNCHED = _Default(1)
-
-
 class Accelerator(accelerate.Accelerator):
     """A fault-tolerant ``accelerate.Accelerator``. Each replica is one process, or one ``torchrun`` job.
 
@@ -56,7 +49,7 @@ class Accelerator(accelerate.Accelerator):
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines ``len()`` of the training loader.
-            If omitted, it is the number that the launcher started.
+            None stands for the number that the launcher started.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -70,7 +63,7 @@ class Accelerator(accelerate.Accelerator):
             ``steps * num_processes``, and advances it ``num_processes`` times per step. "batches" is for a
             length taken from the unprepared loader, and advances it that often for each replica of the step,
             or ``replicas`` times that often with ``global_batch_size``. The default is "batches" if
-            you pass ``replicas`` above 1, the scheduler is prepared before the replica joins the job, and its
+            ``replicas`` is above 1, the scheduler is prepared before the replica joins the job, and its
             length is unreadable or fits whole epochs of the unprepared loader. Otherwise it is "steps".
         **kwargs: Passed to ``accelerate.Accelerator``.
 
@@ -85,7 +78,7 @@ class Accelerator(accelerate.Accelerator):
         self,
         *args: Any,
         min_replica_size: int = 1,
-        replicas: int = _ONE_OR_LAUNCHED,
+        replicas: int | None = 1,
         global_batch_size: int | None = None,
         seed_micro_batches: bool = False,
         loader: dict[str, Any] | None = None,
@@ -96,11 +89,11 @@ class Accelerator(accelerate.Accelerator):
     ) -> None:
         if schedule_counts not in (None, "steps", "batches"):
             raise UsageError(f"schedule_counts is {schedule_counts!r}; use 'steps' or 'batches'")
+        if replicas is None:
+            replicas = TrainerSettings.read().num_replica_groups or 1
         if replicas < 1:
             raise UsageError(f"replicas is {replicas}; it must be at least 1")
-        self._passed_replicas, self._schedule_counts = int(replicas), schedule_counts
-        launched = TrainerSettings.read().num_replica_groups or 1
-        self._replicas = launched if replicas is _ONE_OR_LAUNCHED else replicas
+        self._replicas, self._schedule_counts = replicas, schedule_counts
         self._options: dict[str, Any] = {"global_batch_size": global_batch_size}
         self._options |= {"seed_micro_batches": seed_micro_batches} | (loader or {})
         self._options |= {"min_replica_size": min_replica_size, "checkpoint_dir": checkpoint_dir}
@@ -199,8 +192,8 @@ class Accelerator(accelerate.Accelerator):
         counts = "steps"
         if self._manager is not None:
             reason = "it was prepared after the training loader"
-        elif self._passed_replicas == 1:  # the launcher's count must not change a released script's schedule
-            reason = "replicas is 1 or omitted. If it is sized from the unprepared loader, it will not end"
+        elif self._replicas == 1:
+            reason = "replicas is 1. If it is sized from len(loader), it will not reach its end"
         elif length is None:
             counts, reason = "batches", "its length is unreadable"
         elif fits:
@@ -208,7 +201,7 @@ class Accelerator(accelerate.Accelerator):
         else:
             reason = f"its length of {length} does not fit whole epochs of the unprepared loader"
         launched = TrainerSettings.read().num_replica_groups or 1
-        if self._passed_replicas > 1 or (launched > 1 and fits):
+        if self._replicas > 1 or (launched > 1 and fits):
             _log.warning(
                 "Assuming schedule_counts=%r for %s, because %s. Pass schedule_counts to Accelerator",
                 counts,

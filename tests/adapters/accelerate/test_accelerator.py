@@ -368,9 +368,9 @@ def test_a_loop_that_may_count_its_own_steps_warns_on_resume(setup, tmp_path, ca
     assert sum("current_step()" in text and "loader.epochs(" in text for text in caplog.messages) == warnings
 
 
-@pytest.mark.parametrize(("options", "batches"), [({}, 3), ({"replicas": 1}, 6), ({"replicas": 3}, 2)])
-def test_the_loaders_length_assumes_the_launched_replicas_by_default(setup, monkeypatch, options, batches):
+@pytest.mark.parametrize(("options", "batches"), [({}, 6), ({"replicas": None}, 3), ({"replicas": 3}, 2)])
+def test_the_loaders_length_assumes_the_launched_replicas_on_request(setup, monkeypatch, options, batches):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
     run = setup(**options)
     assert len(run.loader) == batches
-    assert run.scheduler.repeat_per_replica == (options == {"replicas": 3})
+    assert run.scheduler.repeat_per_replica == bool(options)
