@@ -33,13 +33,14 @@ def drops_last_on_several_ranks(args: Any) -> bool:
 @contextmanager
 def without_completion_logs(trainer: Any) -> Iterator[None]:
     """Keep TRL from writing its table of completions, which it does on rank 0 of every replica."""
-    if is_logging := vars(trainer).get("log_completions"):
-        trainer.log_completions = False
+    attributes = vars(trainer)  # only some of TRL's trainers have this option
+    if is_logging := attributes.get("log_completions"):
+        attributes["log_completions"] = False
     try:
         yield
     finally:
         if is_logging:
-            trainer.log_completions = is_logging
+            attributes["log_completions"] = is_logging
 
 
 def _inherits(value: Any, package: str, *names: str) -> bool:
