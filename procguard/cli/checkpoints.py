@@ -168,6 +168,7 @@ def _row(summary: Summary) -> tuple[str, ...]:
         return str(summary.step), "-", "-", f"unreadable: {summary.error}"
     when = f"{datetime.fromtimestamp(summary.time).astimezone():%Y-%m-%d %H:%M:%S %Z}"
     status = "job finished" if summary.finished else "job not finished"
+    status += "; the model has NaN or infinite values" * summary.non_finite
     return str(summary.step), when, format_bytes(summary.bytes), status
 
 

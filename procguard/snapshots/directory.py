@@ -7,6 +7,7 @@ finds all parts there publishes the checkpoint atomically (see ``layouts``), so 
 
 from __future__ import annotations
 
+import io
 import logging
 import math
 import re
@@ -57,6 +58,8 @@ class _Manifest(_Versioned):
     job: Job | None = None
     is_milestone: bool = False
     non_finite: int = 0
+    files: dict[str, int] = {}
+    """The CRC-32 of the files that only ``dcp.load`` reads."""
 
 
 class _ManifestEnvelope(msgspec.Struct):
@@ -162,6 +165,13 @@ class CheckpointDirectory:
                 parts.append(msgspec.json.decode(b"".join(_pieces(read)), type=resolved(Part)))
         return parts, manifest.time
 
+    def verify_dcp_files(self, place: str) -> None:
+        """Raise ``Damaged`` if a file that only ``dcp.load`` reads has changed. A resume ignores them."""
+        checksums = self._manifest(place).files
+        for name in checksums.keys() & {dcp_files.NON_TENSOR_FILE, dcp_files.METADATA}:
+            with self.open(place, name) as read:
+                _verify(name, _pieces(read), checksums[name])
+
     def published_at(self, step: int) -> float:
         """Return the Unix time of a checkpoint, without reading its parts. Raises like ``read``."""
         return self._manifest(self.place_of(step)).time
@@ -248,12 +258,17 @@ class CheckpointDirectory:
         if key := missing_tensor(parts):
             raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
-        with new_file(dcp_files.NON_TENSOR_FILE) as file:
-            metadata = dcp_files.write_values(file, parts)
-        with new_file(dcp_files.METADATA) as file:
-            file.write(metadata)
+        metadata = dcp_files.write_values(values := io.BytesIO(), parts)
+        files = {dcp_files.NON_TENSOR_FILE: values.getvalue(), dcp_files.METADATA: metadata}
+        for name, content in files.items():
+            with new_file(name) as file:
+                file.write(content)
         checksums = {rank: zlib.crc32(content) for rank, content in indexes.items()}
-        steps = self.steps()
+        steps, non_finite = self.steps(), sorted({key for each in parts for key in each.non_finite})
+        if non_finite and len(non_finite) > (self.merits(steps[0]).non_finite if steps else 0):
+            _log.warning(
+                "The model has NaN or infinite values at step %d, such as in %r", part.step, non_finite[0]
+            )
         manifest = msgspec.json.encode(
             _Manifest(
                 format_of(parts),
@@ -262,7 +277,8 @@ class CheckpointDirectory:
                 checksums,
                 part.job,
                 retention.is_milestone(part.step, part.keep_every, steps, self.merits),
-                len({key for each in parts for key in each.non_finite}),
+                len(non_finite),
+                {name: zlib.crc32(content) for name, content in files.items()},
             )
         )
         with new_file(MANIFEST) as file:

@@ -33,6 +33,8 @@ class Summary(NamedTuple):
     finished: bool
     """Whether the job ended normally with this checkpoint."""
     error: str | None
+    non_finite: bool = False
+    """Whether a parameter or buffer of the model holds NaN or an infinity."""
 
 
 class _OneCheckpoint(CheckpointDirectory):
@@ -65,7 +67,8 @@ def summarize(directory: CheckpointDirectory, step: int) -> Summary:
     try:
         place = directory.place_of(step)
         time, size = directory.published_at(step), sum(each.size for each in directory.storage.entries(place))
-        return Summary(step, str(directory.path / place), time, size, has_finished(directory, step), None)
+        finished, non_finite = has_finished(directory, step), bool(directory.merits(step).non_finite)
+        return Summary(step, str(directory.path / place), time, size, finished, None, non_finite)
     except (ProcGuardError, OSError) as error:
         return Summary(step, str(directory.dir_of(step)), None, None, False, str(error))
 
@@ -105,6 +108,7 @@ class StoredCheckpoint:
         for name, size in needed.items():
             if sizes.get(name, 0) < size:
                 raise Damaged(f"{name} is {'truncated' if name in sizes else 'missing'}")
+        self._directory.verify_dcp_files(self._place)
         done, total = 0, sum(each.length for each in chunks.values())
         for position in sorted(chunks):
             for piece in self.read(position[0], chunks[position]):

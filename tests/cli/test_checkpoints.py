@@ -76,6 +76,16 @@ def test_all_three_commands_work_on_a_job(place, tmp_path):  # noqa: F811
         assert load(tmp_path / "out") == {"w": (WEIGHT + step).tolist()}
 
 
+def test_weights_that_become_nan_are_reported_once_and_listed(tmp_path, monkeypatch, caplog):
+    save(tmp_path, 1)
+    monkeypatch.setitem(globals(), "WEIGHT", WEIGHT * np.nan)
+    for step in (2, 3):
+        save(tmp_path, step)
+    (warning,) = caplog.messages
+    assert "step 2" in warning and "model.w" in warning
+    assert ["NaN" in line for line in run("list", tmp_path).stdout.splitlines()[1:]] == [False, True, True]
+
+
 def test_the_commands_do_not_import_pytorch_or_numpy(tmp_path):
     save(tmp_path, 1)
     script = """
@@ -94,6 +104,8 @@ DAMAGE = {
     "archive's end": lambda at: os.truncate(at / "__0_0.distcp", (at / "__0_0.distcp").stat().st_size - 1),
     "data file": lambda at: (at / "__0_0.distcp").unlink(),
     "metadata": lambda at: (at / ".metadata").unlink(),
+    "metadata's content": lambda at: flip(at / ".metadata"),
+    "values": lambda at: os.truncate(at / "__values.distcp", 5),
     "index": lambda at: flip(at / "procguard-0.json"),
     "manifest": lambda at: flip(at / "manifest.json"),
 }

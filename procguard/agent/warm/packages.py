@@ -25,7 +25,7 @@ _DATA = """
 """
 _HTTP = """
     requests urllib3 certifi chardet charset_normalizer idna socks httpx httpx2 httpcore httpcore2 h11 anyio
-    sniffio truststore aiohttp aiohappyeyeballs aiosignal frozenlist multidict propcache yarl
+    sniffio truststore aiohttp aiohappyeyeballs aiosignal frozenlist multidict propcache yarl obstore
 """
 _UTILITIES = """
     procguard msgspec zmq psutil click rich pygments markdown_it mdurl colorama tqdm filelock packaging jinja2

@@ -1,4 +1,4 @@
-"""Keeps DataLoader workers alive when a cluster scheduler sends SIGTERM to every process of a job."""
+"""Keeps DataLoader workers alive when a cluster scheduler or a terminal signals every process of a job."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ def with_sigterm_safe_workers(loader: DataLoader[Any]) -> DataLoader[Any]:
 
 def _initialize(initialize: Callable[[int], None] | None, worker: int) -> None:
     if (parent := parent_process()) is not None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the step that Ctrl-C saves still needs its batches
         # Block SIGTERM, so that ``sigtimedwait`` can receive it along with the sender's PID.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         threading.Thread(target=_await_parent, args=(parent.pid,), daemon=True).start()
