@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from accelerate.utils import send_to_device
 
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule
 from procguard.adapters.transformers.sample_order import TorchrunOrder
+from procguard.client.healing.stream import encode
+from procguard.errors import UnsupportedState
 
 TOKENS = "num_items_in_batch"
 
@@ -42,6 +45,19 @@ class Generations:
             buffers[key] = self._buffers[key]
         self._buffers, self._inputs = buffers, inputs
         return self._with_job_tokens(inputs)
+
+    def serialized(self) -> list[Any]:
+        """Return the buffers for a replica that heals from this one, and may take over some of its lanes."""
+        buffers = [[*key, buffer] for key, buffer in self._buffers.items()]
+        try:
+            encode(buffers)
+        except UnsupportedState:  # such as images
+            return []
+        return buffers
+
+    def load(self, buffers: list[Any]) -> None:
+        device, self._inputs = self._trainer.args.device, {}
+        self._buffers = {(lane, number): send_to_device(each, device) for lane, number, each in buffers}
 
     def _with_job_tokens(self, inputs: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
         """Replace each lane's token count, which normalizes the loss, with the mean over all lanes."""

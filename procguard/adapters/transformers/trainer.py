@@ -41,6 +41,7 @@ from procguard.adapters.transformers.libraries import (
     generates_samples,
     without_completion_logs,
 )
+from procguard.adapters.transformers.loss_scale import scaled_loss
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.training_data import TrainingData
 from procguard.adapters.transformers.weights import Weights
@@ -54,6 +55,7 @@ CALLBACKS = "state of the callbacks"
 TOTALS = "totals of the job"
 EPOCHS = "state of the epoch"
 MODULES = "modules outside the model"
+GENERATIONS = "generated samples"
 
 MODEL_AND_OPTIMIZER_KEYS = ("model", "optimizer")
 VERIFIED_STATE_KEYS = [f"{DEFAULT_PART}.{name}" for name in (*MODEL_AND_OPTIMIZER_KEYS, "schedule")]
@@ -155,7 +157,7 @@ class ProcGuardTrainer(BaseTrainer):
             self.args.device,
             self._heal,
             self._healing_state,
-            [PROGRESS, CALLBACKS, TOTALS, EPOCHS, MODULES],
+            [PROGRESS, CALLBACKS, TOTALS, EPOCHS, MODULES, GENERATIONS],
             [self, *self.callback_handler.callbacks],
         )
         self._writer = CheckpointWriter(
@@ -260,7 +262,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     @property
     def _other_state(self) -> StateFns:
-        return StateFns(self._resume, partial(self._healing_state, MODEL_AND_OPTIMIZER_KEYS))
+        return StateFns(self._resume, partial(self._healing_state, (*MODEL_AND_OPTIMIZER_KEYS, GENERATIONS)))
 
     def on_epoch_resumed(self) -> None:
         """Called when training resumes mid-epoch, before the callbacks' ``on_epoch_begin`` runs again."""
@@ -359,18 +361,31 @@ class ProcGuardTrainer(BaseTrainer):
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
         if not self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
-        if self._generations is not None and not self._generated:
+        skips = self._generations is not None and self.manager.is_rehearsing()  # rewards may be expensive
+        if self._generations is not None and not (self._generated or skips):
             self._generated = self._generations.inputs(self._remaining_batches)
         if self._lane_counts:
             num_items_in_batch = self._lane_counts.pop(0)
         del self._remaining_batches[0]
         self._loader.take()
-        self.current_gradient_accumulation_steps = len(self._batches)
+        if skips:
+            return torch.zeros((), device=self.args.device)
+        self.current_gradient_accumulation_steps: float = len(self._batches)
         with (
             self._reducer.no_sync() if self._remaining_batches else nullcontext(),
             self.using_inputs(self._generated.pop(0)) if self._generated else nullcontext(),
         ):
-            return super().training_step(model, inputs, num_items_in_batch)
+            if num_items_in_batch is None or not (self._has_fixed_batch and self._batches.weight):
+                return super().training_step(model, inputs, num_items_in_batch)
+            # Give the loss the counts that it has when all replicas are alive.
+            factor = 1 / (self._batches.weight * self._expected_replicas)
+            is_one_world = self._matches_torchrun and self.args.average_tokens_across_devices
+            replicas = self._expected_replicas if is_one_world else 1
+            if factor == replicas == 1:
+                return super().training_step(model, inputs, num_items_in_batch)
+            self.current_gradient_accumulation_steps *= factor
+            with scaled_loss(self.accelerator, factor, replicas):
+                return factor * super().training_step(model, inputs, num_items_in_batch * (factor * replicas))
 
     # --- evaluation and logs ------------------------------------------------------------------------
 
@@ -395,6 +410,8 @@ class ProcGuardTrainer(BaseTrainer):
         parts = {
             name: part.state_dict() for name, part in self._stateful_objects().items() if name not in exclude
         }
+        if self._generations is not None and GENERATIONS not in exclude:
+            parts[GENERATIONS] = self._generations.serialized()
         return (
             parts
             | {
@@ -425,6 +442,8 @@ class ProcGuardTrainer(BaseTrainer):
             # ``on_heal`` has run the ``on_epoch_begin`` callbacks, but the peer's state already included
             # their effects. Load that state again, so that the effects are not applied twice.
             self._load(state)
+        if self._generations is not None:
+            self._generations.load(state.get(GENERATIONS, []))
         self._writer.on_healed()
 
     def _load(self, state: dict[str, Any]) -> None:

@@ -78,6 +78,25 @@ def language_model(prepared, **options):
     return prepared(transformers.Trainer)(llama(), args, train_dataset=rows)
 
 
+class WeightedClasses(transformers.Trainer):
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        logits = model(inputs["input_ids"]).logits
+        return torch.nn.functional.cross_entropy(logits, inputs["labels"], torch.tensor([1.0, 3.0]))
+
+
+def classifier(prepared, has_own_loss=False):
+    """The model accepts ``num_items_in_batch``, but its loss is a mean that ignores it."""
+    dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
+    model = transformers.BertForSequenceClassification(
+        transformers.BertConfig(vocab_size=9, **TINY | dropout)
+    )
+    rows = [{"input_ids": row, "labels": row[0] % 2} for row in torch.randint(1, 9, (37, 4))]
+    settings = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 3, "num_train_epochs": 3}
+    args = transformers.TrainingArguments("output", learning_rate=0.1, optim="sgd", **settings | QUIET)
+    trainer = WeightedClasses if has_own_loss else transformers.Trainer
+    return prepared(trainer)(model, args, train_dataset=rows)
+
+
 def grpo(prepared, **options):
     import datasets
     import trl

@@ -71,6 +71,8 @@ def through_failures(new_job, program, ranks, **options):
         ("distillation", 1, {}),
         ("distillation", 2, {"num_train_epochs": 4.2}),
         ("language_model", 1, {}),
+        ("classifier", 1, {}),
+        ("classifier", 1, {"has_own_loss": True}),
         pytest.param("language_model", 2, {"num_train_epochs": 5}, marks=pytest.mark.chaos),
         pytest.param("language_model", 1, {"average_tokens_across_devices": False}, marks=pytest.mark.chaos),
         pytest.param("distillation", 1, {"dataloader_num_workers": 1}, marks=pytest.mark.chaos),
