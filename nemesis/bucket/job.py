@@ -16,6 +16,7 @@ from nemesis.directory import Directory
 from nemesis.network import SWITCH_ADDRESS
 from nemesis.node_loss.job import NodeJob
 from nemesis.oracle import TOLERANCE
+from procguard.lighthouse.roster import RENEWALS_REMEMBERED
 
 PREFIX = "run"
 URL = f"s3://{BUCKET}/{PREFIX}"
@@ -34,6 +35,7 @@ class BucketJob(NodeJob):
         self._server.start()
         self._client, self._checkpoint_dir = self._server.client(), URL
         self._verified: set[int] = set()
+        self._fenced_until = 0
         # PyTorch takes seconds to import. Later, checkpoints would be rotated out before they were checked.
         import torch.distributed.checkpoint  # noqa: F401
 
@@ -49,6 +51,7 @@ class BucketJob(NodeJob):
             self._outage(fault)
         else:
             super().inject(fault)
+            self._fenced_until = self._lease().get("number", 0) + RENEWALS_REMEMBERED + 1
         self._await_checkpoint(self.step())
 
     def check_end(self) -> None:
@@ -58,6 +61,9 @@ class BucketJob(NodeJob):
         self._verify_all()
 
     def _outage(self, fault: str) -> None:
+        if fault == "long-outage":
+            # Until then, the lighthouse must pause the job, because the lost node could be taking over.
+            self.wait(lambda: self._lease().get("number", 0) > self._fenced_until, "the fence to end", 1.0)
         self._next_episode(fault)
         self._pause_until(bool, "an upload to begin")
         self.log("killing MinIO")
@@ -153,8 +159,11 @@ class BucketJob(NodeJob):
         return json.loads(bytes(self._client.get(path).bytes()))
 
     def _lighthouse_host(self) -> str | None:
+        return self._lease().get("host")
+
+    def _lease(self) -> dict[str, Any]:
         records = self._client.list_with_delimiter(f"{PREFIX}/.procguard-lease")["objects"]
         for path in sorted((each["path"] for each in records), reverse=True):
             with suppress(FileNotFoundError):  # already pruned
-                return str(self._read(path)["host"])
-        return None
+                return dict(self._read(path))
+        return {}
