@@ -21,7 +21,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
-from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC
+from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
 from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
@@ -126,6 +126,7 @@ class Checkpointer:
             self._state,
             self._settings,
             exits_on_restart=self._signals.handles(signal.SIGTERM),
+            may_diverge=True,
         )
         with pause_progress("resume"), self._snapshots.files:
             self._snapshots.resume(self._read, self._load)
@@ -192,8 +193,10 @@ class Checkpointer:
             CheckpointError: the checkpoint could not be written.
         """
         error = sys.exc_info()[1]  # a script may call this method in a ``finally`` block
-        has_failed = error is not None and self._ctrl_c.is_urgent
-        self._close(has_failed=has_failed, is_complete=error is None and not self._wants_stop)
+        is_complete = error is None and not (self._wants_stop or self._ctrl_c.was_raised)
+        if isinstance(error, Exception) and not (self._is_closed or self._is_updating):
+            warn_of_unfinished_step(self._step)
+        self._close(has_failed=self._ctrl_c.is_urgent, is_complete=is_complete)
         self._ctrl_c.raise_if_pending()
 
     def __enter__(self) -> Checkpointer:
@@ -206,6 +209,7 @@ class Checkpointer:
             self.close()
         else:
             self._close(has_failed=True)
+            self._ctrl_c.raise_if_pending()
 
     def _at_exit(self) -> None:
         self._close(has_failed=hasattr(sys, "last_value"), waits=False)
@@ -216,6 +220,9 @@ class Checkpointer:
         self._is_closed = True
         if not has_failed:
             self._settings.report()
+        elif self._ctrl_c.is_pending and not self._is_updating:  # Ctrl-C may have ended a loader's workers
+            warn_of_unfinished_step(self._step)
+            has_failed = waits = False
         if self._is_updating and not has_failed:
             _log.warning("The last update is not saved; call end_step() before you leave the loop")
         try:
@@ -315,6 +322,8 @@ def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settin
     owned = [set(map(id, parameters_of(each))) for each in optimizers]
     if len(set().union(*owned)) < sum(map(len, owned)):
         raise UsageError("two of the optimizers share a parameter; pass one of them in the state dictionary")
+    if any(hasattr(each, "consolidate_state_dict") for each in optimizers):
+        raise UsageError("ZeroRedundancyOptimizer is not supported; shard its state with fully_shard")
     if any(isinstance(each, Optimizer) for each in optimizers):
         raise UsageError("the optimizer belongs to a Manager; pass checkpoint_dir to prepare() instead")
     if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):

@@ -20,16 +20,25 @@ _MESSAGE = b"\nProcGuard: saving a checkpoint after this step. Press Ctrl-C agai
 _log = logging.getLogger(__name__)
 
 
+def warn_of_unfinished_step(step: int) -> None:
+    _log.warning(
+        "Saving step %d during an exception. If the next step had begun, the checkpoint has its changes to "
+        "the random state, the buffers and the script's own state, so a resume may skip its batches",
+        step,
+    )
+
+
 class CtrlC:
     """Replaces Python's default SIGINT handler, between ``install`` and ``close``.
 
     Attributes:
         is_pending: whether the script is still owed a ``KeyboardInterrupt``.
         is_urgent: whether a second Ctrl-C has arrived since the last step, so that nothing more is written.
+        was_raised: whether the script has had its ``KeyboardInterrupt``, and has not trained since.
     """
 
     def __init__(self) -> None:
-        self.is_pending = self.is_urgent = self._has_progress = False
+        self.is_pending = self.is_urgent = self.was_raised = self._has_progress = False
         self._pid = os.getpid()
 
     def install(self) -> None:
@@ -40,7 +49,7 @@ class CtrlC:
 
     def step_ended(self) -> None:
         """Ctrl-C is postponed only if a step has ended since the start or since the last Ctrl-C."""
-        self._has_progress, self.is_urgent = True, False
+        self._has_progress, self.is_urgent, self.was_raised = True, False, False
 
     def save_and_raise(self, save: Callable[[], None]) -> NoReturn:
         """Call ``save``, and raise the ``KeyboardInterrupt`` even if that fails."""
@@ -49,7 +58,7 @@ class CtrlC:
         except ProcGuardError as error:
             _log.error("The interrupted step was not saved: %s", error)
         finally:
-            self.is_pending = self._has_progress = False
+            self.is_pending, self._has_progress, self.was_raised = False, False, True
         raise KeyboardInterrupt
 
     def raise_if_pending(self) -> None:
@@ -70,6 +79,7 @@ class CtrlC:
                 raise KeyboardInterrupt
         elif self.is_pending or not self._has_progress:
             self.is_pending, self.is_urgent = False, self.is_pending or self.is_urgent
+            self.was_raised = True
             raise KeyboardInterrupt
         else:
             self.is_pending = True

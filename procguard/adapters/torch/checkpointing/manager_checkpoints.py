@@ -13,11 +13,12 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
-from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC
+from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.resume import report_rollback
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.loop.state import loop_of
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.env import TrainerSettings
@@ -123,6 +124,10 @@ class ManagerCheckpoints:
         atexit.unregister(self._at_exit)
         if not has_failed:
             self._manager.settings.report()
+        elif self.ctrl_c.is_pending and step is not None and not self._has_provisional_updates:
+            # Ctrl-C may have ended the workers of the script's own loader.
+            has_failed = waits = False
+            warn_of_unfinished_step(step)
         try:
             if not (has_failed and self.ctrl_c.is_urgent):
                 with self._manager.pause_progress("checkpoint"):
@@ -131,11 +136,15 @@ class ManagerCheckpoints:
                         has_failed=has_failed,
                         wait_for_ranks=waits,
                         is_writer=self._is_writer,
-                        is_complete=is_complete,
+                        is_complete=is_complete and not self.ctrl_c.was_raised,
                     )
         finally:
             self.ctrl_c.close()
             self.snapshots.close()
+
+    @property
+    def _has_provisional_updates(self) -> bool:
+        return loop_of(self._manager).is_between_optimizer_steps()
 
     def _at_exit(self) -> None:
         if os.getpid() == self._pid:

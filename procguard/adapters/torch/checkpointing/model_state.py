@@ -27,6 +27,7 @@ ADDED_PARAMS_KEY = "optimizer_added"
 """The checkpoint entry for parameters added by ``add_param_group``: a list of ``(fqn, requires_grad)``."""
 GROUP_COUNTS_KEY = "optimizer_groups"
 """The checkpoint entry for the number of parameter groups in each optimizer."""
+COMPARED_ELEMENTS = 64
 
 
 class ModelState:
@@ -48,6 +49,7 @@ class ModelState:
         wrapped = {id(each) for each in ddp_modules(model)}
         prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
         self._ddp_prefixes = prefixes[::-1]
+        self._shares_weights = True
         self._names: dict[str, str] = {}
         self._initial_groups = self._group_counts()
         self.parameters: dict[str, torch.Tensor] = {}
@@ -100,7 +102,23 @@ class ModelState:
         parameter = self.parameter_at(path)
         if parameter is None or is_dtensor(parameter):
             return None
-        return self.replicated_ranks if path[0] == "model" or self.shares_optimizer_state else None
+        is_shared = self._shares_weights if path[0] == "model" else self.shares_optimizer_state
+        return self.replicated_ranks if is_shared else None
+
+    def compare_values(self, ranks: RankGroup) -> bool:
+        """Stop sharing what differs between the ranks, as with local SGD. Return whether that is new.
+
+        This is a collective. It compares a few elements of each tensor.
+        """
+        weights = [each for each in self.model.parameters() if not (is_lazy(each) or is_dtensor(each))]
+        known = {key: each for one in optimizers_in(self.optimizer) for key, each in one.state.items()}
+        states = [known.get(each, {}) for each in weights] if self.shares_optimizer_state else []
+        tensors = [value for each in states for value in each.values() if isinstance(value, torch.Tensor)]
+        own = [_fingerprint(weights), [_fingerprint(tensors), zlib.crc32(bytes(map(bool, states)))]]
+        found, before = ranks.gather(own), (self._shares_weights, self.shares_optimizer_state)
+        self._shares_weights &= all(found[rank][0] == own[0] for rank in self.replicated_ranks)
+        self.shares_optimizer_state &= all(found[rank] == own for rank in self.replicated_ranks)
+        return before != (self._shares_weights, self.shares_optimizer_state)
 
     def compare_optimizers(self, ranks: RankGroup) -> None:
         """Stop sharing optimizer state if the ranks optimize different parameters. Collective."""
@@ -207,6 +225,16 @@ class ModelState:
             parts = (each for each in name.split(".") if each not in internals.WRAPPER_ATTRS)
             self._names[key] = ".".join(parts)
         return self._names[key]
+
+
+def _fingerprint(tensors: list[torch.Tensor]) -> int:
+    samples: dict[Any, list[torch.Tensor]] = {}
+    for each in tensors:
+        if type(flat := each.detach()) is torch.Tensor and flat.layout is torch.strided:
+            sample = flat.reshape(-1)[:: flat.numel() // COMPARED_ELEMENTS + 1].clone()
+            samples.setdefault((flat.device, flat.dtype), []).append(sample)
+    joined = (torch.cat(each).cpu().view(torch.uint8).numpy().tobytes() for each in samples.values())
+    return zlib.crc32(b"".join(joined))
 
 
 def _later_groups(groups: list[list[str]], counts: list[int], skipped: list[int]) -> list[list[list[str]]]:

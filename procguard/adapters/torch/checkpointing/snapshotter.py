@@ -61,6 +61,8 @@ STALL_S = 30.0
 FINAL_STALL_S = 600.0
 OTHER_WRITER_TIMEOUT_S = 2.0
 """One replica writes the final checkpoint. If it stalls for this long, the others write the checkpoint."""
+COMPARE_FIRST, COMPARE_EVERY = 8, 101
+"""The steps that compare replicated tensors. A prime does not coincide with a script's periodic averaging."""
 
 _log = logging.getLogger(__name__)
 
@@ -97,6 +99,7 @@ class Snapshotter:
         is_only_replica: whether the job has no other replica that could heal this one.
         exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this option if the
             process catches SIGTERM, in which case the signal alone would not stop the process.
+        may_diverge: whether the script averages its own gradients, so that replicated tensors can differ.
 
     Attributes:
         files: the open files of the checkpoint that was loaded.
@@ -115,6 +118,7 @@ class Snapshotter:
         job: Job | None = None,
         is_only_replica: bool = True,
         exits_on_restart: bool = False,
+        may_diverge: bool = False,
     ) -> None:
         self._options, self._ranks, self._model = options, ranks, model
         self._read, self._replica, self._exits_on_restart = read, replica, exits_on_restart
@@ -130,6 +134,7 @@ class Snapshotter:
         self._is_symmetric = all(ranks.gather(model.is_distributed_over(ranks.size)))
         """False if the ranks may hold different pipeline stages. Resuming then needs the same world size."""
         self._capturer = Capturer(model, ranks.rank)
+        self._compares = may_diverge and any(ranks.gather(len(model.replicated_ranks) > 1))
         self._frozen = self._resources.enter_context(closing(FrozenParameters()))
         self._layout: tuple[list[ShardSpec], tuple[Chunk, ...], int] | None = None
         self._volatile: set[str] = set()
@@ -405,6 +410,10 @@ class Snapshotter:
         if agreed.is_discarded:
             return False
         plan, self._own_vote = self._schedule.decide(agreed), Vote()
+        is_due = self._num_votes <= COMPARE_FIRST or not self._num_votes % COMPARE_EVERY
+        is_due = is_due or plan.write_checkpoint or agreed.wants_stop
+        if self._compares and is_due and self._model.compare_values(self._ranks):
+            self._capturer = Capturer(self._model, self._ranks.rank)
         if self._mirroring is not None:
             self._mirroring.observe(agreed)
             if plan.drop_mirrors:

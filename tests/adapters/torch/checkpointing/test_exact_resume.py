@@ -378,6 +378,29 @@ def test_a_second_ctrl_c_raises_immediately(tmp_path, ctrl_c, api):
     assert CheckpointDirectory(tmp_path).steps() == []
 
 
+def test_an_interrupted_job_is_not_marked_as_finished(tmp_path, ctrl_c):
+    with Checkpointer(tmp_path, model := two_layers(), torch.optim.SGD(model.parameters())) as saver:
+        saver.end_step()
+        ctrl_c()
+        with pytest.raises(KeyboardInterrupt):
+            saver.end_step()
+    directory = CheckpointDirectory(tmp_path)
+    assert directory.steps() == [2] and not has_finished(directory, 2)
+
+
+def test_ctrl_c_saves_even_if_it_ends_the_workers_of_the_scripts_own_loader(tmp_path, ctrl_c, caplog):
+    def script():
+        with Checkpointer(tmp_path, model := two_layers(), torch.optim.SGD(model.parameters())) as saver:
+            for _ in range(5):
+                saver.end_step()
+            ctrl_c()
+            raise RuntimeError("DataLoader worker exited unexpectedly")
+
+    with pytest.raises(KeyboardInterrupt):
+        script()
+    assert CheckpointDirectory(tmp_path).steps() == [5] and "may skip its batches" in caplog.text
+
+
 def test_a_scripts_own_sigint_handler_stays_installed(tmp_path, ctrl_c):
     calls = []
     signal.signal(signal.SIGINT, lambda *_: calls.append(1))

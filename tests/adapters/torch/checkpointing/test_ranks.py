@@ -87,7 +87,7 @@ def test_ctrl_c_on_one_rank_makes_all_ranks_save_and_raise_keyboard_interrupt(ru
     runs.assert_trained(saved)
 
 
-@pytest.mark.parametrize("difference", ["keys", "values"])
+@pytest.mark.parametrize("difference", ["keys", "values", "local"])
 def test_optimizer_state_that_differs_between_ranks_returns_to_the_rank_that_saved_it(runs, difference):
     for steps in ("3", "6"):
         runs.run("--divided", difference, "--steps", steps)

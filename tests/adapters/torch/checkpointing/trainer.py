@@ -180,11 +180,15 @@ def with_divided_optimizer(options, model, data):
 
     model = nn.parallel.DistributedDataParallel(model)
     optimizer = DividedMomentum(model.parameters(), has_all_keys=options.divided == "values")
+    if options.divided == "local":
+        optimizer = torch.optim.SGD(model.parameters(), 0.05, 0.9)
+        model.require_backward_grad_sync = False
     with Checkpointer(options.directory / "checkpoints", model, optimizer) as saver:
         for step in range(saver.step, options.steps):
             inputs, targets = batch_of(data, step)
             optimizer.zero_grad()
-            (loss := nn.functional.mse_loss(model(inputs), targets)).backward()
+            offset = dist.get_rank() * (options.divided == "local")
+            (loss := nn.functional.mse_loss(model(inputs), targets + offset)).backward()
             optimizer.step()
             saver.end_step()
             note(options, event="step", step=step + 1, loss=loss.item())
@@ -198,7 +202,7 @@ def main(words):
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--checkpointer", action="store_true")
     parser.add_argument("--layout", choices=["plain", "tp", "tp+fsdp", "hsdp", "stages"])
-    parser.add_argument("--divided", choices=["keys", "values"])
+    parser.add_argument("--divided", choices=["keys", "values", "local"])
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--faults", nargs="*", default=[])
