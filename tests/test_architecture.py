@@ -51,6 +51,7 @@ PURE = {
     "agent.environment",
     "agent.failures",
     "agent.spec",
+    "agent.watch.standstill",
     "agent.watch.steps",
     "agent.watch.stuck_workers",
     "agent.watch.timers",

@@ -168,6 +168,7 @@ class LocalElasticAgent:
         self._step_watch = StepWatch(
             progress_timeout, stalled_restarts, allow_rollback=self._supervisor.is_present
         )
+        self._step_watch.restart_obstacle = self._restart_obstacle
         self._readiness = Readiness(node_check, node_check_timeout, os.environ)
         self._state, self._core = RoundState(WorkerGroup(spec)), AgentCore()
         self._inbox: Queue[object] = Queue()
@@ -373,6 +374,19 @@ class LocalElasticAgent:
             return reason
         has_failed = round_.restart_count > self.restart_count
         return self._supervisor.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
+
+    def _restart_obstacle(self, has_stepped: bool) -> str:
+        """Return why stopping workers that only seem to hang could fail the job, or an empty string."""
+        if self._supervisor.has_job_ended:
+            return "the job has ended"
+        is_at_limit = self.restart_count >= self._state.group.spec.max_restarts
+        if is_at_limit or not self._supervisor.has_restart_left(has_stepped=has_stepped):
+            return "--max-restarts allows no further restart"
+        if not self._options.diagnosis_enabled:
+            return "--diagnosis is off"
+        if isinstance(self._rendezvous, TorchRendezvous) and len(self._state.round.nodes) > 1:
+            return "this --rdzv-backend does not report the progress of other nodes"
+        return ""
 
     def _step(self, event: core.Event) -> None:
         ends_round = isinstance(event, (core.WorkerExited, core.RoundCanceled))

@@ -33,6 +33,8 @@ _log = logging.getLogger(__name__)
 
 IDLE_REPORT = struct.Struct(">Qd?")
 """A node's report: round number, idle time in seconds, and a flag that asks all nodes to report too."""
+STILL_REPORT = struct.Struct(">d")
+"""Follows ``IDLE_REPORT``, except from earlier releases: how long the node's workers have stood still."""
 EXCHANGE_PERIOD = 2
 """How often the nodes exchange idle times, in multiples of ``StepWatch.interval_s``."""
 
@@ -170,6 +172,7 @@ class IdleTimeExchange:
         idle_s, is_requesting = self._steps.local_idle_s()
         note = (
             IDLE_REPORT.pack(round_number, idle_s, is_requesting)
+            + STILL_REPORT.pack(self._steps.local_still_s())
             if is_requesting or self._should_publish
             else b""
         )
@@ -177,14 +180,21 @@ class IdleTimeExchange:
         if values is None:
             # The rendezvous server is unreachable, so the idle times of the other nodes are unknown. Assume
             # that those nodes are making progress, to avoid reporting a false hang.
+            self._steps.update_global_still_s(0.0)
             if self._has_reached_server:
                 self._steps.update_global_idle_s(0.0)
             return
-        notes = [IDLE_REPORT.unpack_from(value) for value in values if len(value) >= IDLE_REPORT.size]
+        notes = [
+            IDLE_REPORT.unpack_from(value)
+            + STILL_REPORT.unpack_from(value + STILL_REPORT.pack(0.0), IDLE_REPORT.size)
+            for value in values
+            if len(value) >= IDLE_REPORT.size
+        ]
         notes = [each for each in notes if each[0] == round_number]
         self._should_publish, self._has_reached_server = any(each[2] for each in notes), True
         if notes:
             self._steps.update_global_idle_s(min(each[1] for each in notes))
+            self._steps.update_global_still_s(min(each[3] for each in notes))
 
     def close(self) -> None:
         self._thread.close(0.0, cancel=True)

@@ -30,7 +30,7 @@ from functools import lru_cache
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from procguard.env import WorkerSettings
+from procguard.env import TrainerSettings, WorkerSettings
 from procguard.errors import ConfigError
 from procguard.system.progress import Signal
 from procguard.system.stacks import STACK_SIGNAL
@@ -94,6 +94,16 @@ def beat() -> bool:
     return has_guard
 
 
+def set_hang_timeout(owner: object, timeout_s: float) -> None:
+    """Ask the agent for a restart after a hang of this length, because ``owner`` can resume. 0 withdraws."""
+    reporter = _reporter(os.getpid())
+    if timeout_s and TrainerSettings.read().progress_timeout != "off":
+        reporter.hang_timeouts_s[id(owner)] = timeout_s
+    else:
+        reporter.hang_timeouts_s.pop(id(owner), None)
+    reporter.send(is_state=True)
+
+
 class Reporter:
     """Sends the progress reports of one process. Lock-free, because signal handlers call it.
 
@@ -106,6 +116,7 @@ class Reporter:
     def __init__(self) -> None:
         self.channel = ProgressChannel()
         self.managers: set[weakref.ref[ManagerProgress]] = set()
+        self.hang_timeouts_s: dict[int, float] = {}
         self.has_progressed = False
         """Whether a Manager has changed its phase since the last ``tick``."""
         self.is_done = False
@@ -172,6 +183,7 @@ class Reporter:
             restart_timeout_s = max((each.restart_after_s for each in self._managers()), default=None)
             paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)
             fields["is_healing"] = any(each.phase is Phase.HEAL for each in self._managers())
+            fields["hang_timeout_s"] = max(self.hang_timeouts_s.copy().values(), default=0.0)
             report = Report(
                 os.getpid(), paused=paused, waiting=waiting, restart_timeout_s=restart_timeout_s, **fields
             )

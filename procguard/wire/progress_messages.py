@@ -36,6 +36,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
             counts as progress. False means that the process no longer has a process group.
         is_left_behind: the other replicas have continued without the sender's replica. Reported by the
             trainer's monitor process.
+        hang_timeout_s: the sender resumes from snapshots, and asks to be restarted if all ranks stand still
+            for this long. 0 if it does not.
     """
 
     pid: int
@@ -49,6 +51,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     is_done: bool = False
     collectives: bool | None = None
     is_left_behind: bool = False
+    hang_timeout_s: float = 0.0
 
     @property
     def state(self) -> Signal | None:

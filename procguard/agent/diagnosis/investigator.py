@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from typing import NamedTuple
 
 from procguard.agent.diagnosis.collector import Collector, ExchangeFn
+from procguard.agent.diagnosis.motion import positions
 from procguard.agent.diagnosis.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.watch.liveness import Hang, stacks_of
@@ -61,6 +62,7 @@ class Investigator:
         self._collector: Collector | None = None
         self._has_failed = False
         self._stall_diagnosis: Future[None] | None = None
+        self._sampling: Future[None] | None = None
         self._thread = JobThread("procguard-diagnosis")
         self._is_closed = False
 
@@ -84,6 +86,11 @@ class Investigator:
         if (self._hook.diagnosis_enabled or self._steps.is_enforced) and (late := self._steps.check()):
             self._stall_diagnosis = self._thread.submit(lambda: self._diagnose_stall(collector, late, pids))
             self._stall_diagnosis.add_done_callback(Future.result)  # logs any exception from _diagnose_stall
+        elif (self._sampling is None or self._sampling.done()) and self._steps.wants_positions():
+            self._sampling = self._thread.submit(
+                lambda: self._steps.on_positions(positions(self._hook, pids))
+            )
+            self._sampling.add_done_callback(Future.result)
 
     def capture_before_stop(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
         """Capture the workers' states before the agent terminates them because of a failure on any node.
@@ -132,7 +139,13 @@ class Investigator:
         is_waiting = any(state.is_waiting for state in states.values())
         if late.expects_progress or self._steps.is_enforced or is_waiting:
             cause = f": {diagnosis.summary}" if diagnosis.summary else ""
-            text = f"Possible hang ({late.why}){cause}. Not restarting, because {late.no_restart_reason}."
+            plan = f"Not restarting, because {late.no_restart_reason}"
+            if late.restart_in_s is not None:
+                plan = (
+                    f"Restarting from the last snapshot in {late.restart_in_s:.0f} s, unless the workers' "
+                    "stacks move. Wrap long operations in pause_progress()"
+                )
+            text = f"Possible hang ({late.why}){cause}. {plan}."
             _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
             self._record_unless_crash(diagnosis)
 

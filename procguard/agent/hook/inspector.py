@@ -134,6 +134,13 @@ class Inspector:
             state.update(self._exceptions.latest(error, is_exiting=state["is_exiting"]))
         return {**state, **self._collectives(with_stacks=True)}
 
+    def thread_stacks(self) -> list[stacks.Stack]:
+        """Return all stacks, the main thread's first. Unlike ``state``, this is cheap enough to repeat."""
+        frames = sys._current_frames()
+        del frames[threading.get_ident()]  # it would form a reference cycle
+        main = frames.pop(self._main_thread, None)
+        return [stacks.stack_of(stacks.walk(frame)) for frame in (main, *frames.values())]
+
     def _add_threads(self, state: dict[str, Any]) -> None:
         frames = {ident: list(stacks.walk(frame)) for ident, frame in sys._current_frames().items()}
         # Drop this thread's frames to avoid a reference cycle that would keep all threads' frames alive.

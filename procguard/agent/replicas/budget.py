@@ -15,6 +15,10 @@ class RestartBudget:
         if self._reset_on_progress:
             self._used = 0
 
+    def has_room(self, *, after_progress: bool) -> bool:
+        """Return whether another restart would be within the limit."""
+        return (0 if after_progress and self._reset_on_progress else self._used) < self.limit
+
     def try_consume(self) -> bool:
         """Count a restart. Returns False if it exceeds the limit."""
         self._used += 1

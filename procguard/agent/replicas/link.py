@@ -46,6 +46,13 @@ class SupervisorLink:
     def limits_restarts(self) -> bool:
         return self._budget is not None
 
+    @property
+    def has_job_ended(self) -> bool:
+        return self._path is not None and self._path.with_name(FINISHED_MARKER).exists()
+
+    def has_restart_left(self, *, has_stepped: bool) -> bool:
+        return self._budget is None or self._budget.has_room(after_progress=has_stepped)
+
     def forbids_restart(self, *, has_stepped: bool, has_failed: bool) -> str:
         """Return why the workers must not be restarted, or an empty string if they may be.
 
@@ -53,7 +60,7 @@ class SupervisorLink:
             has_stepped: The last attempt committed a training step. This resets the restart count.
             has_failed: The last attempt failed. Only failures count toward the restart limit.
         """
-        if self._path is not None and self._path.with_name(FINISHED_MARKER).exists():
+        if self.has_job_ended:
             return "not restarting, because the job has ended"
         if self._budget is None:
             return ""

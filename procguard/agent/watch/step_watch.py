@@ -6,7 +6,8 @@ sends none, every collective, send or receive counts as progress.
 A *round* lasts from one (re)start of the workers to the next. The timeout only triggers a restart while it is
 *armed*: normally from the first step until training ends. A script that uses ProcGuard's ``Manager`` can also
 set a second timeout, which needs no arming. It applies if the job's other replicas have continued training
-without this node's workers.
+without this node's workers. Where neither applies, workers that save snapshots are restarted once they have
+stood still for too long (see ``standstill``).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import NamedTuple
 
+from procguard.agent.watch.standstill import Standstill
 from procguard.agent.watch.steps import Steps
 from procguard.system.deadlines import SuspensionDetector
 from procguard.system.progress import GAP_FACTOR, WARMUP_STEPS, Signal, StepTimeEstimator, Watchdog
@@ -42,6 +44,8 @@ class ProgressAlert(NamedTuple):
     """Empty if the workers should be restarted. Otherwise, the alert is only a warning."""
     expects_progress: bool = True
     """False if the workers have never made progress. The script may simply have no steps or collectives."""
+    restart_in_s: float | None = None
+    """For a warning, the time until the restart if the workers keep standing still."""
 
 
 class StepWatch:
@@ -57,6 +61,7 @@ class StepWatch:
     Attributes:
         interval_s: how often to call ``poll`` and ``check``.
         reports_collectives: given a PID, returns whether that process still reports its collectives.
+        restart_obstacle: given whether this round has completed a step, returns why no restart is allowed.
     """
 
     def __init__(
@@ -71,6 +76,8 @@ class StepWatch:
         self._fixed_timeout_s = float(timeout) if timeout and timeout != "auto" else 0.0
         self.interval_s = min(1.0, (self._fixed_timeout_s or MIN_AUTO_TIMEOUT_S) / 20)
         self.reports_collectives: Callable[[int], bool] = lambda pid: True
+        self.restart_obstacle: Callable[[bool], str] = lambda has_stepped: ""
+        self._standstill = Standstill()
         self._max_stalled_restarts = max_stalled_restarts
         self._clock, self._lock = clock, threading.Lock()
         self._suspensions = SuspensionDetector(clock(), inf)
@@ -87,6 +94,9 @@ class StepWatch:
     def _begin(self, now: float, *, expects_reports: bool) -> None:
         self._watchdog, self._other_nodes, self._began_at = Watchdog(now), Watchdog(now), now
         self._expects_reports, self._is_starting, self._count = expects_reports, True, 0
+        self._moved_at = self._others_moved_at = now
+        self._positions: object = None
+        self._standstill.begin_round()
         self._latest: dict[int, Report] = {}
         self._reporters: set[int] = set()
         self._in_groups: set[int] = set()
@@ -128,6 +138,7 @@ class StepWatch:
                 self._stop_tracking_collectives(pid, "the process group has been destroyed")
             elif report.state is None:
                 self._in_groups.add(pid)
+                self._moved_at = now
                 if not self._reporters:
                     self._was_timed_by_collectives = not self._expects_reports
                     self._record_progress(now, is_step=True, should_arm=self._was_timed_by_collectives)
@@ -135,6 +146,9 @@ class StepWatch:
                 self._on_trainer_report(report, report.state, now)
 
     def _on_trainer_report(self, report: Report, state: Signal, now: float) -> None:
+        self._standstill.set_timeout(report.pid, report.hang_timeout_s)
+        if report.step is not None:
+            self._standstill.step_completed(report.step, now)
         if report.restart_timeout_s is not None:
             self._restart_after_s = report.restart_timeout_s
             if not self._expects_reports:  # earlier collectives were part of startup, not training
@@ -178,6 +192,7 @@ class StepWatch:
             for pid in {*self._latest, *self._in_groups}:
                 if (letter := state_of(pid)) == "X":
                     self._latest.pop(pid, None)
+                    self._standstill.set_timeout(pid, 0.0)
                     self._watchdog.step(Signal.LEAVE, now, pid)
                     self._stop_tracking_collectives(pid, "the processes that ran collectives have exited")
                 elif letter == "T" and (last := self._latest.get(pid)) and (last.paused or last.waiting):
@@ -195,7 +210,36 @@ class StepWatch:
         """
         with self._lock:
             idle_s = self._watchdog.idle_s(self._now())
-            return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
+            timeout_s = min(self._timeout_s(), self._standstill_limit_s() or inf)
+            return inf if self._watchdog.is_waiting else idle_s, idle_s > timeout_s / 4
+
+    def local_still_s(self) -> float:
+        """Return how long this node's workers have stood still, or 0 if that must not cause a restart."""
+        with self._lock:
+            if not self._standstill_limit_s() or self._obstacle():
+                return 0.0
+            now = self._now()
+            return inf if self._watchdog.is_waiting else min(self._watchdog.idle_s(now), now - self._moved_at)
+
+    def update_global_still_s(self, still_s: float) -> None:
+        """Record the minimum of ``local_still_s`` across all nodes."""
+        with self._lock:
+            self._others_moved_at = max(self._others_moved_at, self._now() - still_s)
+
+    def wants_positions(self) -> bool:
+        """Return whether the workers have been idle for so long that their stacks should be sampled."""
+        with self._lock:
+            if 0 < self._standstill_limit_s() / 4 < self._watchdog.idle_s(self._now()):
+                return not self._obstacle()
+            self._positions = None
+            return False
+
+    def on_positions(self, positions: object) -> None:
+        """Record a sample of the stacks. None means that they are unknown, so the workers may be moving."""
+        with self._lock:
+            if positions is None or self._positions not in (None, positions):
+                self._moved_at = self._now()
+            self._positions = positions
 
     def update_global_idle_s(self, idle_s: float) -> None:
         """Record the minimum idle time across all nodes, so that progress on any node counts."""
@@ -213,6 +257,18 @@ class StepWatch:
             )
             if self._is_left_behind and no_restart_reason and self._restart_after_s:
                 timeout_s, no_restart_reason = self._restart_after_s, ""
+            restart_in_s = None
+            if (limit_s := self._standstill_limit_s()) and idle_s > min(timeout_s, limit_s) / 4:
+                timeout_s, obstacle = min(timeout_s, limit_s / 2), self._obstacle()
+                still_s = min(idle_s, now - max(self._moved_at, self._others_moved_at))
+                self._standstill.observe(still_s)
+                no_restart_reason = obstacle or no_restart_reason
+                restart_in_s = None if obstacle else max(0.0, limit_s - still_s)
+            # A replica can be left behind after its warning, when a peer that hung with it has restarted.
+            is_abandoned = self._is_left_behind and not no_restart_reason and idle_s >= timeout_s
+            if alert and alert.restart_in_s is not None and (restart_in_s == 0 or is_abandoned):
+                self._alert = ProgressAlert(self._describe(idle_s))
+                return self._alert
             expects_progress = self._watchdog.is_armed or self._expects_reports or self._count > 0
             if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
                 self._has_warned, self._alert = True, None
@@ -238,7 +294,7 @@ class StepWatch:
                 self._startup_s = max(self._startup_s, now - self._began_at)
             elif not no_restart_reason:
                 self._timed_out_step, self._retry_timeout_s = self._current_step(), GAP_FACTOR * idle_s
-            self._alert = ProgressAlert(why, False, no_restart_reason, expects_progress)
+            self._alert = ProgressAlert(why, False, no_restart_reason, expects_progress, restart_in_s)
             return self._alert
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
@@ -271,6 +327,7 @@ class StepWatch:
         if suspended_s := self._suspensions.tick(now):
             self._watchdog.skip(suspended_s, now)
             self._other_nodes.skip(suspended_s, now)
+            self._moved_at = min(now, self._moved_at + suspended_s)
         return now
 
     def _record_progress(self, now: float, *, is_step: bool, should_arm: bool) -> None:
@@ -302,6 +359,16 @@ class StepWatch:
     def _timeout_s(self) -> float:
         floor_s = max(MIN_AUTO_TIMEOUT_S, GAP_FACTOR * self._pace.longest_s, self._retry_timeout_s)
         return self._fixed_timeout_s or self._pace.timeout_s(floor_s)
+
+    def _standstill_limit_s(self) -> float:
+        """Return 0 if the workers are not training, or if another timeout restarts them."""
+        applies = self._watchdog.is_armed and not self._is_left_behind and self._no_restart_reason()
+        return self._standstill.limit_s if applies else 0.0
+
+    def _obstacle(self) -> str:
+        if 0 < self._max_stalled_restarts <= self._steps.stalled_count_after_failure:
+            return "--stalled-restarts allows no further restart"
+        return self.restart_obstacle(bool(self._steps.last))
 
     def _no_restart_reason(self) -> str:
         if not self.is_enforced:

@@ -47,6 +47,11 @@ class Steps:
         self._has_advanced = self._has_advanced or is_second
         return is_second
 
+    @property
+    def stalled_count_after_failure(self) -> int:
+        """The most that ``end_round`` would return if the workers failed now."""
+        return 0 if self._has_advanced else self._stalled_count + 1
+
     def end_round(self, restart_count: int, ranks: Mapping[int, int]) -> int:
         """Finish a round, and return the number of consecutive restarts that reached no new step.
 

@@ -35,8 +35,9 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.optimizer_state import OptimizerList, load_optimizer_state
 from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.model.parameter_groups import parameters_of
-from procguard.client.progress import pause_progress, report_progress
+from procguard.client.progress import pause_progress, report_progress, set_hang_timeout
 from procguard.client.step.train_state import StateFns
+from procguard.client.step.work import require_positive_timedelta
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import install_exit_hook
@@ -71,6 +72,7 @@ class Checkpointer:
             a ``GradScaler`` or a ``StatefulDataLoader``. Each rank's values are saved separately.
         checkpoint_every, keep_checkpoints, keep_every, snapshot_every, snapshot_buffers: see ``prepare``.
         stop_signals: these signals make all ranks save a checkpoint at the same step and exit with code 143.
+        timeout: ``procguard-run`` restarts the workers if they all hang for this long.
 
     Raises:
         UsageError: an argument is invalid, or the directory belongs to another model or a running job.
@@ -90,6 +92,7 @@ class Checkpointer:
         snapshot_every: int | None = None,
         snapshot_buffers: int | None = None,
         stop_signals: Sequence[str | int] = STOP_SIGNALS,
+        timeout: timedelta = timedelta(minutes=10),
     ) -> None:
         install_exit_hook()
         options = CheckpointOptions.pop_from(
@@ -110,6 +113,7 @@ class Checkpointer:
         objects, settings = dict(state or {}), TrainerSettings.read()
         optimizers: list[Any] = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
         _validate(model, optimizers, objects, settings)
+        timeout = require_positive_timedelta("timeout", settings.timeout or timeout)
         assert model is not None
         self._parts = {name: _state_functions(each) for name, each in objects.items()}
         self._signals, self._ctrl_c = StopSignals(stop_signals), CtrlC()
@@ -138,6 +142,7 @@ class Checkpointer:
             self._ctrl_c.install()
         self._timer = stop_timer(settings.stop_at, self.request_stop)
         atexit.register(self._at_exit)
+        set_hang_timeout(self, timeout.total_seconds())
 
     @property
     def step(self) -> int:
@@ -218,6 +223,7 @@ class Checkpointer:
         if self._is_closed or os.getpid() != self._pid:
             return
         self._is_closed = True
+        set_hang_timeout(self, 0.0)
         if not has_failed:
             self._settings.report()
         elif self._ctrl_c.is_pending and not self._is_updating:  # Ctrl-C may have ended a loader's workers

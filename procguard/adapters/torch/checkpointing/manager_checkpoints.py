@@ -21,6 +21,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
+from procguard.client.progress import set_hang_timeout
 from procguard.env import TrainerSettings
 from procguard.snapshots.format import Job
 from procguard.snapshots.options import CheckpointOptions
@@ -74,6 +75,8 @@ class ManagerCheckpoints:
         if not self.snapshots.outlives_process:
             self.ctrl_c.install()
         atexit.register(self._at_exit)
+        if joined.progress_timeout is not None or not manager.has_peers:  # without peers, None is the default
+            set_hang_timeout(self, max(joined.timeout.total_seconds(), joined.progress_timeout_s))
         if manager.has_peers:
             manager.on_failure(self._on_peer_exit)
             self._watch_lighthouse(was_unreachable=False)
@@ -122,6 +125,7 @@ class ManagerCheckpoints:
             return
         self.is_open, step = False, self.state.step if self._can_save_live_state else None
         atexit.unregister(self._at_exit)
+        set_hang_timeout(self, 0.0)
         if not has_failed:
             self._manager.settings.report()
         elif self.ctrl_c.is_pending and step is not None and not self._has_provisional_updates:
