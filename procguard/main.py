@@ -38,6 +38,9 @@ SUBCOMMANDS = {
         "check_config",
         "Validate a guard configuration file and list all errors.",
     ),
+    "check-node": Subcommand(
+        "procguard.agent.checks.command", "check_node", "Check this machine's GPUs and InfiniBand ports."
+    ),
     "checkpoints": Subcommand(
         "procguard.cli.checkpoints", "checkpoints", "List, verify, and export checkpoints."
     ),

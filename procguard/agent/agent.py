@@ -26,6 +26,9 @@ from typing import Literal, Protocol
 from uuid import uuid4
 
 from procguard.agent import core
+from procguard.agent.checks.hardware import Hardware
+from procguard.agent.checks.job_link import find_job
+from procguard.agent.checks.node import NodeChecks
 from procguard.agent.core import AgentCore, Outcome, OutcomeKind, Phase
 from procguard.agent.diagnosis.investigator import Stall
 from procguard.agent.environment import assign_ranks
@@ -56,6 +59,7 @@ from procguard.agent.worker_monitor import WorkerMonitor
 from procguard.agent.worker_runner import WorkerRunner
 from procguard.agent.workers import local_rank_of
 from procguard.aliases import keep_old_names
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
 from procguard.process.events import WorkerEnded, WorkerStarted
@@ -105,11 +109,12 @@ class LocalElasticAgent:
             the timeout from observed step times.
         stalled_restarts: Fail after this many consecutive restarts without progress. 0 means no limit.
         node_check: A command to run before each attempt. If it fails, this node leaves the job.
-        node_check_timeout: Seconds to wait for ``node_check`` before continuing with a warning.
+        node_check_timeout: Seconds to wait for each node check before continuing with a warning.
         diagnosis: Load a hook into Python workers that reports their collectives, stacks and exceptions.
         warm_restart: Restart Python workers from a standby process that has already imported their packages.
             Packages that are known to be safe are preloaded. Pass a list of names to preload more.
         auto_prepare: Make the Transformers and Lightning trainers of Python workers fault tolerant.
+        builtin_checks: Check the GPUs and the network before each attempt, and leave the job on a fault.
     """
 
     def __init__(
@@ -135,6 +140,7 @@ class LocalElasticAgent:
         diagnosis: bool = True,
         warm_restart: bool | Sequence[str] = False,
         auto_prepare: bool = False,
+        builtin_checks: bool = True,
     ) -> None:
         preload = package_patterns(warm_restart) if isinstance(warm_restart, Sequence) else ()
         self._options = AgentOptions(
@@ -170,6 +176,11 @@ class LocalElasticAgent:
         )
         self._step_watch.restart_obstacle = self._restart_obstacle
         self._readiness = Readiness(node_check, node_check_timeout, os.environ)
+        self._hardware = None
+        if builtin_checks:
+            self._hardware = Hardware(
+                os.environ, spec.local_world_size, self._readiness.commands, node_check_timeout
+            )
         self._state, self._core = RoundState(WorkerGroup(spec)), AgentCore()
         self._inbox: Queue[object] = Queue()
         self._outcome: Outcome | None = None
@@ -266,8 +277,19 @@ class LocalElasticAgent:
             first_round=record.round.number + 1 if record else 1,
             restart_count=self.restart_count,
         )
-        self._calls = RoundCalls(rendezvous, self._readiness, self._inbox.put, self._events)
+        self._calls = RoundCalls(
+            rendezvous, self._readiness, self._inbox.put, self._events, self._node_checks()
+        )
         self._step(event)
+
+    def _node_checks(self) -> NodeChecks | None:
+        if self._hardware is None:
+            return None
+        rendezvous = self._rendezvous if isinstance(self._rendezvous, LighthouseRendezvous) else None
+        job, investigator = find_job(rendezvous, self._supervisor.job_nodes), self._monitor.investigator
+        return NodeChecks(
+            self._hardware, self._readiness.commands, job, rendezvous, investigator.lacks_culprit
+        )
 
     def _finish(self, outcome: Outcome) -> None:
         is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._runner.snapshots.stop_requested

@@ -80,6 +80,7 @@ class LaunchConfig:
     warm_restart: bool | Sequence[str] = False
     checkpoint_dir: str | None = None
     auto_prepare: bool = False
+    builtin_checks: bool = True
 
 
 class elastic_launch:
@@ -174,6 +175,7 @@ def _run(
         diagnosis=config.diagnosis,
         warm_restart=config.warm_restart,
         auto_prepare=config.auto_prepare,
+        builtin_checks=config.builtin_checks,
     )
     result = agent.run()
     raise_if_failed(agent, result)

@@ -7,22 +7,14 @@ It waits for the previous workers' GPU memory to be released, and then runs the 
 from __future__ import annotations
 
 import logging
-import os
 import shutil
-import signal
-import subprocess
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from tempfile import TemporaryFile
 
-from procguard.system.fork_lock import fork_lock
+from procguard.agent.commands import CommandRunner
 
 _log = logging.getLogger(__name__)
 
-OUTPUT_BYTES_MAX = 2_000
-"""How many bytes to keep from the end of a program's output."""
 NVIDIA_SMI = "nvidia-smi"
 QUERY = ("--query-gpu=index,memory.used", "--format=csv,noheader,nounits")
 QUERY_TIMEOUT_S = 10.0
@@ -36,8 +28,8 @@ class Readiness:
 
     def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
         self._check, self._check_timeout_s = check, check_timeout_s
-        self._commands = CommandRunner()
-        self._gpu_memory = GpuMemory(environment, self._commands)
+        self.commands = CommandRunner()
+        self._gpu_memory = GpuMemory(environment, self.commands)
 
     def await_ready(self) -> str:
         """Run the checks, and return an error message if the node is unhealthy, or else an empty string.
@@ -45,22 +37,22 @@ class Readiness:
         A health check that cannot start or times out is inconclusive, and only causes a warning.
         """
         self._gpu_memory.await_free()
-        if not self._check or self._commands.is_stopped:
+        if not self._check or self.commands.is_stopped:
             return ""
         name = self._check[0]
         try:
-            code, output = self._commands.run(self._check, self._check_timeout_s)
+            code, output = self.commands.run(self._check, self._check_timeout_s)
         except OSError as error:
             _log.warning("Skipped the node check: %s: %s", name, error.strerror or error)
             return ""
-        if code == 0 or self._commands.is_stopped:
+        if code == 0 or self.commands.is_stopped:
             return ""
         how = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
         return f"the node check {name} failed ({how}): {output or 'no output'}"
 
     def stop(self) -> None:
         """Interrupt ``await_ready``."""
-        self._commands.stop()
+        self.commands.stop()
 
 
 class GpuMemory:
@@ -122,58 +114,3 @@ class GpuMemory:
             return {}
         lines = (line.partition(", ") for line in output.splitlines())
         return {gpu: int(mib) for gpu, _, mib in lines if mib.strip().isdecimal()}
-
-
-class CommandRunner:
-    """Runs one subprocess at a time, with a timeout. Only ``stop`` is thread-safe."""
-
-    def __init__(self) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
-        self._is_stopped = threading.Event()
-
-    @property
-    def is_stopped(self) -> bool:
-        return self._is_stopped.is_set()
-
-    def run(self, command: Sequence[str], timeout_s: float) -> tuple[int, str]:
-        """Run a program, and return its exit code and the tail of its output.
-
-        Raises ``OSError`` if it cannot be started. On timeout, kills it and raises ``TimeoutError``.
-        """
-        with TemporaryFile() as output:  # not a pipe, which the program's children could hold open
-            with fork_lock:
-                self._process = process = subprocess.Popen(
-                    command,
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=subprocess.STDOUT,
-                    start_new_session=True,
-                )
-            if self.is_stopped:  # stop() may have raced with Popen
-                _kill(process)
-            try:
-                code = process.wait(timeout_s)
-            except subprocess.TimeoutExpired:
-                _kill(process)
-                process.wait()
-                raise TimeoutError(f"timed out after {timeout_s:g} s") from None
-            length = output.seek(0, os.SEEK_END)
-            output.seek(max(0, length - OUTPUT_BYTES_MAX))
-            return code, output.read().decode(errors="replace").strip()
-
-    def sleep(self, time_s: float) -> None:
-        """Sleep, returning early if ``stop`` is called."""
-        self._is_stopped.wait(time_s)
-
-    def stop(self) -> None:
-        """Kill the running program. Any program that is started later is killed immediately."""
-        self._is_stopped.set()
-        if self._process is not None:
-            _kill(self._process)
-
-
-def _kill(process: subprocess.Popen[bytes]) -> None:
-    """Kill the process group. Skip a process that has exited, because its PID may have been reused."""
-    if process.poll() is None:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)

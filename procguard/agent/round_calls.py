@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Mapping
 
 from procguard.agent import core
+from procguard.agent.checks.node import NodeChecks
 from procguard.agent.core import Outcome, OutcomeKind
 from procguard.agent.files.event_lines import EventLines
 from procguard.agent.readiness import Readiness
@@ -35,7 +36,9 @@ class RoundCalls:
         readiness: Readiness,
         post: Callable[[core.Event], None],
         events: EventLines,
+        checks: NodeChecks | None = None,
     ) -> None:
+        self._checks, self._has_failed = checks, False
         self._rendezvous, self._readiness, self._post, self._events = rendezvous, readiness, post, events
         self._thread = JobThread("procguard-rounds")
         self.is_joining = False
@@ -60,6 +63,7 @@ class RoundCalls:
         self._thread.call(self._join)
 
     def report_failure(self, text: str) -> None:
+        self._has_failed = True
         self._thread.call(lambda: self._post(core.FailureReported(self._rendezvous.workers_failed(text))))
 
     def await_others(self, timeout_s: float) -> None:
@@ -85,14 +89,20 @@ class RoundCalls:
         self._thread.close(CLOSE_TIMEOUT_S)
 
     def _join(self) -> None:
-        if why := self._readiness.await_ready():
-            self.error = NodeUnfit(f"this node is leaving the job: {why}")
-            self._post(core.NotJoined(why, OutcomeKind.UNFIT))
-            return
+        checks, has_failed, self._has_failed = self._checks, self._has_failed, False
         try:
+            if why := self._readiness.await_ready() or (
+                checks and checks.before_round(has_failed=has_failed)
+            ):
+                self._retire(why)
+                return
             self.is_joining = True
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
+            self.is_joining = False
+            if checks and (why := checks.before_workers(joined)):
+                self._retire(why)
+                return
             self._post(core.Joined(joined))
             # ``AgentCore`` ignores cancellations until it receives ``Joined``, so repeat any that it missed.
             if why := self._rendezvous.cancel_reason():
@@ -106,6 +116,10 @@ class RoundCalls:
             self._post(core.NotJoined(str(error)))
         finally:
             self.is_joining = False
+
+    def _retire(self, why: str) -> None:
+        self.error = NodeUnfit(f"this node is leaving the job: {why}")
+        self._post(core.NotJoined(why, OutcomeKind.UNFIT))
 
     def _await_others(self, timeout_s: float) -> None:
         self._rendezvous.finished()

@@ -36,12 +36,14 @@ from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.join_requests import JoinRequests
 from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.node_checks import NodeCheckResults
 from procguard.lighthouse.outcome.launchers import Launchers
 from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.quorum.requests import QuorumRequests
 from procguard.lighthouse.rendezvous.requests import RendezvousRequests
 from procguard.lighthouse.roster import Roster
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
+from procguard.wire.check_messages import CheckReport
 from procguard.wire.diagnosis_messages import Diagnosis, Vitals
 from procguard.wire.messages import (
     AnswerWanted,
@@ -120,6 +122,7 @@ class Core:
             SnapshotRequest: self._snapshot_request,
             RosterRequest: self.roster.request,
             LeaseUpdate: self.roster.update_lease,
+            CheckReport: NodeCheckResults(self._outbox).report,
         }
         self.timers.start(Timer.BEACON, None, now, BEACON_INTERVAL_S)
         if options.restarted:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from procguard.wire.check_messages import CheckAnswer, CheckReport
 from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, Vitals
 from procguard.wire.messages import (
     Ack,
@@ -55,6 +56,7 @@ FromMember = (
     | LaunchReport
     | RosterRequest
     | LeaseUpdate
+    | CheckReport
 )
 FromLighthouse = (
     Welcome
@@ -77,6 +79,7 @@ FromLighthouse = (
     | Abort
     | LaunchStatus
     | RosterAnswer
+    | CheckAnswer
 )
 Message = FromMember | FromLighthouse
 
@@ -100,6 +103,7 @@ KINDS: dict[int, type[Message]] = {
     17: LaunchReport,
     18: RosterRequest,
     19: LeaseUpdate,
+    20: CheckReport,
     32: Welcome,
     33: Rejected,
     34: Rejoin,
@@ -120,6 +124,7 @@ KINDS: dict[int, type[Message]] = {
     49: Abort,
     50: LaunchStatus,
     51: RosterAnswer,
+    52: CheckAnswer,
 }  # fmt: skip
 """A kind number is never reused for another message within a protocol version."""
 

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.readiness import RELEASE_TIMEOUT_S, CommandRunner, GpuMemory, Readiness
+from procguard.agent.commands import CommandRunner
+from procguard.agent.readiness import RELEASE_TIMEOUT_S, GpuMemory, Readiness
 from tests.agent.conftest import Run
 
 

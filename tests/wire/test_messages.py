@@ -63,6 +63,7 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         17: "LaunchReport",
         18: "RosterRequest",
         19: "LeaseUpdate",
+        20: "CheckReport",
         32: "Welcome",
         33: "Rejected",
         34: "Rejoin",
@@ -83,6 +84,7 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         49: "Abort",
         50: "LaunchStatus",
         51: "RosterAnswer",
+        52: "CheckAnswer",
     }
 
 

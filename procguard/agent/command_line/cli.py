@@ -124,6 +124,7 @@ def build_launch_config(line: CommandLine, environment: Mapping[str, str]) -> La
         stalled_restarts=options["stalled_restarts"],
         node_check=options["node_check"],
         node_check_timeout=options["node_check_timeout"],
+        builtin_checks=options["builtin_checks"] == "on",
         node_rank=options["node_rank"] if "node_rank" in line.given else None,
         master_addr=None if ignores_master else options["master_addr"],
         master_port=None if ignores_master else options["master_port"],

@@ -165,7 +165,8 @@ OPTIONS = (
         "progress-timeout",
         FAILURES,
         "Restart all workers after S seconds without a collective or, once the script has reported progress, "
-        "without a report. Use auto to derive the timeout from observed step times.  [default: 0, only warn]",
+        "without a report. Use auto to derive the timeout from observed step times.  "
+        "[default: 0, only warn unless the script saves snapshots]",
         values.seconds_or_auto,
         "0",
         "S|auto",
@@ -194,6 +195,14 @@ OPTIONS = (
         "NAME,...",
     ),
     Option(
+        "builtin-checks",
+        NODES,
+        "Check the GPUs and the network before each attempt. A faulty node leaves the job.  [default: on]",
+        values.one_of("on", "off"),
+        "on",
+        "on|off",
+    ),
+    Option(
         "node-check",
         NODES,
         "Command to run before each attempt. If it fails, this node leaves the job.",
@@ -204,7 +213,7 @@ OPTIONS = (
     Option(
         "node-check-timeout",
         NODES,
-        "Skip --node-check with a warning if it takes longer than S seconds.  [default: 30]",
+        "Skip a node check with a warning if it takes longer than S seconds.  [default: 30]",
         values.seconds,
         "30",
         "S",

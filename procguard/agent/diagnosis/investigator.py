@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
 from concurrent.futures import Future
 from typing import NamedTuple
 
-from procguard.agent.diagnosis.collector import Collector, ExchangeFn
+from procguard.agent.diagnosis.collector import OTHER_NODES_TIMEOUT_S, Collector, ExchangeFn
 from procguard.agent.diagnosis.motion import positions
 from procguard.agent.diagnosis.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
@@ -62,16 +63,19 @@ class Investigator:
         self._collector: Collector | None = None
         self._has_failed = False
         self._stall_diagnosis: Future[None] | None = None
+        self._previous_cause: Future[None] | None = None
+        self._had_culprit = True
         self._sampling: Future[None] | None = None
         self._thread = JobThread("procguard-diagnosis")
         self._is_closed = False
 
     def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
         """Start collecting evidence for a new round. If the previous round failed, log the cause."""
-        previous = self._collector
+        previous, self._previous_cause = self._collector, None
         # A higher restart count means that the previous round failed, possibly only on another node.
         if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
-            self._thread.call(lambda: self._log_cause(previous))
+            self._previous_cause = self._thread.submit(lambda: self._log_cause(previous))
+            self._previous_cause.add_done_callback(Future.result)
         self._collector = Collector(self._hook, self._exchange_values, round_, workers, self._host)
         self._has_failed = False
         self._thread.call(self._collector.publish_states)
@@ -109,6 +113,15 @@ class Investigator:
         if self._collector:
             self._collector.record_exits(failures, succeeded)
             self._thread.call(self._collector.publish_states)
+
+    def lacks_culprit(self) -> bool:
+        """Return whether neither of the last two rounds blames a rank. Thread-safe between rounds."""
+        earlier, collector = self._previous_cause, self._collector
+        if not (earlier and collector and futures.wait([earlier], OTHER_NODES_TIMEOUT_S).done):
+            return False
+        if self._had_culprit:
+            return False
+        return not collector.diagnose(should_stop_waiting=lambda: self._is_closed).culprits
 
     def conclude(self, *, wait: bool) -> Diagnosis:
         """Diagnose the last round. With ``wait``, give the other nodes time to send their final evidence."""
@@ -154,6 +167,7 @@ class Investigator:
         if diagnosis.summary:
             self._write(diagnosis, collector)
             _log.warning("Cause of the restart: %s", diagnosis.summary)
+        self._had_culprit = bool(diagnosis.culprits)
 
     def _record_unless_crash(self, diagnosis: Diagnosis) -> Diagnosis:
         # A worker crash is already recorded in its own event and error file.

@@ -18,6 +18,7 @@ from procguard.wire.messages import LeaveReason
 STATUS_PATH_VARIABLE = "PROCGUARD_REPLICA_STATUS"
 BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
 """Environment variable that limits consecutive restarts without progress, in place of ``--max-restarts``."""
+NODES_VARIABLE = "PROCGUARD_REPLICA_JOB_NODES"
 FINISHED_MARKER = "finished"
 """While this file exists, the job counts as ended and agents do not restart their workers."""
 
@@ -25,7 +26,8 @@ FINISHED_MARKER = "finished"
 class SupervisorLink:
     """Reads and writes one group's status file. Does nothing if ``path`` is None (there is no supervisor)."""
 
-    def __init__(self, path: Path | None, budget: RestartBudget | None = None) -> None:
+    def __init__(self, path: Path | None, budget: RestartBudget | None = None, job_nodes: int = 0) -> None:
+        self.job_nodes = job_nodes
         self._path = path
         self._budget = budget
         self._reported: tuple[int, int | None, bool] | None = None
@@ -35,7 +37,9 @@ class SupervisorLink:
         """Create the link from environment variables, and remove them so that workers do not inherit them."""
         path, limit = environment.pop(STATUS_PATH_VARIABLE, ""), environment.pop(BUDGET_VARIABLE, "")
         return cls(
-            Path(path) if path else None, RestartBudget(int(limit), reset_on_progress=True) if limit else None
+            Path(path) if path else None,
+            RestartBudget(int(limit), reset_on_progress=True) if limit else None,
+            int(environment.pop(NODES_VARIABLE, "") or 0),
         )
 
     @property

@@ -213,6 +213,7 @@ class Supervisor:
             )
             variables = group_environment(job, placement, lighthouse, environment)
             variables |= {link.STATUS_PATH_VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
+            variables[link.NODES_VARIABLE] = str(job.nodes)
             stdout, stderr = (self._open_prefixed_pipe(placement, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
             output = Output(stdout, stderr, True, forker=spare.place if spare else None)
             self._groups[str(placement.replica)] = _Group(variables, output, SupervisorLink(path), departure)

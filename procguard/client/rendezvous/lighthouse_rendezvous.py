@@ -105,6 +105,7 @@ class LighthouseRendezvous:
     ) -> None:
         self.run_id = options.run_id
         self.name = options.name
+        self.address, self.limits, self.connect = options.address, options.limits, connect
         self.worker_environment = worker_environment
         self._options = options
         self._lighthouse_label = lighthouse_label

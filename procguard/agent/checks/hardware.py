@@ -1,0 +1,121 @@
+"""Runs the checks that need no other node, and keeps the readings from startup to compare them with."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeVar
+
+import msgspec
+
+from procguard.agent.checks import rules
+from procguard.agent.checks.rules import Finding, Gpu, Selection
+from procguard.agent.command_line.devices import NVML
+from procguard.agent.commands import CommandRunner
+from procguard.system.helper_process import describe_exit
+
+T = TypeVar("T")
+
+INFINIBAND_DIR = Path("/sys/class/infiniband")
+PORT_DOWN_S, PORT_POLL_S = 30.0, 2.0
+"""A link that flaps comes back within seconds."""
+WHOLE_NODE = "this node"
+"""The device of a finding about a check that could not run."""
+
+
+class Hardware:
+    """Without an NVIDIA driver or an InfiniBand adapter, the respective check starts no process.
+
+    Args:
+        workers: see ``Selection``.
+        timeout_s: the deadline of each subprocess.
+    """
+
+    def __init__(
+        self,
+        environment: Mapping[str, str],
+        workers: int | None,
+        commands: CommandRunner,
+        timeout_s: float,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        is_bus_order = environment.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
+        self._selection = Selection(environment.get("CUDA_VISIBLE_DEVICES"), workers, is_bus_order)
+        self._commands, self._timeout_s, self._clock = commands, timeout_s, clock
+        self._gpus: list[Gpu] | None = None
+        self._ports: dict[str, str] | None = None
+
+    @property
+    def gpu_uuids(self) -> list[str]:
+        return [gpu.uuid for gpu in self._gpus or () if gpu.uuid]
+
+    def check_gpus(self) -> list[Finding]:
+        if self._gpus == [] or self._selection.listed == "" or not _has_nvml():
+            return []
+        findings = self._read_gpus()
+        # The action "drain P2P" can clear once the driver has cleaned up after the workers.
+        return self._read_gpus() if failures(findings) else findings
+
+    def check_ports(self) -> list[Finding]:
+        if not self._ports and not any(INFINIBAND_DIR.glob("*")):
+            return []
+        deadline = self._clock() + PORT_DOWN_S
+        while True:
+            is_last = self._clock() >= deadline
+            try:
+                ports = self._run("ports_program", dict[str, str], str(INFINIBAND_DIR))
+            except OSError as error:
+                return [Finding(rules.INFINIBAND, WHOLE_NODE, "unknown", str(error))]
+            self._ports = self._ports or ports
+            findings = list(rules.judge_ports(self._ports, ports))
+            if is_last or not failures(findings):
+                return findings
+            self._commands.sleep(PORT_POLL_S)
+
+    def ignore_port(self, name: str) -> None:
+        """Treat a port as unused, so that no later restart waits for it."""
+        if self._ports and name in self._ports:
+            self._ports[name] = ""
+
+    def check_product(self) -> list[Finding]:
+        """Multiply on the GPUs that ``check_gpus`` has found, or else on the CPU. Takes seconds."""
+        try:
+            results = self._run("product_program", dict[str, int | str], *self.gpu_uuids)
+        except OSError as error:
+            return [Finding(rules.PRODUCT, WHOLE_NODE, "unknown", str(error))]
+        return [rules.judge_product(device, result) for device, result in results.items()]
+
+    def _read_gpus(self) -> list[Finding]:
+        try:
+            gpus = self._run("nvml_program", list[Gpu])
+        except OSError as error:
+            return [Finding(rules.GPU, WHOLE_NODE, "unknown", str(error))]
+        if self._gpus is None:
+            self._gpus = rules.select(gpus, self._selection)
+        return list(rules.judge_gpus(self._gpus, gpus))
+
+    def _run(self, program: str, result: type[T], *arguments: str) -> T:
+        with TemporaryDirectory(prefix="procguard_check_", ignore_cleanup_errors=True) as directory:
+            path = Path(directory, "result.json")
+            command = sys.executable, "-m", f"procguard.agent.checks.{program}", str(path), *arguments
+            code, output = self._commands.run(command, self._timeout_s)
+            try:
+                return msgspec.json.decode(path.read_bytes(), type=result)
+            except (FileNotFoundError, msgspec.DecodeError):
+                raise OSError(output.rpartition("\n")[2] or f"the check {describe_exit(code)}") from None
+
+
+def failures(findings: list[Finding]) -> list[Finding]:
+    return [each for each in findings if each.status == "failed"]
+
+
+def _has_nvml() -> bool:
+    try:
+        ctypes.CDLL(NVML)  # loading the library does not contact the driver
+    except OSError:
+        return False
+    return True

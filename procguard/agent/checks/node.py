@@ -1,0 +1,122 @@
+"""Decides when an agent runs the built-in checks, and whether its node then retires."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from procguard.agent.checks import rules
+from procguard.agent.checks.hardware import WHOLE_NODE, Hardware, failures
+from procguard.agent.checks.job_link import JobLink
+from procguard.agent.checks.pairs import POLL_S, run_pairs
+from procguard.agent.checks.rules import Finding
+from procguard.agent.commands import CommandRunner
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
+from procguard.client.rendezvous.rounds import Round
+from procguard.wire.check_messages import NAMES_MAX, CheckDecision, CheckReport
+from procguard.wire.messages import clipped
+
+_log = logging.getLogger(__name__)
+
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+UNEXPLAINED_FAILURES = 2
+RETIREMENT_TIMEOUT_S = 20.0
+NAME_CHARS_MAX = 200
+
+
+class NodeChecks:
+    """Each method blocks, and returns why this node must leave the job, or an empty string.
+
+    Args:
+        job: None if there are no other nodes to compare with.
+        rendezvous: connects the nodes of the workers' ``torch.distributed`` world, if there are several.
+        lacks_culprit: returns whether the diagnoses of the last two rounds have blamed no rank.
+    """
+
+    def __init__(
+        self,
+        hardware: Hardware,
+        commands: CommandRunner,
+        job: JobLink | None,
+        rendezvous: LighthouseRendezvous | None,
+        lacks_culprit: Callable[[], bool],
+    ) -> None:
+        self._hardware, self._commands, self._job = hardware, commands, job
+        self._rendezvous, self._lacks_culprit = rendezvous, lacks_culprit
+        self._round: Round | None = None
+        self._failed_rounds = 0
+        self._skipped: set[str] = set()
+
+    def before_round(self, *, has_failed: bool) -> str:
+        """``has_failed`` means that a worker on this node failed in the last round."""
+        hardware = self._hardware
+        findings = hardware.check_gpus()
+        if self._job and not failures(findings):  # a single node needs no network
+            findings += hardware.check_ports()
+        if has_failed and hardware.gpu_uuids and not failures(findings):
+            findings += hardware.check_product()
+        if self._commands.is_stopped:
+            return ""
+        for each in findings:
+            if each.device == WHOLE_NODE and each.check not in self._skipped:
+                self._skipped.add(each.check)
+                _log.warning("Skipped the %s check: %s", each.check, each.detail)
+        # Without hardware to check, only the all-reduces can have retired this machine.
+        has_ring = self._rendezvous and self._rendezvous.limits.max_nodes >= rules.RING_NODES_MIN
+        return self._decide(failures(findings)) if findings or (has_ring and not self._round) else ""
+
+    def before_workers(self, round_: Round) -> str:
+        """Look for a bad link, if the same nodes keep failing. All nodes make this decision identically."""
+        last, self._round, rendezvous = self._round, round_, self._rendezvous
+        is_retry = last and last.nodes == round_.nodes and last.restart_count < round_.restart_count
+        self._failed_rounds = self._failed_rounds + 1 if is_retry else 0
+        is_due = self._failed_rounds >= UNEXPLAINED_FAILURES and len(round_.nodes) >= rules.RING_NODES_MIN
+        if not (rendezvous and is_due and self._lacks_culprit()):
+            return ""
+        _log.warning("The workers failed twice without a culprit. Running all-reduces between pairs of nodes")
+        try:
+            ring = run_pairs(round_, rendezvous.exchange_values, self._commands, rendezvous.cancel_reason)
+        except OSError as error:
+            _log.warning("Skipped the %s check: %s", rules.ALL_REDUCE, error)
+            return ""
+        culprits, own, nodes = rules.isolate(ring), round_.group_rank, round_.nodes
+        if own in culprits:
+            partners = f"{nodes[own - 1].address} and {nodes[(own + 1) % len(nodes)].address}"
+            detail = f"it fails with {partners}, which pass with other nodes"
+            return self._decide([Finding(rules.ALL_REDUCE, nodes[own].address, "failed", detail)], True)
+        if ring:
+            names = ", ".join(nodes[node].address for node in culprits)
+            _log.warning("The all-reduces isolated %s", names or "no node")
+        deadline = time.monotonic() + (RETIREMENT_TIMEOUT_S if culprits else 0.0)
+        while time.monotonic() < deadline and not (rendezvous.cancel_reason() or self._commands.is_stopped):
+            self._commands.sleep(POLL_S)  # the workers would only fail again
+        return ""
+
+    def _decide(self, failed: list[Finding], is_isolated: bool = False) -> str:
+        reason = clipped("; ".join(map(str, failed)))
+        if job := self._job:
+            checks = tuple(sorted({each.check for each in failed}))
+            report = CheckReport(job.job_id, job.nodes, *self._identity(), checks, reason, 0.0, is_isolated)
+            answer = job.ask(report, self._commands)
+            if answer and answer.decision is CheckDecision.RETIRE:
+                reason = reason or answer.reason
+            elif failed and not is_isolated:
+                why = "most nodes fail the same check" if answer else "no lighthouse compares it with others"
+                _log.warning("This node stays in the job, because %s: %s", why, reason)
+                for each in failed:
+                    self._hardware.ignore_port(each.device)
+                return ""
+        return reason and f"{reason}. Repair the node, or pass --builtin-checks off"
+
+    def _identity(self) -> tuple[str, tuple[str, ...]]:
+        """Return the host and its hardware. A new container has another host name, but the same GPUs."""
+        host, boot_id = socket.gethostname(), ""
+        if self._rendezvous:
+            host = f"{host} ({self._rendezvous.address})"[:NAME_CHARS_MAX]
+        with suppress(OSError):
+            boot_id = BOOT_ID.read_text(encoding="ascii").strip()
+        return host, tuple(f"{boot_id}/{name}" for name in self._hardware.gpu_uuids[:NAMES_MAX] or [host])

@@ -1,0 +1,62 @@
+"""What an agent does with its findings, given the lighthouse's answer."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from procguard.agent.checks.job_link import JobLink
+from procguard.agent.checks.node import NodeChecks
+from procguard.agent.checks.rules import Finding
+from procguard.agent.commands import CommandRunner
+from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.wire.check_messages import CheckReport
+from tests.compatibility.release import unpack
+from tests.lighthouse.running import Lighthouse, closed_port
+
+WITHOUT_NODE_CHECKS = "ddb7537c"
+
+
+def node(port, nodes=2, product="failed"):
+    hardware = SimpleNamespace(
+        gpu_uuids=["GPU-1"],
+        check_gpus=list,
+        check_ports=list,
+        check_product=lambda: [Finding("matmul", "GPU-1", product)],
+        ignore_port=lambda name: None,
+    )
+    job = JobLink("job", nodes, partial(ZmqMemberTransport, "127.0.0.1", port)) if port else None
+    return NodeChecks(hardware, CommandRunner(), job, None, bool)
+
+
+def test_the_product_runs_only_after_a_failure_and_an_inconclusive_one_retires_no_node():
+    assert node(None).before_round(has_failed=False) == ""
+    assert node(None, product="unknown").before_round(has_failed=True) == ""
+    assert "GPU-1" in node(None).before_round(has_failed=True)
+
+
+def test_a_node_stays_if_most_nodes_fail_the_same_check(caplog):
+    with Lighthouse("--port=0") as lighthouse:
+        lighthouse.listening().answer(CheckReport("job", 2, "other", ("GPU-2",), ("matmul",)))
+        assert node(lighthouse.port).before_round(has_failed=True) == ""
+    assert "most nodes" in caplog.text
+
+
+def test_a_node_stays_if_the_lighthouse_is_unreachable(monkeypatch):
+    monkeypatch.setattr("procguard.agent.checks.job_link.FAILED_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("procguard.agent.checks.job_link.REPEAT_S", 0.1)
+    with closed_port() as port:
+        assert node(port).before_round(has_failed=True) == ""
+
+
+@pytest.mark.slow
+def test_a_node_does_not_wait_for_a_lighthouse_of_an_earlier_release(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.lighthouse.running.REPOSITORY", unpack(WITHOUT_NODE_CHECKS, tmp_path))
+    monkeypatch.setattr("procguard.agent.checks.job_link.FAILED_TIMEOUT_S", 120.0)
+    with Lighthouse("--port=0") as lighthouse:
+        checks, began_at = node(lighthouse.listening().port, nodes=1), time.monotonic()
+        assert checks.before_round(has_failed=True) == ""
+        assert time.monotonic() - began_at < 120.0
