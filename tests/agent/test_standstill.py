@@ -135,6 +135,14 @@ def test_a_replica_that_is_left_behind_as_its_timeout_expires_is_still_restarted
     assert node.idle() == 1
 
 
+def test_a_replica_that_is_left_behind_late_in_a_long_evaluation_is_not_restarted():
+    node = Node()
+    node.report(step=6, restart_timeout_s=100.0)
+    assert node.idle(position=lambda: node.now) is None
+    node.watch.on_report(Report(2, is_left_behind=True))
+    assert node.idle(position=lambda: node.now) is None
+
+
 @pytest.mark.parametrize("other_is", ["still", "moving", "older", "unreachable"])
 def test_a_node_restarts_only_if_the_other_nodes_are_known_to_stand_still(other_is):
     node, other, notes = Node(), Node(), {}

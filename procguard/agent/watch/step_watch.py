@@ -264,9 +264,7 @@ class StepWatch:
                 self._standstill.observe(still_s)
                 no_restart_reason = obstacle or no_restart_reason
                 restart_in_s = None if obstacle else max(0.0, limit_s - still_s)
-            # A replica can be left behind after its warning, when a peer that hung with it has restarted.
-            is_abandoned = self._is_left_behind and not no_restart_reason and idle_s >= timeout_s
-            if alert and alert.restart_in_s is not None and (restart_in_s == 0 or is_abandoned):
+            if alert and alert.restart_in_s is not None and restart_in_s == 0:
                 self._alert = ProgressAlert(self._describe(idle_s))
                 return self._alert
             expects_progress = self._watchdog.is_armed or self._expects_reports or self._count > 0
@@ -362,7 +360,12 @@ class StepWatch:
 
     def _standstill_limit_s(self) -> float:
         """Return 0 if the workers are not training, or if another timeout restarts them."""
-        applies = self._watchdog.is_armed and not self._is_left_behind and self._no_restart_reason()
+        if self._is_left_behind:
+            # The timeout for that case does not act if it had expired before the replica was left behind.
+            is_announced = self._alert is not None and self._alert.restart_in_s is not None
+            if not is_announced or self._idle_s(self._clock()) < self._restart_after_s:
+                return 0.0
+        applies = self._watchdog.is_armed and self._no_restart_reason()
         return self._standstill.limit_s if applies else 0.0
 
     def _obstacle(self) -> str:
