@@ -30,6 +30,8 @@ PACKAGE = REPOSITORY / "procguard"
 PURE = {
     "adapters.torch.data.batch_order",
     "adapters.torch.loop.position",
+    "adapters.torch.repeats.norm_history",
+    "adapters.torch.repeats.rules",
     "adapters.torchelastic.parameters",
     "agent.checks.rules",
     "agent.core",

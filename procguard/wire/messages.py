@@ -355,7 +355,7 @@ class Failure(IntEnum):
     """The training loop reported an error."""
 
 
-@optional_fields("serves_observers", "observes", "waited_s")
+@optional_fields("serves_observers", "observes", "waited_s", "had_wrong_result")
 class StepReport(NamedTuple):
     """A replica's report about its last step, sent with its next quorum request."""
 
@@ -383,6 +383,8 @@ class StepReport(NamedTuple):
     """Whether the replica is an observer."""
     waited_s: Seconds = 0.0
     """The time that the step spent waiting in collectives. Set only for a failed step."""
+    had_wrong_result: bool = False
+    """Whether the step was a repeat, which showed that the replica had computed wrong gradients."""
 
 
 @optional_fields("can_stand", "stops", "stop_reason", "report")

@@ -203,6 +203,7 @@ class ProcGuardTrainer(BaseTrainer):
         self._loader, max_steps = data.loader, data.max_steps()
         if data.torchrun is not None and generates_samples(self):
             self._generations = Generations(self, data.torchrun, self._loader.sampler)
+        loop_of(self.manager).batches_can_move = not generates_samples(self)
         self.pop_callback(Epochs)
         self._epochs = Epochs(self, data.steps_per_epoch(), self._held.train_begun)
         self.callback_handler.callbacks.insert(0, self._epochs)

@@ -19,6 +19,7 @@ from procguard.wire.messages import Participant, Quorum
 # Markers that introduce the optional fields of ``Description``.
 _NONCE = b"\n" * 32 + b"\x02"
 _ABSTAINS = b"\n" * 32 + b"\x03"
+_WANTS_REPEAT = b"\n" * 32 + b"\x04"
 _STEP_CHECK_MARKER = b"\n"
 
 
@@ -33,10 +34,13 @@ class Description(NamedTuple):
     """A random input to ``quorum_secret``. Empty unless the lighthouse connection is encrypted."""
     abstains: bool = False
     """Whether this replica asks to leave its gradients out of this step's average."""
+    wants_repeat: bool = False
+    """Whether this replica asks all replicas to compute the discarded step again."""
 
     def encode(self) -> bytes:
         nonce = _NONCE + self.nonce.encode() if self.nonce else b""
         lines = "\n".join(self.lines).encode() + (_ABSTAINS if self.abstains else b"")
+        lines += _WANTS_REPEAT if self.wants_repeat else b""
         return lines + nonce + (_STEP_CHECK_MARKER if self.checks_steps else b"")
 
     @classmethod
@@ -44,8 +48,9 @@ class Description(NamedTuple):
         text = split_checksum(participant.data)[0]
         lines, _, nonce = text.removesuffix(_STEP_CHECK_MARKER).partition(_NONCE)
         checks_steps = text.endswith(_STEP_CHECK_MARKER)
+        repeats, lines = lines.endswith(_WANTS_REPEAT), lines.removesuffix(_WANTS_REPEAT)
         named = lines.removesuffix(_ABSTAINS).decode(errors="replace").split("\n")
-        return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS))
+        return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS), repeats)
 
 
 def difference(one: Participant, other: Participant) -> str:
@@ -61,6 +66,11 @@ def difference(one: Participant, other: Participant) -> str:
 def abstains(participant: Participant) -> bool:
     """Return ``Description.abstains`` without decoding the other fields."""
     return _ABSTAINS in participant.data
+
+
+def wants_repeat(quorum: Quorum) -> bool:
+    """Return whether a member has ``Description.wants_repeat``. Such a quorum lasts for one step."""
+    return not quorum.formation and any(_WANTS_REPEAT in each.data for each in quorum.participants)
 
 
 def all_check_steps(quorum: Quorum) -> bool:

@@ -97,6 +97,7 @@ class StepDriver:
         self._state_check = state_check or StateCheck()
         self.abstains = False
         """Whether to exclude this replica's gradients, provided that enough other replicas contribute."""
+        self._wants_repeat = False
         self._heal_check: HealCheck | None = None
         self._catch_up_quorum: Quorum | None = None
         """The quorum in which ``catch_up`` ran. Cleared when training begins."""
@@ -197,7 +198,9 @@ class StepDriver:
         self._check_owner()
         limit = timeout_or_default(self._options.quorum_timeout, "timeout", timeout)
         machine, last = self._machine, self._machine.round
-        terms = QuorumTerms(allow_heal, shrink_only, tuple(self._required_settings), self.abstains)
+        terms = QuorumTerms(
+            allow_heal, shrink_only, tuple(self._required_settings), self.abstains, self._wants_repeat
+        )
         if last is not None and last.is_prestarted:
             last.is_prestarted = False
             self._reload(last)

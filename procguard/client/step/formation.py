@@ -111,12 +111,14 @@ class Formation:
         if self.supports_observers:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
-    def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
+    def description(
+        self, lines: Sequence[str], *, abstains: bool = False, wants_repeat: bool = False
+    ) -> bytes:
         """Encode a summary of this replica's model, data and settings as a ``Description`` for its peers.
 
         Set ``abstains`` if this replica will contribute no gradients to the step.
         """
-        return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
+        return Description(lines, self._pg.checks_steps, self._nonce, abstains, wants_repeat).encode()
 
     def run(self, current: Round) -> None:
         """Form the quorum of this round.
@@ -249,6 +251,8 @@ class Formation:
         # Healing is impossible in a standing quorum. An older lighthouse cannot read the checksums and could
         # grant a standing quorum despite a mismatch, so request single-step quorums during the comparison.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
+        terms = current.terms
+        data = self.description(terms.settings, abstains=terms.abstains, wants_repeat=terms.wants_repeat)
         return Participant(
             replica_id=self._membership.replica_id,
             incarnation=self._membership.incarnation,
@@ -259,13 +263,11 @@ class Formation:
             address=self._host,
             shrink_only=current.terms.shrink_only,
             commit_failures=progress.commit_failures + current.broken_quorums * BROKEN_QUORUM_MULTIPLIER,
-            data=append_checksum(
-                self.description(current.terms.settings, abstains=current.terms.abstains), current.state_sum
-            ),
+            data=append_checksum(data, current.state_sum),
             ranks=(Rank(self._pg.handle(), DEFERRED if current.defers_healing else metadata),),
             can_stand=self._membership.can_reuse_quorum
             and current.allows_standing_quorum
-            and not (verifies or current.terms.abstains),
+            and not (verifies or terms.abstains or terms.wants_repeat),
             stops=stops,
             stop_reason=stop_reason,
             report=self._recorder.report._replace(serves_observers=self.supports_observers),

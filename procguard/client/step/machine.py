@@ -87,6 +87,8 @@ class QuorumTerms(NamedTuple):
     """Values that must be identical on all replicas."""
     abstains: bool = False
     """Whether to leave this replica's gradients out of the average if enough others contribute."""
+    wants_repeat: bool = False
+    """Whether all replicas should compute the discarded step again, to check its gradients."""
 
 
 @dataclass(slots=True)

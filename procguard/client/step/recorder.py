@@ -58,7 +58,7 @@ class StepRecorder:
         self._failure, self._error = Failure.NONE, ""
         self._silent_peers: tuple[str, ...] = ()
         self._samples: list[Sequence[int]] = []
-        self._is_nonfinite = False
+        self._is_nonfinite = self._had_wrong_result = False
 
     def enter_phase(self, phase: Phase, now: float) -> None:
         """Switch to ``phase``, and add the elapsed time to the previous phase. Not thread-safe."""
@@ -91,6 +91,9 @@ class StepRecorder:
     def mark_nonfinite(self) -> None:
         self._is_nonfinite = True
 
+    def mark_wrong_result(self) -> None:
+        self._had_wrong_result = True
+
     def end(self, quorum: int, batch: int | None, *, update_stats: bool, has_healed: bool) -> None:
         """Finish the step's report. Call ``enter_phase`` first, so that the timings are up to date.
 
@@ -120,6 +123,7 @@ class StepRecorder:
             batch if has_batch else None,
             self._listed_samples() if has_batch and self._failure is Failure.LOCAL else "",
             waited_s=waited_s if self._failure else 0.0,
+            had_wrong_result=self._had_wrong_result,
         )
 
     @property
@@ -131,6 +135,9 @@ class StepRecorder:
         )
 
     def _listed_samples(self) -> str:
-        indices = [index for part in self._samples for index in part]
-        more = f" and {len(indices) - SAMPLES_SHOWN_MAX} more" if len(indices) > SAMPLES_SHOWN_MAX else ""
-        return clipped(", ".join(map(str, indices[:SAMPLES_SHOWN_MAX])) + more, 2000)
+        return listed_samples([index for part in self._samples for index in part])
+
+
+def listed_samples(indices: Sequence[int]) -> str:
+    more = f" and {len(indices) - SAMPLES_SHOWN_MAX} more" if len(indices) > SAMPLES_SHOWN_MAX else ""
+    return clipped(", ".join(map(str, indices[:SAMPLES_SHOWN_MAX])) + more, 2000)

@@ -40,6 +40,8 @@ class Fault(Enum):
     CANNOT_HEAL = auto()
     NONFINITE = auto()
     """The replica's gradients contained NaN or infinity in consecutive steps."""
+    WRONG_RESULTS = auto()
+    """Repeats of several steps showed that the replica had computed wrong, but finite, gradients."""
     STRAGGLER = auto()
     """Steps commit, but the replica is persistently slower than the median replica."""
 

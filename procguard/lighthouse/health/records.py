@@ -111,6 +111,8 @@ class MemberHealth:
 
     Holds the ID of the quorum in which the timeout occurred, and the peer's step report.
     """
+    wrong_results: list[int] = field(default_factory=list)
+    """The job's commit count at each of the member's recent wrong results."""
     strikes: int = 0
     was_quarantined_for_errors: bool = False
     """Whether the member's last quarantine was for errors. If so, its next commit resets ``strikes``."""

@@ -24,6 +24,7 @@ from procguard.wire.snapshot_messages import HealthIncidentKind
 
 CREDIT_PER_COMMIT = 0.25
 EXTRA_ERRORS_MAX = 100
+FORGET_WRONG_RESULT_COMMITS = 10_000
 BACKOFF_AFTER_FAILURES = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_MAX_S = 1.0
@@ -67,6 +68,7 @@ class Review:
             blamed |= nonfinite_blames({n: r.nonfinite_steps for n, r in reports.items()}, self._limit)
         if health.current_failed_links or any(report.failure for report in reports.values()):
             blamed |= self._score_failed_step(job, survivors, reports, now)
+        blamed |= self._score_wrong_results(job, reports)
         blamed |= self._score_late_arrivals(members)
         for member in members:
             member.health.eviction = None
@@ -110,6 +112,17 @@ class Review:
             record.strikes, record.was_quarantined_for_errors = 0, False
         record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
         record.errors, record.has_tried_healing = 0, False
+
+    def _score_wrong_results(self, job: Job, reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+        """Count the wrong results that repeats have proven. Return the members that should be quarantined."""
+        over_limit, commits = {}, job.health.progress.commits
+        for name in [name for name, report in reports.items() if report.had_wrong_result]:
+            record = job.members[name].health
+            recent = [each for each in record.wrong_results if commits - each < FORGET_WRONG_RESULT_COMMITS]
+            record.wrong_results = [*recent, commits]
+            if (count := len(record.wrong_results)) >= self._limit:
+                over_limit[name] = Blame(Fault.WRONG_RESULTS, f"it computed wrong gradients {count} times")
+        return over_limit
 
     def _score_late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
         """Blame members that were too slow to join a quorum. Return those that should be quarantined."""

@@ -356,3 +356,11 @@ def test_a_straggler_is_reported_but_quarantined_only_with_evict_stragglers(evic
     assert job.member("c").straggler == pytest.approx((10.0, 0.9))
     job.commit(35, seconds=0.2)
     assert job.quarantined() == "c" * evict_stragglers
+
+
+def test_three_wrong_results_quarantine_a_replica_despite_commits_in_between(job):
+    for _ in range(3):
+        job.commit(20)
+        assert job.quarantined() == ""
+        job.fail(others={}, b={"had_wrong_result": True})
+    assert job.quarantined() == "b"

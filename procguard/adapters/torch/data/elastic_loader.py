@@ -244,15 +244,23 @@ class ElasticLoader:
         is_reread = self._loop.prepared_step() is not None  # each optimizer may loop over the step's batches
         if position in self._peeked:
             return self._peeked[position] if is_reread else self._peeked.pop(position)
+        recorder = self._loop.recorder
         try:
-            batch = self._source.read(position)
+            if recorder is None:
+                batch = self._source.read(position)
+            else:
+                batch = recorder.read(self._source, position, is_stream=self.is_streaming)
             return self._peeked.setdefault(position, batch) if is_reread else batch
         finally:
             if report := getattr(self.sampler.manager, "report_samples", None):
-                report(self._source.sample_ids(position))
+                report(samples := self._source.sample_ids(position))
+                if recorder is not None:
+                    recorder.on_read(samples)
 
     def _deliver(self, position: BatchPosition) -> Any:
         batch = self._read(position)
         if self._seeds_batches:
             seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.batch_index(position)))
+        if self._loop.recorder is not None:
+            self._loop.recorder.on_delivery()
         return batch

@@ -9,13 +9,12 @@ from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.data.batch_order import BatchPosition
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule, batch_order
-from procguard.adapters.torch.data.micro_batches import replica_group
+from procguard.adapters.torch.data.job_values import job_maximum
 from procguard.adapters.torch.data.shard_readers import Key, ShardReaders
 from procguard.adapters.torch.data.shards import Shards
 from procguard.adapters.torch.data.stream_plan import Cursor, Position, Report, StepPlan
@@ -278,7 +277,7 @@ def exchange(
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in local_updates.items():
         rows[lane] = [1, *map(int, update[:-1]), len(update.state)]
-    table = _maximum(manager, ranks_per_replica, torch.tensor(rows, dtype=torch.int64).flatten())
+    table = job_maximum(manager, ranks_per_replica, torch.tensor(rows, dtype=torch.int64).flatten())
     if table is None:
         return None
     rows = table.view(lanes, -1).tolist()
@@ -288,7 +287,9 @@ def exchange(
             local_updates[lane].state if lane in local_updates else bytes(row[-1])
             for lane, row in enumerate(rows)
         )
-        merged = _maximum(manager, ranks_per_replica, torch.frombuffer(bytearray(padded), dtype=torch.uint8))
+        merged = job_maximum(
+            manager, ranks_per_replica, torch.frombuffer(bytearray(padded), dtype=torch.uint8)
+        )
         if merged is None:
             return None
         states = merged.numpy().tobytes()
@@ -299,17 +300,3 @@ def exchange(
             updates[lane] = Update(count, bool(is_short), bool(is_finished), block, offset, state)
         start += length
     return updates
-
-
-def _maximum(manager: Any, ranks_per_replica: int, values: torch.Tensor) -> torch.Tensor | None:
-    """Use ``MAX``, because ``SUM`` would double-count tensor-parallel ranks.
-
-    The reduction within the replica includes an error flag, so that all its ranks return None together.
-    """
-    values = values.to(loop_of(manager).device)
-    manager.allreduce(values, "max").wait()
-    values = torch.cat([values, values.new_tensor([manager.errored() is not None])])
-    if ranks_per_replica > 1:
-        dist.all_reduce(values, dist.ReduceOp.MAX, group=replica_group())
-    values = values.cpu()
-    return None if values[-1] else values[:-1]

@@ -25,6 +25,7 @@ from procguard.adapters.torch.gradients.backward_end import NO_BACKWARD, after_b
 from procguard.adapters.torch.gradients.bucket import Bucket, buckets_of, layout_of, pad
 from procguard.adapters.torch.gradients.launch_order import LaunchOrder
 from procguard.adapters.torch.gradients.nonfinite import FiniteCheck
+from procguard.adapters.torch.gradients.norms import GradientNorms
 from procguard.adapters.torch.gradients.reduction import Reduction, num_extras_needed
 from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
 from procguard.adapters.torch.loop.state import (
@@ -140,16 +141,17 @@ class DistributedDataParallel(nn.Module):
         """A heal after the backward pass may unfreeze parameters, which then need the averaged gradients."""
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
+        self._norms = GradientNorms()
         self._finite: FiniteCheck | None = None
         description = describe(module)
         if getattr(manager, "on_nonfinite", "ignore") != "ignore":
-            self._finite = FiniteCheck(manager, ranks_finish_together=self._spans_replica)
+            self._finite = FiniteCheck(manager, self._norms, ranks_finish_together=self._spans_replica)
             description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         ready = weakref.WeakMethod(self._on_gradient)  # the hooks must not keep this wrapper alive
         for parameter in parameters:
             _register_grad_hook(parameter, partial(_call_if_alive, ready))
-        loop_of(manager).models.add(manager, self)
+        loop_of(manager).models.add(manager, self, self._norms)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped module."""

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from procguard.adapters.torch.gradients.norms import GradientNorms, norm_of
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import contribution_of, loop_of
 from procguard.errors import CollectiveError
@@ -44,8 +45,9 @@ class FiniteCheck:
     Ranks that do not finish together, such as pipeline stages, cannot agree on an exclusion. The step fails.
     """
 
-    def __init__(self, manager: Any, *, ranks_finish_together: bool) -> None:
-        self._manager = manager
+    def __init__(self, manager: Any, norms: GradientNorms, *, ranks_finish_together: bool) -> None:
+        self._manager, self.norms = manager, norms
+        self.takes_norms = False
         self.exclusion_enabled = manager.on_nonfinite == "exclude"
         ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
         self._can_defer = self.exclusion_enabled and (ranks_finish_together or ranks == 1)
@@ -54,7 +56,7 @@ class FiniteCheck:
         self.expects_exclusion = False
         """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
         self._step = -2
-        self._sums: list[torch.Tensor] = []
+        self._summaries: dict[int, torch.Tensor] = {}
         self._is_excluded = self._saw_exclusion = False
         self._was_finite: bool | None = None
         """The result of the last check, or None if this replica had no samples in that step."""
@@ -67,18 +69,29 @@ class FiniteCheck:
         self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
         self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
         self._finite_before = self._was_finite is True
-        self._step, self._sums, self._is_excluded = step, [], False
+        self._step, self._summaries, self._is_excluded = step, {}, False
+        self.takes_norms = loop_of(self._manager).recorder is not None
 
-    def add(self, gradients: torch.Tensor) -> None:
-        """Add gradients to the check. Only their sum is kept, since a NaN or infinity propagates to it."""
-        is_narrow = gradients.dtype == torch.float16
-        self._sums.append(gradients.sum(dtype=torch.float32 if is_narrow else None))
+    def add(self, index: int, gradients: torch.Tensor) -> None:
+        """Keep only a parameter's norm or sum of gradients, since a NaN or infinity propagates to it."""
+        if self.takes_norms and gradients.layout is torch.strided:
+            self._summaries[index] = norm_of(gradients)
+        else:
+            is_narrow = gradients.dtype == torch.float16
+            self._summaries[index] = gradients.sum(dtype=torch.float32 if is_narrow else None)
 
-    def are_finite(self, contributes: bool) -> torch.Tensor | None:
-        """Return whether all gradients are finite, or None if this replica contributes no samples."""
+    def results(self, parameters: int, *, contributes: bool) -> dict[str, torch.Tensor]:
+        """End the pass. Return "finite" and any "norms", or nothing if this replica has no samples."""
         if not contributes:
-            return None
-        return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
+            return {}
+        if not self._summaries:
+            return {"finite": torch.tensor(True, device="cpu")}
+        summaries = torch.stack(list(self._summaries.values()))
+        results = {"finite": summaries.isfinite().all()}
+        if self.takes_norms:
+            self.norms.add(list(self._summaries), summaries, parameters)
+            results["norms"] = summaries
+        return results
 
     def decide_exclusion(self, are_finite: bool | None) -> bool:
         """Return whether this replica must send zeros. If it should but cannot, the step fails instead."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping
 from functools import partial
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any
 
 import torch
@@ -68,6 +68,7 @@ class Reduction:
         device = local(buckets[0].parameters[0]).device
         self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
         self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
+        self._first_indices = list(accumulate(map(len, self._missing), initial=0))
         self._positions: dict[int, int] = {}
         """Maps a bucket's index to the number of buckets that became ready before it."""
         self._started = 0
@@ -183,16 +184,17 @@ class Reduction:
             self._stream = stream
         if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
             # Check a gradient for non-finite values before copying it, so that the copy hits the cache.
-            self._check.add(local(gradient).detach())
+            self._check.add(self._first_indices[number] + index, local(gradient).detach())
         bucket.copy_gradient(index, self._scale, include_frozen=self.is_non_participant)
 
-    def _are_finite(self, check: FiniteCheck) -> torch.Tensor | None:
-        return check.are_finite(bool(self._scale) and not self.is_non_participant)
+    def _results(self, check: FiniteCheck) -> dict[str, torch.Tensor]:
+        contributes = bool(self._scale) and not self.is_non_participant
+        return check.results(self._first_indices[-1], contributes=contributes)
 
     def _handle_nonfinite(self) -> None:
         if self._check is None:
             return
-        are_finite = self._are_finite(self._check)
+        are_finite = self._results(self._check).get("finite")
         if self._check.decide_exclusion(None if are_finite is None else bool(are_finite)):
             self._scale = 0.0
             for bucket in self._buckets:
@@ -239,6 +241,7 @@ class Reduction:
 
     def _read_extras(self) -> None:
         check = self._check
+        results = self._results(check) if check is not None and self._postpones_finite_check else {}
         if any(bucket.flat is None for bucket in self._buckets):
             return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
@@ -254,17 +257,17 @@ class Reduction:
             wanted["positions"] = torch.stack(positions)
         if check is not None and check.exclusion_enabled:
             wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]
-        if check is not None and self._postpones_finite_check:
-            if (are_finite := self._are_finite(check)) is None:
-                check.decide_exclusion(None)
-            else:
-                wanted["finite"] = are_finite
+        if check is not None and self._postpones_finite_check and not results:
+            check.decide_exclusion(None)
+        wanted.update(results.items())
         if wanted and is_urgent:
             self._apply_extras(_Readback(wanted).values(), is_late=False)
         elif wanted:
             self._pending_readback = _Readback(wanted)
 
     def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
+        if self._check is not None and "norms" in extras:
+            self._check.norms.on_read(extras["norms"])
         if self._check is not None and "finite" in extras:
             self._check.decide_exclusion(bool(extras["finite"][0]))
         if self._has_failed or self._manager.errored() is not None:

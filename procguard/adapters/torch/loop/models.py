@@ -14,17 +14,18 @@ class Models:
 
     def __init__(self) -> None:
         self._wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._norms: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self._is_registered = self.last_step_committed = False
         self._after_step = threading.local()  # like autograd's counter
 
-    def add(self, manager: Any, model: Any) -> None:
+    def add(self, manager: Any, model: Any, norms: Any) -> None:
         """Register a wrapper. A replica that heals also loads the wrapper's ``requires_grad`` flags."""
         if not self._is_registered:
             self._is_registered = True
             manager.register_state_dict_fn("trained parameters", self._load_flags, self._flags)
             if hasattr(manager, "check_before_commit"):
                 manager.check_before_commit(self._check)
-        self._wrappers[id(model)] = model
+        self._wrappers[id(model)], self._norms[id(model)] = model, norms
         self.on_step_ended()
 
     def on_step_ended(self) -> None:
@@ -43,6 +44,17 @@ class Models:
     def are_saved_for_backward(self) -> bool:
         parameters = (each for model in self._wrappers.values() for each in model.parameters())
         return any(map(internals.is_saved_for_backward, parameters))
+
+    def norms(self) -> list[float]:
+        """Return this rank's own gradient norms, by parameter. Empty if it has contributed no gradients."""
+        found = list(self._norms.values())
+        if not any(each.has_values for each in found):
+            return []
+        return [norm for each in found for norm in each.values()]
+
+    def forget_norms(self) -> None:
+        for each in self._norms.values():
+            each.clear()
 
     def _check(self) -> None:
         for model in self._wrappers.values():

@@ -35,6 +35,8 @@ class Loop:
         data_ranks, contribution: how the loader divides the data among ranks and among replicas.
         device: the device for tensors that are passed to collectives.
         has_scaler: whether a ``GradScaler`` is in use, so that non-finite gradients are expected.
+        recorder: the ``Recorder`` of each step's inputs, if gradient norms are checked.
+        batches_can_move: whether another replica would compute the same gradients from a step's batches.
     """
 
     def __init__(self) -> None:
@@ -46,6 +48,8 @@ class Loop:
         self.device: Any = "cpu"
         self.contribution: Contribution | None = None
         self.has_scaler = False
+        self.recorder: Any = None
+        self.batches_can_move = True
         self._registered = Counter[str]()
 
     def is_between_optimizer_steps(self) -> bool:

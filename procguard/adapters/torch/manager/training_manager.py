@@ -27,6 +27,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.driver import LoopDriver, LoopState
 from procguard.adapters.torch.loop.state import loop_of
+from procguard.adapters.torch.repeats.checker import DISCARDS_MAX, GradientChecker
 from procguard.adapters.torch.verification.verifier import Verifier
 from procguard.client.departure import leave_reason
 from procguard.client.manager import Manager
@@ -41,7 +42,7 @@ from procguard.client.step.train_state import StateFns
 from procguard.client.uncaught import install_exit_hook
 from procguard.client.writer_election import WriterElection
 from procguard.env import TrainerSettings
-from procguard.errors import ProcGuardError
+from procguard.errors import ProcGuardError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
 from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
@@ -68,6 +69,7 @@ class TrainingManager(Manager):
         self._checkpoint_options = CheckpointOptions.pop_from(arguments)
         self._checkpoints: ManagerCheckpoints | None = None
         self._verifier: Verifier | None = None
+        self._checker: GradientChecker | None = None
         self._driver = LoopDriver(self, self._committed_step)
         self.loop_state: LoopState | None = None
         self.resumed: Any = None
@@ -232,6 +234,40 @@ class TrainingManager(Manager):
             current = self._round if self._last_committed and not self.should_stop() else None
             self._verifier.verify_final_weights(current, partial(self._all_reduce, "max", timeout))
 
+    def start_gradient_checks(self, model: nn.Module, outliers: bool | None, audit_every: int | None) -> None:
+        """Apply ``check_outliers`` and ``audit_every``. ``prepare`` calls this once the model is wrapped."""
+        retries = self._options.max_retries
+        may_discard = not self.use_async_quorum and (retries is None or retries >= 2 * DISCARDS_MAX)
+        if audit_every and not may_discard:
+            raise UsageError(
+                f"audit_every={audit_every} repeats steps; remove use_async_quorum=True, and any max_retries "
+                f"below {2 * DISCARDS_MAX}"
+            )
+        if self.on_nonfinite == "ignore":
+            if outliers or audit_every:
+                raise UsageError(
+                    "check_outliers and audit_every use the pass over the gradients that "
+                    "on_nonfinite='ignore' turns off; pass on_nonfinite='warn' or 'exclude'"
+                )
+            return
+        outliers = self.has_checkpoints if outliers is None else outliers
+        if outliers or audit_every:
+            ranks = self._joined_with.group_rank, self._joined_with.group_world_size
+            self._checker = GradientChecker(
+                self,
+                self._recorder,
+                model,
+                ranks,
+                finds_outliers=outliers,
+                audit_every=audit_every,
+                may_discard=may_discard,
+            )
+
+    def batch_number(self) -> int | None:
+        """See ``Manager.batch_number``. When a step is repeated, it may be the one that a peer had."""
+        repeated = None if self._checker is None else self._checker.batch_number
+        return super().batch_number() if repeated is None else repeated
+
     def _stop_verifying(self) -> None:
         if self._verifier is not None:
             self._verifier.close()
@@ -314,6 +350,9 @@ class TrainingManager(Manager):
         if self._saving:
             self._saving.before_step()
         super().start_quorum(allow_heal, shrink_only, timeout)
+        if self._checker is not None and self._round is not None:
+            self._wants_repeat = False
+            self._checker.on_step_began(self._round, self._committed_step())
         if self.loop_state is not None:
             self.loop_state.step_began()
 
@@ -325,6 +364,9 @@ class TrainingManager(Manager):
         commits = super().should_commit(timeout)
         if commits:
             self._last_committed = self._round
+        if self._checker is not None:
+            self._checker.on_step_ended(committed=commits)
+            self._wants_repeat = self._checker.wants_repeat
         self._driver.on_step_ended(committed=commits)
         if self._saving:
             self._saving.on_step_ended(committed=commits, is_writer=commits and not WriterElection(self).rank)

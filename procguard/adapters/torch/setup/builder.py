@@ -159,6 +159,9 @@ class ReplicaBuilder:
         if manager.has_checkpoints:
             manager.start_checkpoints(state)
         manager.verify_heals(state.model.model, optimizers, essential, epoch)
+        manager.start_gradient_checks(
+            state.model.model, self.options.check_outliers, self.options.audit_every
+        )
         has_healed = manager.catch_up()
         self._saved = state if manager.has_checkpoints and not has_healed else None
         return has_healed

@@ -15,6 +15,7 @@ from procguard.snapshots.options import CheckpointOptions
 
 DEFAULT_TIMEOUT = timedelta(minutes=10)
 """A collective must outlast a peer's evaluation or save. Crashes are detected independently."""
+GRADIENT_CHECKS = ("check_outliers", "audit_every")
 
 
 class DataOptions(TypedDict, total=False):
@@ -38,15 +39,24 @@ class SetupOptions:
     timeout: timedelta = DEFAULT_TIMEOUT
     check_state_every: int = 1000
     on_nonfinite: OnNonfinite = "exclude"
+    check_outliers: bool | None = None
+    audit_every: int | None = None
     data: DataOptions = field(default_factory=DataOptions)
     others: dict[str, Any] = field(default_factory=dict)
     """The remaining arguments of ``TrainingManager``, which checks their values."""
+
+    def __post_init__(self) -> None:
+        if self.audit_every is not None and (type(self.audit_every) is not int or self.audit_every < 1):
+            raise UsageError(f"audit_every is {self.audit_every!r}; use a positive number of steps, or None")
+        if self.check_outliers is not None and type(self.check_outliers) is not bool:
+            raise UsageError(f"check_outliers is {self.check_outliers!r}; use True, False or None")
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> SetupOptions:
         """Sort a front end's keyword arguments. Raises ``UsageError`` for an unknown name."""
         of_checkpoints = [each.name for each in fields(CheckpointOptions)]
         known = [*inspect.signature(Manager).parameters, *of_checkpoints, *DataOptions.__annotations__]
+        known += GRADIENT_CHECKS
         for name in sorted(arguments.keys() - known):
             guesses = " or ".join(get_close_matches(name, known))
             raise UsageError(f"{name!r} is not an option; use {guesses or 'an argument of prepare()'}")
@@ -61,7 +71,9 @@ class SetupOptions:
 
     def manager_arguments(self) -> dict[str, Any]:
         return self.others | {
-            name: each for name, each in vars(self).items() if name not in ("data", "others")
+            name: each
+            for name, each in vars(self).items()
+            if name not in ("data", "others", *GRADIENT_CHECKS)
         }
 
     def check_accumulation(self, option: str, value: int) -> None:

@@ -55,6 +55,8 @@ def prepare(
     keep_every: int | None = None,
     snapshot_every: int | None = None,
     snapshot_buffers: int | None = None,
+    check_outliers: bool | None = None,
+    audit_every: int | None = None,
     **manager_arguments: Any,
 ) -> tuple[TrainingManager, Any, Any, Any]:
     """Join a fault-tolerant job. Call on every rank, from the main thread.
@@ -105,6 +107,9 @@ def prepare(
             launcher. Default: the shortest interval at which snapshots take at most 3% of the training time.
         snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2. Setting
             ``snapshot_every`` raises the default to 3, to keep snapshots on schedule during disk writes.
+        check_outliers: compute a step again if its gradients are unusually large, to tell faulty hardware
+            from unusual data. Default: True with ``checkpoint_dir``.
+        audit_every: compute one step in this many twice, and compare the gradients. Default: never.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
             ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a
             ``timeout`` of 10 minutes. Use ``state_dict`` and ``load_state_dict`` for additional state, such

@@ -1,0 +1,1 @@
+"""Finds wrong but finite gradients by computing a step again. Read ``checker`` first."""

@@ -1,0 +1,103 @@
+"""Decides whether one rank's gradient norms are outliers, and whether a repeat is affordable. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from math import hypot, inf, log
+from statistics import median
+from typing import NamedTuple
+
+WINDOW = 64
+STEPS_MIN, STEPS_MIN_FOR_EXTREMES = 16, 4
+DEVIATIONS_MIN, SPREAD_MIN = 6.0, 0.05
+"""The limit in robust standard deviations of a tensor's logarithmic norm, and the smallest such deviation."""
+JUMP = 2.5
+"""An outlier is this many times the last and the usual norm. A loss scale or batch size may double a norm."""
+EXTREME = 20.0
+"""An extreme norm is this many times the largest recent one."""
+NEGLIGIBLE = 1e-4
+"""Below this fraction of the first steps' norm, a gradient may be the rounding noise of a converged model."""
+REPEAT_SHARE, CREDIT_MAX = 0.01, 5.0
+
+Norms = Sequence[float]
+"""The norm of each parameter's gradient, or 0 if the parameter has none."""
+
+
+class Outlier(NamedTuple):
+    factor: float
+    """The norm of all gradients, relative to its recent median."""
+    deviations: float
+    is_extreme: bool
+
+
+class NormHistory:
+    """The norms of the most recent committed steps."""
+
+    def __init__(self) -> None:
+        self._rows: deque[Norms] = deque(maxlen=WINDOW)
+        self._totals: deque[float] = deque(maxlen=WINDOW)
+        self._floor = 0.0
+
+    def add(self, norms: Norms) -> None:
+        if self._rows and len(norms) != len(self._rows[-1]):  # layers were unfrozen
+            self._rows.clear()
+            self._totals.clear()
+        if total := hypot(*norms):
+            self._rows.append(norms)
+            self._totals.append(total)
+            if len(self._totals) == STEPS_MIN_FOR_EXTREMES:
+                self._floor = NEGLIGIBLE * min(self._totals)
+
+    def assess(self, norms: Norms) -> Outlier | None:
+        if len(self._rows) < STEPS_MIN_FOR_EXTREMES or len(norms) != len(self._rows[-1]):
+            return None
+        total, usual = hypot(*norms), median(self._totals)
+        if total < max(JUMP / 2 * usual, self._floor):
+            return None
+        if total > EXTREME * max(self._totals):
+            return Outlier(total / usual, inf, is_extreme=True)
+        # A small tensor may vary widely. Take the most unusual ones until they make up a usual gradient.
+        jumps = [(i, norm) for i, norm in enumerate(norms) if norm > JUMP * self._rows[-1][i]]
+        if hypot(*(norm for _, norm in jumps)) < usual:
+            return None
+        size = 0.0
+        for deviations, norm in sorted([(self._deviations(*each), each[1]) for each in jumps], reverse=True):
+            size = hypot(size, norm)
+            if size >= usual and deviations > DEVIATIONS_MIN:
+                return Outlier(total / usual, deviations, is_extreme=False)
+        return None
+
+    def _deviations(self, index: int, norm: float) -> float:
+        logs = [log(row[index]) for row in self._rows if row[index]]
+        if len(logs) < STEPS_MIN or log(norm / JUMP) < (middle := median(logs)):
+            return 0.0
+        spread = 1.4826 * median([abs(each - middle) for each in logs])
+        return (log(norm) - middle) / max(spread, SPREAD_MIN)
+
+
+class RepeatBudget:
+    """Limits repeats to ``REPEAT_SHARE`` of the steps. Every replica sees, and pays for, every repeat."""
+
+    def __init__(self) -> None:
+        self._credit = 0.0
+
+    def on_commit(self, *, wasted_attempts: int) -> None:
+        credit = self._credit + REPEAT_SHARE - wasted_attempts
+        self._credit = max(-CREDIT_MAX, min(CREDIT_MAX, credit))
+
+    def allows(self, outlier: Outlier) -> bool:
+        return outlier.is_extreme or self._credit >= 1
+
+
+def distance(one: Norms, other: Norms) -> float:
+    """Return the largest relative difference of a norm, from 0 to 1.
+
+    Tiny gradients count less, because one that is zero in theory consists of rounding errors.
+    """
+    if len(one) != len(other):
+        return 1.0
+    floor = 0.01 * min(hypot(*one), hypot(*other))
+    return max(
+        (abs(a - b) / max(a, b, floor) for a, b in zip(one, other, strict=True) if a != b), default=0.0
+    )

@@ -1,0 +1,72 @@
+"""Decides what the repeat of a step has shown. Pure. Every rank has the same results, and decides alike.
+
+Two results can also differ because the script has randomness or state that a repeat does not restore. So a
+replica is blamed only if a *control* shows that other results of the step were reproduced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import NamedTuple
+
+SIMILAR, REPRODUCED, AUDITED = 0.25, 0.01, 0.001
+"""The largest distances at which an outlier is confirmed, a peer's result is used, and an audit passes."""
+CONTROL_MARGIN = SIMILAR / REPRODUCED
+ATTEMPTS_MAX = 3
+
+
+class Result(NamedTuple):
+    """One replica's latest result, compared with the earlier ones for the same samples."""
+
+    nearest: float
+    farthest: float
+    is_outlier: bool
+
+
+class Action(Enum):
+    COMMIT = auto()
+    REPEAT = auto()
+    """Every replica computes its own samples once more."""
+    DISCARD = auto()
+    """The latest gradients are wrong too. Start the step over."""
+
+
+class Decision(NamedTuple):
+    action: Action
+    blamed: tuple[int, ...] = ()
+    is_reproducible: bool = True
+
+
+def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: float) -> Decision:
+    """Decide after the suspect and a peer have computed each other's samples.
+
+    Args:
+        results: by replica. A replica without finite gradients of its own is missing.
+        limit: the distance above which two results count as different.
+    """
+    if suspect not in results or peer not in results:
+        return Decision(Action.REPEAT)
+    differing = {each for each, result in results.items() if result.nearest > min(limit, REPRODUCED)}
+    if not differing:
+        return Decision(Action.COMMIT)
+    if results[peer].nearest > SIMILAR and not results[peer].is_outlier:
+        if differing == {peer}:
+            return Decision(Action.COMMIT, (suspect,))
+        if results[suspect].nearest > SIMILAR and results[suspect].is_outlier:
+            return Decision(Action.DISCARD, (suspect,))
+    return Decision(Action.REPEAT)
+
+
+def after_repeat(results: Mapping[int, Result], attempts: int, limit: float) -> Decision:
+    """Decide after every replica has computed its own samples again, in attempt number ``attempts``."""
+    differing = {each: result for each, result in results.items() if result.farthest > limit}
+    unconfirmed = {each for each, one in differing.items() if CONTROL_MARGIN * one.nearest > one.farthest}
+    if unconfirmed and attempts < ATTEMPTS_MAX:
+        return Decision(Action.REPEAT)
+    control = max([one.farthest for each, one in results.items() if each not in differing], default=1.0)
+    erratic = {each for each in unconfirmed if CONTROL_MARGIN * control <= differing[each].nearest}
+    blamed = tuple(sorted((differing.keys() - unconfirmed) | erratic))
+    if erratic or any(differing[each].is_outlier for each in unconfirmed):
+        return Decision(Action.DISCARD, blamed)
+    return Decision(Action.COMMIT, blamed, is_reproducible=not unconfirmed)

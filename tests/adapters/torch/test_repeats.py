@@ -1,0 +1,133 @@
+"""Outliers and audits, with real replicas. See ``repeat_programs.train`` for the options."""
+
+from __future__ import annotations
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+
+from procguard.adapters.torch import prepare  # noqa: E402
+from procguard.errors import UsageError  # noqa: E402
+from tests.adapters.torch.repeat_programs import ODD_SAMPLE, ODD_STEP, STEPS, reference  # noqa: E402
+
+slow = pytest.mark.slow
+BLAME = "computed wrong gradients"
+
+
+def start(job, replicas, ranks=1, **options):
+    program = "repeat_programs.train"
+    return [job.start(program, each, ranks, replicas=replicas, **options) for each in range(replicas)]
+
+
+def run(job, replicas, ranks=1, **options):
+    """Return the results of all ranks, and each replica's log."""
+    groups = start(job, replicas, ranks, **options)
+    results = job.results([rank for group in groups for rank in group])
+    return results, ["".join(rank.log.read_text() for rank in group) for group in groups]
+
+
+def assert_state(results, expected):
+    for result in results:
+        assert result["state"] == pytest.approx(expected, rel=1e-9, abs=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "ranks", "mode"),
+    [
+        (2, 1, "plain"),
+        pytest.param(1, 2, "ddp", marks=slow),
+        pytest.param(2, 2, "fsdp", marks=slow),
+        pytest.param(3, 2, "plain", marks=slow),
+    ],
+)
+def test_a_large_error_is_blamed_on_its_replica_and_never_applied(job, replicas, ranks, mode):
+    options = {"check_outliers": None, "checkpoint_dir": "checkpoints"}
+    results, logs = run(job, replicas, ranks, mode=mode, faults=[8], **options)
+    assert_state(results, reference(STEPS))
+    assert [log.count(f"{BLAME} in step 8") for log in logs] == [0] * (replicas - 1) + [1]
+    assert results[0]["repeats"] == {"8": 1 if replicas > 1 else 2}
+
+
+@slow
+@pytest.mark.parametrize(
+    ("replicas", "ranks", "workers", "audit_every"), [(1, 1, 0, None), (2, 1, 1, 5), (2, 2, 0, 3)]
+)
+def test_repeats_do_not_change_a_healthy_job_with_dropout_augmentation_and_batch_norm(
+    job, replicas, ranks, workers, audit_every
+):
+    options = {"is_random": True, "has_odd_sample": True, "workers": workers}
+    unchecked, _ = run(job, replicas, ranks, check_outliers=False, job_id=f"{job.directory.name}", **options)
+    results, logs = run(job, replicas, ranks, audit_every=audit_every, **options)
+    for result, expected in zip(results, unchecked, strict=True):
+        assert_state([result], expected["state"])
+    audited = range(audit_every - 1, STEPS, audit_every) if audit_every else ()
+    assert results[0]["repeats"] == {str(step): 1 for step in (ODD_STEP, *audited)}
+    (warning,) = [line for line in "".join(logs).splitlines() if "the data is the cause" in line]
+    assert f" {ODD_SAMPLE}" in warning and BLAME not in "".join(logs)
+
+
+@slow
+def test_a_replica_that_is_always_wrong_is_quarantined(job):
+    healthy, _ = start(job, 2, faults=[8], is_stuck=True, min_replica_size=1)
+    results = job.results(healthy)
+    assert_state(results, reference(STEPS))
+    assert results[0]["replicas"][7:9] == [2, 1]
+
+
+@slow
+def test_a_replica_that_is_always_wrong_exits_if_it_cannot_be_quarantined(job):
+    _, (faulty,) = start(job, 2, faults=[8], is_stuck=True)
+    job.wait([faulty])
+    assert faulty.code == 94, job.logs()
+
+
+@slow
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_an_audit_finds_an_error_of_one_percent(job, replicas):
+    results, logs = run(job, replicas, faults=[5], factor=1.01, audit_every=6)
+    assert_state(results, reference(STEPS))
+    assert [BLAME in log for log in logs] == [False] * (replicas - 1) + [True]
+    assert results[0]["repeats"] == {"5": 2, "11": 1}
+
+
+@slow
+def test_a_script_with_its_own_generator_gets_a_warning_instead_of_blame(job):
+    _, logs = run(job, 2, own_noise=True, audit_every=6)
+    assert all(log.count("cannot be checked") == 1 and BLAME not in log for log in logs), logs
+
+
+def prepared(loader=None, **options):
+    model = torch.nn.Linear(2, 1)
+    return prepare(model, torch.optim.SGD(model.parameters(), 1e-6), loader, **options)
+
+
+@pytest.mark.parametrize(
+    ("has_loader", "options", "why"), [(False, {}, "its own data"), (True, {"max_retries": 0}, "max_retries")]
+)
+def test_a_step_that_cannot_be_repeated_commits_with_a_warning(caplog, has_loader, options, why):
+    data = torch.utils.data.DataLoader(torch.ones(9, 2)) if has_loader else None
+    manager, model, optimizer, loader = prepared(data, check_outliers=True, **options)
+    try:
+        for step in manager.steps(9):
+            optimizer.zero_grad()
+            (model(loader.take() if loader else torch.ones(2)) * (1000 if step == 7 else 1)).backward()
+            assert optimizer.step()
+    finally:
+        manager.shutdown()
+    (warning,) = [text for text in caplog.messages if "gradient norm" in text]
+    assert "step 7" in warning and why in warning
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"audit_every": 0},
+        {"audit_every": 1.5},
+        {"check_outliers": "no"},
+        {"audit_every": 5, "use_async_quorum": True},
+        {"check_outliers": True, "on_nonfinite": "ignore"},
+    ],
+)
+def test_invalid_options_are_rejected_by_name(options):
+    with pytest.raises(UsageError, match=next(iter(options))):
+        prepared(**options)
