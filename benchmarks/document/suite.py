@@ -23,6 +23,7 @@ SUITE = (
     Benchmark("end_to_end", 8),
     Benchmark("vs_torchft", 7, ("--settings default --settings tuned",)),
     Benchmark("gray", 4),
+    Benchmark("corruption", 6),
     Benchmark("loss_curve", 4),
     Benchmark("streaming", 1),
     Benchmark("warm_restart", 3),

@@ -222,9 +222,9 @@ def stops_while_waiting():
     return manager.current_step()
 
 
-def costs(mode):
+def costs(mode, **options):
     """Return each step's host synchronizations and collectives across replicas, and the number of buckets."""
-    manager, model, optimizer, loader = prepared(Net(), mode, min_replica_size=2)
+    manager, model, optimizer, loader = prepared(Net(), mode, min_replica_size=2, **options)
     counters, steps = [variable("host_synchronizations"), variable("nonblocking_collectives")], []
     while manager.current_step() < 8:
         before = [each.value for each in counters]
@@ -232,6 +232,23 @@ def costs(mode):
         steps.append([each.value - old for each, old in zip(counters, before, strict=True)])
     manager.shutdown()
     return {"steps": steps, "buckets": len(model._buckets)}
+
+
+def large_error():
+    """Train with one wrong backward pass on the last rank of replica 1."""
+    net, factors = Net(), [1e6]
+    manager, model, optimizer, loader = prepared(net, "fsdp", min_replica_size=2, check_outliers=True)
+
+    def corrupt(module, inputs, output):
+        if replica() and is_last_rank() and manager.current_step() == 5 and factors:
+            output.register_hook(lambda gradient: gradient * factors.pop())
+
+    net.blocks[0].up.register_forward_hook(corrupt)
+    while manager.current_step() < 7:
+        train_step(model, optimizer, loader)
+    result = {"weights": weights(model)}
+    manager.shutdown()
+    return result
 
 
 def nonfinite(mode, poisoned):

@@ -82,6 +82,16 @@ def test_a_steady_state_step_has_one_host_sync_and_one_collective_per_gradient_b
         assert result["steps"][-3:] == [[1, result["buckets"]]] * 3
 
 
+def test_the_outlier_check_adds_no_host_sync_and_no_collective(job):
+    for result in job.run("costs", 2, 1, mode="plain", check_outliers=True):
+        assert result["steps"][-3:] == [[1, result["buckets"]]] * 3
+
+
+def test_a_large_error_is_computed_again_on_the_peer(job):
+    assert_weights(job.run("large_error", 2, 2), 7)
+    assert "computed wrong gradients in step 5" in job.logs()
+
+
 @pytest.mark.parametrize("mode", ["plain", "fsdp"])
 def test_a_replica_with_nan_gradients_is_excluded_from_the_gradient_average(job, mode):
     steps = [each[: GLOBAL_BATCH // 2] if step in (2, 3) else each for step, each in enumerate(batches(6))]

@@ -78,6 +78,9 @@ class Run:
         if len(self.record.steps) == self._at and self._fault == "discard":
             self._fault = None
             self.find_manager().report_error(RuntimeError("injected"))
+        if len(self.record.steps) == self._at and self._fault == "corrupt":
+            self._fault, errors = None, [1e9]
+            self.model.head.register_hook(lambda gradient: gradient + errors.pop() if errors else None)
 
     def crash(self):
         raise Crash

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 
 import pytest
@@ -13,9 +14,10 @@ pytest.importorskip("transformers")
 from accelerate.state import AcceleratorState, GradientState
 
 from tests.adapters.table import with_frameworks
-from tests.adapters.table.cells import RESTARTS, RESUMES, cells, check, hints_in
+from tests.adapters.table.cells import MIDDLE, RESTARTS, RESUMES, Slice, cells, check, difference, hints_in
 from tests.adapters.table.loops import script as make_script
 from tests.adapters.table.runs import Processes, Run
+from tests.adapters.table.task import STEPS
 from tests.forkserver import ForkServer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
@@ -50,6 +52,20 @@ def test_cell(script, restart, tmp_path, request):
         return Processes(*map(request.getfixturevalue, ("forkserver", "lighthouse")), tmp_path)
 
     check(script, restart, tmp_path, job)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [each for each in with_frameworks.SCRIPTS if re.search("(?i)accumulation|global_?batch", each.name)],
+    ids=lambda script: script.name,
+)
+def test_a_large_error_is_caught_by_default(script, forkserver, lighthouse, tmp_path):
+    options = {"replicas": 2, "min_replica_size": 2, "checkpoint_dir": "checkpoints"}
+    with closing(Processes(forkserver, lighthouse, tmp_path)) as job:
+        started = job.start(script, 0, **options), job.start(script, 1, fault="corrupt", at=MIDDLE, **options)
+        records = [wait() for wait in started]
+    assert difference([Slice(each, 0, STEPS) for each in records], script.recipe) is None
+    assert ["wrong gradients" in "".join(each.warnings) for each in records] == [False, True]
 
 
 def test_accelerate_warns_once_if_a_step_would_span_two_epochs():
