@@ -42,6 +42,15 @@ def test_norms_are_compared_with_their_history(norms, expected):
     assert (outlier and ("extreme" if outlier.is_extreme else "outlier")) == expected
 
 
+def test_a_recurring_kind_of_outlier_leaves_the_budget_to_other_kinds():
+    history, budget = NormHistory(), RepeatBudget()
+    for step in range(1, 1005):
+        outlier = history.assess(norms := [1, 1] if step % 20 else [9, 1])
+        budget.on_commit(wasted_attempts=bool(outlier and budget.allows(outlier)))
+        history.add(norms, outlier)
+    assert history.assess([9, 1]).is_familiar and budget.allows(history.assess([1, 9]))
+
+
 def test_the_rounding_noise_of_a_converged_model_is_no_outlier():
     history = NormHistory()
     for step in range(200):
@@ -52,8 +61,8 @@ def test_the_rounding_noise_of_a_converged_model_is_no_outlier():
 def test_constant_outliers_repeat_one_percent_of_the_steps_unless_they_are_extreme():
     budget, repeats = RepeatBudget(), 0
     for step in range(5000):
-        repeats += (is_repeated := budget.allows(Outlier(5, 100, is_extreme=False)))
-        assert repeats <= step / 100 and budget.allows(Outlier(1e9, 100, is_extreme=True))
+        repeats += (is_repeated := budget.allows(Outlier(5)))
+        assert repeats <= step / 100 and budget.allows(Outlier(1e9, is_extreme=True))
         budget.on_commit(wasted_attempts=is_repeated)
     assert repeats >= 45
 

@@ -106,6 +106,7 @@ class GradientChecker:
         self._step: _Step | None = None
         self._swap: _Swap | None = None
         self._norms: Norms | None = None
+        self._outlier: Outlier | None = None
         self._is_repeat = self._is_marked = self._is_trial = self._was_blamed = False
         self._is_reproducible = True
         self._warned_at = -WARNING_INTERVAL
@@ -174,7 +175,7 @@ class GradientChecker:
         manager = self._manager
         # Reading from a GPU could block after a failure.
         self._norms = norms = self._read_norms() if manager.errored() is None else None
-        outlier = self._history.assess(norms) if norms and self._finds_outliers else None
+        self._outlier = outlier = self._history.assess(norms) if norms and self._finds_outliers else None
         if self._is_repeat:
             self._compare(outlier)
         elif self._is_trial:
@@ -250,6 +251,7 @@ class GradientChecker:
         manager, number = self._manager, self._number
         if decision.blamed:
             self._wasted = 0
+            self._budget.on_blame()
         elif decision.is_reproducible and step.outlier and decision.action is Action.COMMIT:
             text = self._describe(step.outlier, step.recording)
             _log.warning("In step %d, %s. A repeat confirmed it, so the data is the cause", number, text)
@@ -277,7 +279,7 @@ class GradientChecker:
         if committed:
             self._budget.on_commit(wasted_attempts=self._wasted)
             if self._norms:
-                self._history.add(self._norms)
+                self._history.add(self._norms, self._outlier)
             if step is not None and step.final_generators is not None:
                 restore_generators(step.final_generators, 0)
                 restore_buffers(step.final_buffers)

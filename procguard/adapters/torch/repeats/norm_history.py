@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from math import hypot, inf, log
+from math import dist, hypot, log
 from statistics import median
 from typing import NamedTuple
 
@@ -15,9 +15,11 @@ DEVIATIONS_MIN, SPREAD_MIN = 6.0, 0.05
 JUMP = 2.5
 """An outlier is this many times the last and the usual norm. A loss scale or batch size may double a norm."""
 EXTREME = 20.0
-"""An extreme norm is this many times the largest recent one."""
+"""An extreme norm is this many times the usual one, and ``JUMP`` times the largest recent one."""
 NEGLIGIBLE = 1e-4
 """Below this fraction of the first steps' norm, a gradient may be the rounding noise of a converged model."""
+FAMILIAR_SHAPE, FAMILIAR_SIZE = 0.15, 2.0
+"""How far an outlier's distribution over the tensors, and its size, may be from those of a committed one."""
 REPEAT_SHARE, CREDIT_MAX = 0.01, 5.0
 
 Norms = Sequence[float]
@@ -27,8 +29,9 @@ Norms = Sequence[float]
 class Outlier(NamedTuple):
     factor: float
     """The norm of all gradients, relative to its recent median."""
-    deviations: float
-    is_extreme: bool
+    is_extreme: bool = False
+    is_familiar: bool = False
+    """Whether it resembles an earlier outlier. Heavy-tailed data has a few kinds, which recur."""
 
 
 class NormHistory:
@@ -37,12 +40,16 @@ class NormHistory:
     def __init__(self) -> None:
         self._rows: deque[Norms] = deque(maxlen=WINDOW)
         self._totals: deque[float] = deque(maxlen=WINDOW)
+        self._outliers: deque[tuple[float, Norms]] = deque(maxlen=WINDOW)
         self._floor = 0.0
 
-    def add(self, norms: Norms) -> None:
+    def add(self, norms: Norms, outlier: Outlier | None = None) -> None:
+        if outlier is not None:
+            self._outliers.append((outlier.factor, _shape(norms)))
         if self._rows and len(norms) != len(self._rows[-1]):  # layers were unfrozen
             self._rows.clear()
             self._totals.clear()
+            self._outliers.clear()
         if total := hypot(*norms):
             self._rows.append(norms)
             self._totals.append(total)
@@ -55,18 +62,24 @@ class NormHistory:
         total, usual = hypot(*norms), median(self._totals)
         if total < max(JUMP / 2 * usual, self._floor):
             return None
-        if total > EXTREME * max(self._totals):
-            return Outlier(total / usual, inf, is_extreme=True)
-        # A small tensor may vary widely. Take the most unusual ones until they make up a usual gradient.
-        jumps = [(i, norm) for i, norm in enumerate(norms) if norm > JUMP * self._rows[-1][i]]
+        factor, margin = total / usual, JUMP if len(self._rows) >= STEPS_MIN else EXTREME
+        if factor > EXTREME and total > margin * max(self._totals) and not self._is_familiar(norms, factor):
+            return Outlier(factor, is_extreme=True)
+        # A small tensor may vary widely, so the unusual tensors together must make up a usual gradient.
+        last = list(map(min, self._rows[-1], self._rows[-2]))
+        jumps = [(index, norm) for index, norm in enumerate(norms) if norm > JUMP * last[index]]
         if hypot(*(norm for _, norm in jumps)) < usual:
             return None
-        size = 0.0
-        for deviations, norm in sorted([(self._deviations(*each), each[1]) for each in jumps], reverse=True):
-            size = hypot(size, norm)
-            if size >= usual and deviations > DEVIATIONS_MIN:
-                return Outlier(total / usual, deviations, is_extreme=False)
-        return None
+        if hypot(*(norm for i, norm in jumps if self._deviations(i, norm) > DEVIATIONS_MIN)) < usual:
+            return None
+        return Outlier(factor, is_familiar=self._is_familiar(norms, factor))
+
+    def _is_familiar(self, norms: Norms, factor: float) -> bool:
+        shape = _shape(norms)
+        return any(
+            size / FAMILIAR_SIZE < factor < size * FAMILIAR_SIZE and dist(shape, known) < FAMILIAR_SHAPE
+            for size, known in self._outliers
+        )
 
     def _deviations(self, index: int, norm: float) -> float:
         logs = [log(row[index]) for row in self._rows if row[index]]
@@ -86,8 +99,18 @@ class RepeatBudget:
         credit = self._credit + REPEAT_SHARE - wasted_attempts
         self._credit = max(-CREDIT_MAX, min(CREDIT_MAX, credit))
 
+    def on_blame(self) -> None:
+        """A device that has failed once is likely to fail again, so the next outliers deserve a repeat."""
+        self._credit = CREDIT_MAX
+
     def allows(self, outlier: Outlier) -> bool:
-        return outlier.is_extreme or self._credit >= 1
+        """Familiar outliers only get credit that would otherwise expire."""
+        return outlier.is_extreme or self._credit >= (CREDIT_MAX if outlier.is_familiar else 1)
+
+
+def _shape(norms: Norms) -> Norms:
+    total = hypot(*norms)
+    return [each / total for each in norms]
 
 
 def distance(one: Norms, other: Norms) -> float:
