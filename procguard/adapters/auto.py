@@ -10,9 +10,11 @@ import atexit
 import logging
 import os
 import sys
+import weakref
 from functools import wraps
 from typing import Any
 
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.system.after_import import after_import
 
@@ -38,13 +40,16 @@ def auto_prepare(**options: Any) -> None:
             ``min_replica_size``, for both frameworks. Another call replaces them.
     """
     _patches.install()
-    _patches.options = options
+    _patches.options, _patches.finished = options, None
 
 
 class _Patches:
     def __init__(self) -> None:
         self.options: dict[str, Any] | None = None
         """The patches have no effect while this is None."""
+        self.finished: weakref.ref[Any] | None = None
+        """The trainer that has completed a training with these options."""
+        self._prepared = weakref.WeakValueDictionary[int, Any]()
         self._is_installed = self._has_found_trainer = False
 
     def install(self) -> None:
@@ -58,16 +63,21 @@ class _Patches:
     def _patch_transformers(self, module: Any) -> None:
         # Choose the class before any ``__init__`` runs, so that a subclass is constructed as usual.
         def create(cls: type, *args: Any, **kwargs: Any) -> Any:
+            original = cls
             if self.options is not None:
                 from procguard.adapters.transformers.mixing import fault_tolerant_class
 
-                original, cls = cls, fault_tolerant_class(cls, self.options)
+                cls = fault_tolerant_class(cls, self.options)
                 self._report("" if cls is original else f"{cls.__name__} now trains as a ProcGuardTrainer")
-            return object.__new__(cls)
+            trainer: Any = object.__new__(cls)
+            if cls is not original:
+                self._prepared[id(trainer)] = trainer
+            return trainer
 
         # ``inspect.signature(Trainer)`` reads ``__new__``, and must still show the constructor's arguments.
         create.__wrapped__ = module.Trainer.__init__  # type: ignore[attr-defined]
         module.Trainer.__new__ = staticmethod(create)
+        module.Trainer.train = self._once_per_directory(module.Trainer.train, can_continue=False)
 
     def _patch_lightning(self, module: Any) -> None:
         original = module.Trainer.__init__
@@ -79,10 +89,32 @@ class _Patches:
 
                 replaced = replaced_arguments(kwargs, self.options)
                 kwargs |= replaced
+                if replaced:
+                    self._prepared[id(trainer)] = trainer
                 self._report("Lightning's Trainer now uses ProcGuardStrategy" if replaced else "")
             original(trainer, *args, **kwargs)
 
         module.Trainer.__init__ = initialize
+        module.Trainer.fit = self._once_per_directory(module.Trainer.fit, can_continue=True)
+
+    def _once_per_directory(self, original: Any, *, can_continue: bool) -> Any:
+        """``can_continue`` means that a second call on the same trainer continues its training."""
+
+        @wraps(original)
+        def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            if self.options is None or id(trainer) not in self._prepared:
+                return original(trainer, *args, **kwargs)
+            directory = self.options.get("checkpoint_dir") or TrainerSettings.read().checkpoint_dir
+            if directory and self.finished and not (can_continue and self.finished() is trainer):
+                raise UsageError(
+                    f"the script starts a second training, which would resume the first one from "
+                    f"{str(directory)!r}; run each as its own job, with its own --checkpoint-dir"
+                )
+            result = original(trainer, *args, **kwargs)
+            self.finished = weakref.ref(trainer)
+            return result
+
+        return train
 
     def _reject_pytorch_lightning(self, module: Any) -> None:
         original = module.Trainer.fit
@@ -101,7 +133,9 @@ class _Patches:
     def _report(self, change: str) -> None:
         self._has_found_trainer = True
         if change and _is_first_rank():
-            _log.warning("ProcGuard auto-prepare: %s, with a fixed global batch", change)
+            has_peers = (TrainerSettings.read().num_replica_groups or 1) > 1
+            scope = ". The script's own collectives cover one replica" * has_peers
+            _log.warning("ProcGuard auto-prepare: %s, with a fixed global batch%s", change, scope)
 
     def _warn_if_unused(self) -> None:
         has_crashed = hasattr(sys, "last_value")

@@ -30,6 +30,14 @@ def drops_last_on_several_ranks(args: Any) -> bool:
     )
 
 
+def gathers_negatives(trainer: Any) -> bool:
+    """Return whether a loss of sentence-transformers compares each sample with those of all ranks."""
+    loss = vars(trainer).get("loss")
+    losses = loss.values() if isinstance(loss, dict) else [loss]
+    parts = (part for each in losses if hasattr(each, "modules") for part in each.modules())
+    return any(getattr(part, "gather_across_devices", False) for part in parts)
+
+
 @contextmanager
 def without_completion_logs(trainer: Any) -> Iterator[None]:
     """Keep TRL from writing its table of completions, which it does on rank 0 of every replica."""

@@ -38,6 +38,7 @@ from procguard.adapters.transformers.internals import (
 )
 from procguard.adapters.transformers.libraries import (
     drops_last_on_several_ranks,
+    gathers_negatives,
     generates_samples,
     without_completion_logs,
 )
@@ -232,6 +233,11 @@ class ProcGuardTrainer(BaseTrainer):
                 f"{replica.parallelism.data_ranks} data-parallel ranks; use DDP or FSDP2 over all ranks"
             )
         self._single_replica_error = self._data.single_replica_error
+        if self._matches_torchrun and gathers_negatives(self):
+            self._single_replica_error = (
+                "the loss has gather_across_devices=True, which would cover only one replica's ranks; turn "
+                "it off, or launch without --replicas"
+            )
         if outside := self._held.trained_outside_model():
             self._single_replica_error = (
                 f"the optimizer trains parameters that are not in the model ({outside}), so their gradients "

@@ -81,6 +81,13 @@ def test_weights_and_validations_match_a_plain_trainer_although_steps_fail(
     assert {name: getattr(trainer, name) for name in arguments} == arguments
 
 
+def test_a_second_trainer_does_not_resume_the_first(auto_prepare, tmp_path):
+    auto_prepare(checkpoint_dir=tmp_path)
+    fit(Model(), DataLoader(DATA, 16))
+    with pytest.raises(UsageError, match="--checkpoint-dir"):
+        fit(Model(), DataLoader(DATA, 16))
+
+
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("ranks", [1, 2, 5])
 def test_the_batches_are_those_of_each_ranks_distributed_sampler(ranks, drop_last):

@@ -17,6 +17,7 @@ import torch
 from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, Trainer
 
 from procguard.adapters.transformers import ProcGuardTrainer
+from procguard.errors import UsageError
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers and torch
 
@@ -68,10 +69,27 @@ def test_a_subclass_keeps_its_keywords_and_overrides_and_the_options_apply(auto_
     trainer = Custom(Model(1, 1), arguments, checkpoint_dir="the script's", train_dataset=ROWS)
     trainer.train()
     assert (trainer.own_directory, trainer.steps_seen) == ("the script's", [0, 1, 2])
+    auto_prepare(checkpoint_dir=tmp_path / "run")  # as in a second run of the script
     resumed = Custom(Model(1, 1), arguments, train_dataset=ROWS)
     resumed.train()
     assert resumed.steps_seen == []
     torch.testing.assert_close(resumed.model.state_dict(), trainer.model.state_dict())
+
+
+def test_a_second_training_does_not_resume_the_first(auto_prepare, arguments, tmp_path):
+    auto_prepare(checkpoint_dir=tmp_path / "run")
+    Trainer(Model(1, 1), arguments, train_dataset=ROWS).train()
+    with pytest.raises(UsageError, match="--checkpoint-dir"):
+        Trainer(Model(1, 1), arguments, train_dataset=ROWS).train()
+
+
+def test_a_loss_that_gathers_from_all_ranks_is_rejected_with_replicas(auto_prepare, arguments):
+    auto_prepare(replicas=2)
+    trainer = Trainer(Model(1, 1), arguments, train_dataset=ROWS)
+    trainer.loss = torch.nn.Sequential(torch.nn.Identity())
+    trainer.loss[0].gather_across_devices = True
+    with pytest.raises(UsageError, match="gather_across_devices"):
+        trainer.train()
 
 
 def test_a_procguard_trainer_is_left_as_it_is(auto_prepare, arguments):

@@ -201,10 +201,13 @@ def report_rollback(reached_step: int, step: int) -> None:
         )
 
 
-def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup) -> None:
+def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared: bool) -> None:
     """Warn if the ranks saved separate optimizer states that may differ, and cannot each get their own."""
     parts, saved_ranks = reader.parts, reader.part.ranks
     if ranks.rank or (saved_ranks == ranks.size and len(parts) == saved_ranks):
+        return
+    nodes = (node for _, node in leaves(skeleton(parts[-1])["optimizer"]) if isinstance(node, TensorNode))
+    if is_shared and not any(node.group and node.shape for node in nodes):  # the ranks had not diverged
         return
     if len(parts) < saved_ranks or len(set(map(_own_optimizer_state, parts))) > 1:
         _log.warning(

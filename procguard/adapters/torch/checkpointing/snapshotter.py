@@ -278,8 +278,8 @@ class Snapshotter:
     def _load(self, load: Callable[[Resumed], None], resumed: Resumed) -> None:
         saved, is_same_rank = resumed.reader.skeleton.get(SETTINGS_KEY), resumed.state["rng"] is not None
         self._settings.load(saved, is_same_rank=is_same_rank, logs=not self._ranks.rank)
-        if resumed.slot is None and not self._model.shares_optimizer_state:
-            report_borrowed_optimizer_state(resumed.reader, self._ranks)
+        if resumed.slot is None:
+            report_borrowed_optimizer_state(resumed.reader, self._ranks, self._model.shares_optimizer_state)
         try:
             load(resumed)
         except UsageError as error:
