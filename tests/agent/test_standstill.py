@@ -172,10 +172,14 @@ def test_a_node_restarts_only_if_the_other_nodes_are_known_to_stand_still(other_
         ("time.sleep(1000)", False),
         ("subprocess.Popen(['cat']).wait(1000)", False),
         ("for batch in range(10**6): time.sleep(0.01)", True),
+        ("list(DataLoader(range(10**6), collate_fn=lambda _: threading.Event().wait(0.02)))", True),
     ],
 )
 def test_samples_distinguish_a_loop_on_one_line_from_a_blocked_or_polling_call(code, moves, tmp_path):
-    (tmp_path / "train.py").write_text(f"import subprocess, time\nprint(flush=True)\n{code}")
+    loader = "from torch.utils.data import DataLoader" if "DataLoader" in code else ""
+    (tmp_path / "train.py").write_text(
+        f"import subprocess, threading, time\n{loader}\nprint(flush=True)\n{code}"
+    )
     with ExitStack() as stack:
         hook = WorkerHook(stack, diagnose=True, log_imports=False, hosts_store=False, interval_s=1.0)
         assert positions(hook, [0]) is None

@@ -35,9 +35,11 @@ def positions(hook: WorkerHook, local_ranks: Iterable[int]) -> dict[int, object]
 def _position(pid: int, path: Path) -> object:
     # Read this first, because the query makes a busy main thread sleep on the GIL.
     sleeps = _SLEEPS.search(Path(f"/proc/{pid}/status").read_bytes())
-    answer = query_hook(path, "stacks", ANSWER_TIMEOUT_S)
+    batches, answer = query_hook(path, "stacks", ANSWER_TIMEOUT_S)
     main, *others = (tuple(Frame(*frame) for frame in stack) for stack in answer)
     state = RankState(0, "", main)
+    if batches:  # a loop that waits for its data has the same stack in every sample
+        return batches, [frame for frame in main if not frame.is_library]
     if state.is_waiting:  # polling for other ranks is not movement
         return [frame for frame in main if not frame.is_library]
     if state.waits_for_thread:

@@ -141,6 +141,15 @@ class Inspector:
         main = frames.pop(self._main_thread, None)
         return [stacks.stack_of(stacks.walk(frame)) for frame in (main, *frames.values())]
 
+    def batches_loaded(self) -> list[int]:
+        """Return the batch count of each ``DataLoader`` that the main thread waits for."""
+        counts, frame = [], sys._current_frames().get(self._main_thread)
+        while frame is not None:
+            if frame.f_code.co_name == "__next__" and frame.f_code.co_filename.endswith("dataloader.py"):
+                counts.append(getattr(frame.f_locals.get("self"), "_num_yielded", 0))
+            frame = frame.f_back
+        return counts
+
     def _add_threads(self, state: dict[str, Any]) -> None:
         frames = {ident: list(stacks.walk(frame)) for ident, frame in sys._current_frames().items()}
         # Drop this thread's frames to avoid a reference cycle that would keep all threads' frames alive.

@@ -104,7 +104,7 @@ class Monitor:
             if request == "state":
                 channel.send(connection, self._inspector.state())
             elif request == "stacks":
-                channel.send(connection, self._inspector.thread_stacks())
+                channel.send(connection, [self._inspector.batches_loaded(), self._inspector.thread_stacks()])
             elif self._imports:
                 imports = self._imports
                 channel.send(connection, imports.count if request == "import count" else imports.report())

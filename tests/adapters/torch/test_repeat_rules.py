@@ -51,6 +51,18 @@ def test_a_recurring_kind_of_outlier_leaves_the_budget_to_other_kinds():
     assert history.assess([9, 1]).is_familiar and budget.allows(history.assess([1, 9]))
 
 
+def test_an_unusual_batch_does_not_hide_a_later_error():
+    history = NormHistory()
+    for step in range(12):
+        history.add(norms := [1e5 if step == 9 else 1], history.assess(norms))
+    assert history.assess([1e3]).is_extreme and history.assess([1e5]).is_extreme
+
+
+def test_audits_that_most_replicas_fail_blame_none():
+    results = {0: SAME._replace(has_failed_audit=True), 1: LIKE_THE_SECOND}
+    assert rules.after_repeat(results, 3, rules.AUDITED) == Decision(Action.COMMIT, is_reproducible=False)
+
+
 def test_the_rounding_noise_of_a_converged_model_is_no_outlier():
     history = NormHistory()
     for step in range(200):

@@ -110,7 +110,7 @@ class GradientChecker:
         self._is_repeat = self._is_marked = self._is_trial = self._was_blamed = False
         self._is_reproducible = True
         self._warned_at = -WARNING_INTERVAL
-        self._number = -1
+        self._number = self._doubtful_until = -1
         self._discards = self._blames = self._wasted = 0
         manager.require_alike(f"gradient checks with audit_every={audit_every}")
         manager.check_before_commit(self._check)
@@ -226,7 +226,10 @@ class GradientChecker:
         earlier = swap.expected if swap else step.results
         distances = [distance(norms, each) for each in earlier if norms and each]
         is_outlier = outlier is not None and self._discards < DISCARDS_MAX
-        rows = self._gather(Result(min(distances), max(distances), is_outlier) if distances else None)
+        if self._is_audited and not swap and max(distances, default=0.0) > rules.AUDITED:
+            self._doubtful_until = self._number + rules.AUDITS_REMEMBERED * (self._audit_every or 0)
+        flags = is_outlier, self._number < self._doubtful_until
+        rows = self._gather(Result(min(distances), max(distances), *flags) if distances else None)
         if rows is None:
             self._step = None
             return
@@ -257,11 +260,11 @@ class GradientChecker:
             _log.warning("In step %d, %s. A repeat confirmed it, so the data is the cause", number, text)
         elif not decision.is_reproducible and self._is_reproducible and not self._rank:
             _log.warning(
-                "Each repeat of step %d gave other gradients, so they cannot be checked. Use the global "
+                "The repeats of step %d gave other gradients, so they cannot be checked. Use the global "
                 "random number generators and deterministic kernels. If you do, check the hardware",
                 number,
             )
-        self._is_reproducible = decision.is_reproducible
+        self._is_reproducible &= decision.is_reproducible
         if manager.participating_rank() not in decision.blamed:
             return
         self._was_blamed, self._blames = True, self._blames + 1

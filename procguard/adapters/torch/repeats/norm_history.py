@@ -14,8 +14,8 @@ DEVIATIONS_MIN, SPREAD_MIN = 6.0, 0.05
 """The limit in robust standard deviations of a tensor's logarithmic norm, and the smallest such deviation."""
 JUMP = 2.5
 """An outlier is this many times the last and the usual norm. A loss scale or batch size may double a norm."""
-EXTREME = 20.0
-"""An extreme norm is this many times the usual one, and ``JUMP`` times the largest recent one."""
+EXTREME, ALWAYS_EXTREME = 20.0, 100.0
+"""An extreme norm exceeds the recent 90th percentile by the first factor, or if familiar, by the second."""
 NEGLIGIBLE = 1e-4
 """Below this fraction of the first steps' norm, a gradient may be the rounding noise of a converged model."""
 FAMILIAR_SHAPE, FAMILIAR_SIZE = 0.15, 2.0
@@ -62,8 +62,9 @@ class NormHistory:
         total, usual = hypot(*norms), median(self._totals)
         if total < max(JUMP / 2 * usual, self._floor):
             return None
-        factor, margin = total / usual, JUMP if len(self._rows) >= STEPS_MIN else EXTREME
-        if factor > EXTREME and total > margin * max(self._totals) and not self._is_familiar(norms, factor):
+        # With the maximum instead of a percentile, one unusual batch would hide the errors after it.
+        factor, high = total / usual, sorted(self._totals)[9 * (len(self._totals) - 1) // 10]
+        if total > ALWAYS_EXTREME * high or (total > EXTREME * high and not self._is_familiar(norms, factor)):
             return Outlier(factor, is_extreme=True)
         # A small tensor may vary widely, so the unusual tensors together must make up a usual gradient.
         last = list(map(min, self._rows[-1], self._rows[-2]))

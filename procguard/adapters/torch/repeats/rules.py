@@ -14,6 +14,7 @@ SIMILAR, REPRODUCED, AUDITED = 0.25, 0.01, 0.001
 """The largest distances at which an outlier is confirmed, a peer's result is used, and an audit passes."""
 CONTROL_MARGIN = SIMILAR / REPRODUCED
 ATTEMPTS_MAX = 3
+AUDITS_REMEMBERED = 100
 
 
 class Result(NamedTuple):
@@ -22,6 +23,8 @@ class Result(NamedTuple):
     nearest: float
     farthest: float
     is_outlier: bool
+    has_failed_audit: bool = False
+    """Whether the replica's results differed in one of the last ``AUDITS_REMEMBERED`` audits."""
 
 
 class Action(Enum):
@@ -64,6 +67,10 @@ def after_repeat(results: Mapping[int, Result], attempts: int, limit: float) -> 
     unconfirmed = {each for each, one in differing.items() if CONTROL_MARGIN * one.nearest > one.farthest}
     if unconfirmed and attempts < ATTEMPTS_MAX:
         return Decision(Action.REPEAT)
+    failing = differing.keys() | {each for each, one in results.items() if one.has_failed_audit}
+    is_common = limit == AUDITED and len(failing) > max(1, len(results) / 2)
+    if differing and is_common and not any(one.is_outlier for one in differing.values()):
+        return Decision(Action.COMMIT, is_reproducible=False)  # as with a coin that the script flips
     control = max([one.farthest for each, one in results.items() if each not in differing], default=1.0)
     erratic = {each for each in unconfirmed if CONTROL_MARGIN * control <= differing[each].nearest}
     blamed = tuple(sorted((differing.keys() - unconfirmed) | erratic))
