@@ -106,7 +106,7 @@ def test_configuring_a_ring_fails_if_the_peer_it_connects_to_lacks_the_secret():
 
 def test_a_quorum_has_no_shared_secret_if_one_member_runs_an_older_procguard_release():
     current = participant("a", data=Description(["model"], True, "ab").encode())
-    assert Description.from_participant(current) == (["model"], True, "ab", False)
+    assert Description.from_participant(current) == (["model"], True, "ab", False, False)
     assert quorum_secret(quorum(1, current), 0) and not quorum_secret(quorum(1, current, participant("b")), 0)
 
 

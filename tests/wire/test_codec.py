@@ -489,7 +489,12 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED},
         wire.Obituary: {"step": 0},
         wire.Directive: {"loss": "", "observers": ()},
-        wire.StepReport: {"serves_observers": False, "observes": False, "waited_s": 0.0},
+        wire.StepReport: {
+            "serves_observers": False,
+            "observes": False,
+            "waited_s": 0.0,
+            "had_wrong_result": False,
+        },
         wire.LookedUp: {"peer_step": None},
         UncaughtError: {"exit_code": None},
         **{kind: {"capability_level": 0} for kind in (Welcome, SnapshotRequest)},

@@ -6,6 +6,7 @@ import ctypes
 import sys
 import time
 from collections.abc import Callable, Mapping
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
@@ -16,6 +17,7 @@ from procguard.agent.checks import rules
 from procguard.agent.checks.rules import Finding, Gpu, Selection
 from procguard.agent.command_line.devices import NVML
 from procguard.agent.commands import CommandRunner
+from procguard.system.decoding import resolved
 from procguard.system.helper_process import describe_exit
 
 T = TypeVar("T")
@@ -56,6 +58,8 @@ class Hardware:
     def check_gpus(self) -> list[Finding]:
         if self._gpus == [] or self._selection.listed == "" or not _has_nvml():
             return []
+        if find_spec("pynvml") is None:
+            return [Finding(rules.GPU, WHOLE_NODE, "unknown", "it requires: pip install nvidia-ml-py")]
         findings = self._read_gpus()
         # The action "drain P2P" can clear once the driver has cleaned up after the workers.
         return self._read_gpus() if failures(findings) else findings
@@ -104,7 +108,7 @@ class Hardware:
             command = sys.executable, "-m", f"procguard.agent.checks.{program}", str(path), *arguments
             code, output = self._commands.run(command, self._timeout_s)
             try:
-                return msgspec.json.decode(path.read_bytes(), type=result)
+                return msgspec.json.decode(path.read_bytes(), type=resolved(result))
             except (FileNotFoundError, msgspec.DecodeError):
                 raise OSError(output.rpartition("\n")[2] or f"the check {describe_exit(code)}") from None
 

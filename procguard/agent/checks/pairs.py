@@ -16,6 +16,7 @@ import msgspec
 from procguard.agent.checks.rules import Status
 from procguard.agent.commands import CommandRunner
 from procguard.client.rendezvous.rounds import Round
+from procguard.system.decoding import resolved
 from procguard.system.files import replace_file
 
 POLL_S = 0.5
@@ -55,7 +56,7 @@ def run_pairs(
             notes[own] = note.sides
             for value in exchange("pairs", msgspec.json.encode(note)) or ():
                 with suppress(msgspec.DecodeError):
-                    if (other := msgspec.json.decode(value, type=_Note)).round == round_.number:
+                    if (other := msgspec.json.decode(value, type=resolved(_Note))).round == round_.number:
                         notes[other.node] = other.sides
             waited_s = time.monotonic() - began_at
             absent = _Side(status="unknown" if waited_s > JOIN_TIMEOUT_S else None)

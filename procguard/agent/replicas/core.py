@@ -72,6 +72,8 @@ class Settings(NamedTuple):
     """Whether each committed step resets the count toward ``max_restarts``."""
     stop_timeout_s: float = 35.0
     quorum_timeout_s: float = 600.0
+    has_one_writer: bool = False
+    """Whether only the first replica that finishes saves the script's results, as with ``--auto-prepare``."""
 
 
 class AgentStatus(NamedTuple):
@@ -386,7 +388,7 @@ class Supervision:
         if view.outcome is JobOutcome.FINISHED:
             exit_codes = {each.exit_code for each in view.departures}
             if DONE in exit_codes or (None in exit_codes and not status.epoch):
-                return DONE
+                return FAILED if self._failed_writer(view) else DONE
             return None if status.other_groups_running else failure or FAILED
         if view.is_final:
             return STOPPED
@@ -400,11 +402,20 @@ class Supervision:
             return STOPPED
         return FAILED if status.epoch or self._settings.nodes == 1 else LOST_PEERS
 
+    def _failed_writer(self, view: OutcomeView) -> str:
+        first = min(view.departures, key=lambda each: each.group, default=None)
+        return first.group if self._settings.has_one_writer and first and first.exit_code else ""
+
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
         view = view or (self._last_known.record if self._last_known else None) or OutcomeView()
         if view.outcome is JobOutcome.FINISHED:
             failed = sum(group.exit_code != DONE for group in self._groups.values())
-            if code != DONE and self._signal is None:
+            if (writer := self._failed_writer(view)) and self._signal is None:
+                yield Log(
+                    f"Training finished at step {view.step}, but replica {writer}, which saves the results, "
+                    "failed afterward. Run the command again to save them from the last checkpoint"
+                )
+            elif code != DONE and self._signal is None:
                 yield Log(
                     f"Training finished at step {view.step}, but no replica exited successfully afterward"
                 )

@@ -243,6 +243,7 @@ class Supervisor:
             reset_on_progress=job.reset_on_progress,
             stop_timeout_s=self._stop_timeout_s,
             quorum_timeout_s=job.quorum_timeout_s,
+            has_one_writer=line.options["auto_prepare"],
         )
         self._began_at = self._logged_at = time.monotonic()
         self._core = Supervision(settings, self._began_at)

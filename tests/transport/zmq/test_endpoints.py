@@ -737,6 +737,7 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
     wire = [
         f"wire.{part}"
         for part in (
+            "check_messages",
             "diagnosis_messages",
             "legacy",
             "messages",

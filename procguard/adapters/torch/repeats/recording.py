@@ -169,9 +169,10 @@ def _copied(value: Any, keep: Callable[[torch.Tensor], torch.Tensor], depth: int
         return keep(value)
     if isinstance(value, np.ndarray):
         return value.copy()
-    if type(value) in (list, tuple) or (isinstance(value, tuple) and hasattr(value, "_make")):
-        return getattr(value, "_make", type(value))([_copied(each, keep, depth + 1) for each in value])
     try:
+        if type(value) is list or (isinstance(value, tuple) and not getattr(value, "__dict__", None)):
+            copies = [_copied(each, keep, depth + 1) for each in value]
+            return tuple.__new__(type(value), copies) if isinstance(value, tuple) else copies
         result = copy.copy(value)
         is_record = dataclasses.is_dataclass(value) and hasattr(value, "__dict__")
         items = result if isinstance(value, (dict, UserDict)) else vars(result) if is_record else {}
