@@ -61,6 +61,8 @@ class TrainState:
         """The data loader's shuffle seed, if it was chosen at random. Healing copies it from the peer."""
         self.share_offset = 0
         """Added to the data position of a fixed global batch, whose size was different in earlier steps."""
+        self.gradient_norms: list[Any] = []
+        """The norms of recent steps. Healing copies them, so that a new replica can recognize an outlier."""
         self._cached_peer_state: dict[str, Any] | None = None
         """A peer's state that was loaded in advance, kept so that ``reload`` can restore it."""
         self._pending_parts: set[str] = set()
@@ -165,7 +167,8 @@ class TrainState:
             parts = self.parts() if snapshot is None else snapshot
         finally:
             self._read_lock.release()
-        return {"procguard": self.save_progress(), "user": parts}
+        norms = {"gradient_norms": self.gradient_norms} if self.gradient_norms else {}
+        return {"procguard": self.save_progress() | norms, "user": parts}
 
     def load(self, state: dict[str, Any]) -> None:
         """Load a peer's state: first the parts, then the counters.
@@ -180,6 +183,7 @@ class TrainState:
             for key, part in state["user"].items():
                 self._parts[key].load(part)
             self.load_progress(state["procguard"])
+            self.gradient_norms = state["procguard"].get("gradient_norms", [])
         except Exception as error:
             self.progress = Progress(commit_failures=self.progress.commit_failures)
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error

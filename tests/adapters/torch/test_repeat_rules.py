@@ -86,6 +86,7 @@ def test_constant_outliers_repeat_one_percent_of_the_steps_unless_they_are_extre
         (SAME, OTHER, Decision(Action.COMMIT, (0,))),
         (OTHER_OUTLIER, OTHER, Decision(Action.DISCARD, (0,))),
         (OTHER, OTHER, Decision(Action.REPEAT)),  # the script depends on the replica
+        (OTHER_OUTLIER, OTHER._replace(has_grown=True), Decision(Action.REPEAT)),
         (SAME, OTHER_OUTLIER, Decision(Action.REPEAT)),
     ],
 )

@@ -76,9 +76,13 @@ def test_a_replica_that_is_always_wrong_is_quarantined(job):
 
 @slow
 def test_a_replica_that_is_always_wrong_exits_if_it_cannot_be_quarantined(job):
-    _, (faulty,) = start(job, 2, faults=[8], is_stuck=True)
-    job.wait([faulty])
-    assert faulty.code == 94, job.logs()
+    options = {"faults": [8], "is_stuck": True}
+    healthy, faulty = start(job, 2, **options)
+    for next_options in (options, {}):  # a restart on the same device, and then a replacement
+        job.wait(faulty)
+        assert faulty[0].code == 94, job.logs()
+        faulty = job.start("repeat_programs.train", 1, replicas=2, **next_options)
+    assert_state(job.results(healthy + faulty), reference(STEPS))
 
 
 @slow
@@ -116,6 +120,21 @@ def test_a_step_that_cannot_be_repeated_commits_with_a_warning(caplog, has_loade
         manager.shutdown()
     (warning,) = [text for text in caplog.messages if "gradient norm" in text]
     assert "step 7" in warning and why in warning
+
+
+def test_an_error_whose_norm_overflows_is_not_taken_for_a_grad_scalers_overflow():
+    data, factors = torch.utils.data.DataLoader(torch.ones(9, 2)), {7: 1e25}
+    manager, model, optimizer, loader = prepared(data, check_outliers=True)
+    scaler, initial = torch.amp.GradScaler("cpu"), model.bias.item()
+    try:
+        for step in manager.steps(9):
+            optimizer.zero_grad()
+            scaler.scale(model(loader.take()) * factors.pop(step, 1)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+    finally:
+        manager.shutdown()
+    assert model.bias.item() == pytest.approx(initial - 9e-6, abs=5e-7)
 
 
 @pytest.mark.parametrize(

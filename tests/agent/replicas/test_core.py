@@ -363,3 +363,14 @@ def test_after_sigterm_to_one_of_two_nodes_its_launcher_logs_that_only_this_node
     leave_and_exit(nodes[1], "b", LeaveReason.STOPPED, code=143)
     run(*nodes)
     assert "This node was stopped on request" in nodes[1].console
+
+
+@pytest.mark.parametrize(
+    ("has_one_writer", "failing", "expected"), [(True, "a", 1), (True, "b", 0), (False, "a", 0)]
+)
+def test_a_job_fails_if_its_only_writer_fails_after_training(job, has_one_writer, failing, expected):
+    start_training(launcher := Launcher(job, has_one_writer=has_one_writer))
+    for group in "ab":
+        leave_and_exit(launcher, group, code=5 * (group == failing))
+    run(launcher)
+    assert launcher.exit_code == expected

@@ -256,6 +256,7 @@ class TrainingManager(Manager):
             self._checker = GradientChecker(
                 self,
                 self._recorder,
+                self._state,
                 model,
                 ranks,
                 finds_outliers=outliers,

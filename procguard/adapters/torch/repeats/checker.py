@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import socket
 from dataclasses import dataclass, field
-from math import isfinite
+from math import hypot, inf, isfinite
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
@@ -27,9 +27,11 @@ from procguard.adapters.torch.repeats import rules
 from procguard.adapters.torch.repeats.norm_history import NormHistory, Norms, Outlier, RepeatBudget, distance
 from procguard.adapters.torch.repeats.recording import Buffers, Recorder, Recording, restore_buffers
 from procguard.adapters.torch.repeats.rules import Action, Decision, Result
+from procguard.client.healing.shards import local
 from procguard.client.step.description import wants_repeat
 from procguard.client.step.machine import Round
 from procguard.client.step.recorder import StepRecorder, listed_samples
+from procguard.client.step.train_state import TrainState
 from procguard.errors import CollectiveError, ReplicaQuarantined, UsageError
 
 SWAP_BYTES_MAX = 128 << 20
@@ -39,6 +41,8 @@ DISCARDS_MAX = 16
 BLAMES_MAX = 5
 """A replica exits after this many wrong results in one step, which means that it was not quarantined."""
 WARNING_INTERVAL = 100
+OVERFLOWED_NORM = 1e30
+"""Stands for the norm of finite gradients whose squares exceed the range of their dtype."""
 
 _log = logging.getLogger(__name__)
 
@@ -89,6 +93,7 @@ class GradientChecker:
         self,
         manager: Any,
         report: StepRecorder,
+        state: TrainState,
         model: nn.Module,
         ranks: tuple[int, int],
         *,
@@ -99,6 +104,7 @@ class GradientChecker:
         self._manager, self._report, self._loop = manager, report, loop_of(manager)
         self._finds_outliers, self._audit_every, self._may_discard = finds_outliers, audit_every, may_discard
         self._rank, self._ranks = ranks
+        self._state, self._model, self._known_norms = state, model, state.gradient_norms
         self._history, self._budget = NormHistory(), RepeatBudget()
         self._recorder = self._loop.recorder = Recorder(model)
         self.wants_repeat = False
@@ -119,6 +125,10 @@ class GradientChecker:
 
     def on_step_began(self, current: Round, number: int) -> None:
         manager, self._is_trial = self._manager, current.is_trial or current.is_rehearsal
+        if self._state.gradient_norms and self._state.gradient_norms is not self._known_norms:  # a peer's
+            self._history, self._known_norms = NormHistory(), self._state.gradient_norms
+            for norms in self._state.gradient_norms:
+                self._history.add(norms)
         if number != self._number:
             self._number, self._discards, self._blames, self._wasted = number, 0, 0, 0
         self.wants_repeat, self.batch_number, self._swap, self._norms = False, None, None, None
@@ -186,6 +196,8 @@ class GradientChecker:
 
     def _check_first_attempt(self, outlier: Outlier | None) -> None:
         manager, step = self._manager, self._step
+        if step is not None:
+            step.results = [self._norms]
         if self._audit_every and step is not None and not step.recording.batches:
             raise UsageError(
                 f"audit_every={self._audit_every} repeats batches, but this step took none from ProcGuard's "
@@ -228,7 +240,8 @@ class GradientChecker:
         is_outlier = outlier is not None and self._discards < DISCARDS_MAX
         if self._is_audited and not swap and max(distances, default=0.0) > rules.AUDITED:
             self._doubtful_until = self._number + rules.AUDITS_REMEMBERED * (self._audit_every or 0)
-        flags = is_outlier, self._number < self._doubtful_until
+        has_grown = bool(norms and earlier[:1] and earlier[0] and hypot(*norms) > 2 * hypot(*earlier[0]))
+        flags = is_outlier, self._number < self._doubtful_until, has_grown
         rows = self._gather(Result(min(distances), max(distances), *flags) if distances else None)
         if rows is None:
             self._step = None
@@ -283,6 +296,7 @@ class GradientChecker:
             self._budget.on_commit(wasted_attempts=self._wasted)
             if self._norms:
                 self._history.add(self._norms, self._outlier)
+                self._state.gradient_norms = self._known_norms = self._history.recent()
             if step is not None and step.final_generators is not None:
                 restore_generators(step.final_generators, 0)
                 restore_buffers(step.final_buffers)
@@ -302,7 +316,14 @@ class GradientChecker:
 
     def _read_norms(self) -> Norms | None:
         norms = self._loop.models.norms()
+        # Without a GradScaler, the check for non-finite gradients has already handled an infinite norm.
+        if self._loop.has_scaler and inf in norms and self._has_finite_gradients():
+            norms = [min(each, OVERFLOWED_NORM) for each in norms]
         return norms if norms and isfinite(sum(norms)) else None
+
+    def _has_finite_gradients(self) -> bool:
+        gradients = [local(each.grad) for each in self._model.parameters() if each.grad is not None]
+        return bool(gradients) and all(each.isfinite().all() for each in gradients)
 
     def _gather(self, value: Any) -> list[list[Any]] | None:
         rows = gather_bytes(self._manager, self._rank, self._ranks, msgpack.encode(value))

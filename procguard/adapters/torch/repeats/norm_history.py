@@ -56,6 +56,9 @@ class NormHistory:
             if len(self._totals) == STEPS_MIN_FOR_EXTREMES:
                 self._floor = NEGLIGIBLE * min(self._totals)
 
+    def recent(self) -> list[Norms]:
+        return list(self._rows)[-STEPS_MIN:]
+
     def assess(self, norms: Norms) -> Outlier | None:
         if len(self._rows) < STEPS_MIN_FOR_EXTREMES or len(norms) != len(self._rows[-1]):
             return None

@@ -25,6 +25,8 @@ class Result(NamedTuple):
     is_outlier: bool
     has_failed_audit: bool = False
     """Whether the replica's results differed in one of the last ``AUDITS_REMEMBERED`` audits."""
+    has_grown: bool = False
+    """Whether it is much larger than the first result."""
 
 
 class Action(Enum):
@@ -53,7 +55,8 @@ def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: fl
     differing = {each for each, result in results.items() if result.nearest > min(limit, REPRODUCED)}
     if not differing:
         return Decision(Action.COMMIT)
-    if results[peer].nearest > SIMILAR and not results[peer].is_outlier:
+    # A peer that has been wrong since its start does not recognize its own outliers.
+    if results[peer].nearest > SIMILAR and not (results[peer].is_outlier or results[peer].has_grown):
         if differing == {peer}:
             return Decision(Action.COMMIT, (suspect,))
         if results[suspect].nearest > SIMILAR and results[suspect].is_outlier:
