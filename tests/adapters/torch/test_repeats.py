@@ -100,6 +100,14 @@ def test_a_script_with_its_own_generator_gets_a_warning_instead_of_blame(job):
     assert all(log.count("cannot be checked") == 1 and BLAME not in log for log in logs), logs
 
 
+@slow
+def test_a_job_in_which_only_one_replica_checks_keeps_training(job):
+    options = {"replicas": 2, "has_odd_sample": True}
+    ranks = [job.start("repeat_programs.train", i, check_outliers=not i, **options)[0] for i in range(2)]
+    assert [each["repeats"] for each in job.results(ranks)] == [{}, {}]
+    assert "another replica has no gradient checks" in job.logs()
+
+
 def prepared(loader=None, **options):
     model = torch.nn.Linear(2, 1)
     return prepare(model, torch.optim.SGD(model.parameters(), 1e-6), loader, **options)

@@ -28,7 +28,7 @@ from procguard.adapters.torch.repeats.norm_history import NormHistory, Norms, Ou
 from procguard.adapters.torch.repeats.recording import Buffers, Recorder, Recording, restore_buffers
 from procguard.adapters.torch.repeats.rules import Action, Decision, Result
 from procguard.client.healing.shards import local
-from procguard.client.step.description import wants_repeat
+from procguard.client.step.description import Description, wants_repeat
 from procguard.client.step.machine import Round
 from procguard.client.step.recorder import StepRecorder, listed_samples
 from procguard.client.step.train_state import TrainState
@@ -118,7 +118,8 @@ class GradientChecker:
         self._warned_at = -WARNING_INTERVAL
         self._number = self._doubtful_until = -1
         self._discards = self._blames = self._wasted = 0
-        manager.require_alike(f"gradient checks with audit_every={audit_every}")
+        self._description = f"gradient checks with audit_every={audit_every}"
+        manager.require_alike(self._description)
         manager.check_before_commit(self._check)
 
     # --- the start of an attempt --------------------------------------------------------------------
@@ -225,6 +226,9 @@ class GradientChecker:
         obstacles = {
             "the script loads its own data": not recording.batches,
             "use_async_quorum, max_retries or pg rules that out": not (self._may_discard and has_barrier),
+            "another replica has no gradient checks": not all(
+                self._description in Description.from_participant(each).lines for each in manager.members()
+            ),
             "the script has modified its batch in place": recording.is_modified,
             "repeats do not reproduce the script's results": self._discards >= DISCARDS_MAX
             or not (self._is_reproducible or outlier.is_extreme),
