@@ -328,8 +328,6 @@ def _validate(model: Any, optimizers: list[Any], objects: dict[str, Any], settin
     owned = [set(map(id, parameters_of(each))) for each in optimizers]
     if len(set().union(*owned)) < sum(map(len, owned)):
         raise UsageError("two of the optimizers share a parameter; pass one of them in the state dictionary")
-    if any(hasattr(each, "consolidate_state_dict") for each in optimizers):
-        raise UsageError("ZeroRedundancyOptimizer is not supported; shard its state with fully_shard")
     if any(isinstance(each, Optimizer) for each in optimizers):
         raise UsageError("the optimizer belongs to a Manager; pass checkpoint_dir to prepare() instead")
     if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):

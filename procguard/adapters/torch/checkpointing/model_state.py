@@ -111,8 +111,9 @@ class ModelState:
         This is a collective. It compares a few elements of each tensor.
         """
         weights = [each for each in self.model.parameters() if not (is_lazy(each) or is_dtensor(each))]
-        known = {key: each for one in optimizers_in(self.optimizer) for key, each in one.state.items()}
-        states = [known.get(each, {}) for each in weights] if self.shares_optimizer_state else []
+        optimizers = optimizers_in(self.optimizer) if self.shares_optimizer_state else []
+        known = {key: each for one in optimizers for key, each in one.state.items()}
+        states = [known.get(each, {}) for each in weights]
         tensors = [value for each in states for value in each.values() if isinstance(value, torch.Tensor)]
         own = [_fingerprint(weights), [_fingerprint(tensors), zlib.crc32(bytes(map(bool, states)))]]
         found, before = ranks.gather(own), (self._shares_weights, self.shares_optimizer_state)
