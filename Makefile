@@ -104,7 +104,7 @@ $(OLDEST)/.ready: pyproject.toml .ci/oldest.py
 
 check: lint test
 
-# About 75 minutes, on a machine that should have nothing else to do. ONLY=quorum measures that alone.
+# About two hours, on an idle machine. ONLY=quorum runs one benchmark.
 bench: $(PEERS)/.ready
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 

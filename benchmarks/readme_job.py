@@ -124,7 +124,7 @@ def instrumented(optimizer_step: str, epochs: int, before_loop: str = "") -> str
     """Return the README's script, with other code in place of the line that calls ``optimizer.step()``."""
     script = _source()
     for pattern, replacement in (
-        (r"(for epoch in loader.epochs)\(500\)", rf"{before_loop}\1({epochs})"),
+        (r"(for epoch in loader.epochs)\(\d+\)", rf"{before_loop}\1({epochs})"),
         (r" +optimizer.step\(\).*\n", optimizer_step),
         (r"(?=manager.shutdown)", 'log("final", weights=weights())\n'),
     ):
@@ -160,7 +160,7 @@ def _replay(source: str, commits: list[Event]) -> list[float]:
         steps[commit["step"]].append(features[[rows[value] for value in commit["samples"]]])
     for step in sorted(steps):
         optimizer.zero_grad()
-        losses = [torch.nn.functional.mse_loss(model(x), x.sum(1, keepdim=True)) for x in steps[step]]
+        losses = [torch.nn.functional.cross_entropy(model(x), x.argmax(1)) for x in steps[step]]
         torch.autograd.backward(torch.stack(losses).mean())
         optimizer.step()
     return [value for parameter in model.parameters() for value in parameter.flatten().tolist()]

@@ -1,14 +1,16 @@
 """Fills a Markdown template with measurements. Pure.
 
-``{{benchmark}}`` becomes the command, date, commit, and missed targets of a report.
+``{{benchmark}}`` becomes the command, date, and commit of a report.
 ``{{benchmark; case}}`` becomes one result. Append ``; members`` or ``; unit`` if the name is ambiguous.
+``{{benchmark; case; #}}`` omits the unit, for a table that has it in a heading.
 ``{{benchmark; *}}`` becomes a table of all cases.
+``{{goals; target; ...}}`` becomes a table of the named targets and of every missed one, from all reports.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 Json = Mapping[str, Any]
@@ -20,11 +22,15 @@ def render(template: str, reports: Mapping[str, Json | None]) -> str:
 
     def replace(match: re.Match[str]) -> str:
         benchmark, *selector = match[1].split("; ")
+        if benchmark == "goals":
+            return _goals([report for report in reports.values() if report], selector)
         report = reports[benchmark]
         if report is None:
             return "not measured" if selector else f"Run `make bench ONLY={benchmark}` to measure this."
         if not selector:
             return _origin(report)
+        if selector[-1] == "#":
+            return result({**find(report, *selector[:-1]), "unit": ""})
         return _table(report) if selector == ["*"] else result(find(report, *selector))
 
     return PLACEHOLDER.sub(replace, template)
@@ -65,16 +71,38 @@ def number(value: float) -> str:
 
 def _origin(report: Json) -> str:
     commands = " and ".join(f"`{command}`" for command in report["commands"])
-    text = f"Measured with {commands} on {report['date']} (commit: {report['commit']})."
+    text = f"Source: {commands} ({report['date']}, {report['commit']})."
     if report.get("busy"):
         text += f" The machine was not idle: {report['busy']}."
-    missed = [
-        f"{target['name']} is {number(target['measured'])} "
-        f"(target: {target['bound']} {number(target['target'])})"
-        for target in report["targets"]
-        if not target["met"]
-    ]
-    return f"{text} **Missed targets:** {'; '.join(missed)}." if missed else text
+    return text
+
+
+def _goals(reports: Sequence[Json], featured: Sequence[str]) -> str:
+    targets = [(report["benchmark"], target) for report in reports for target in report["targets"]]
+    if unknown := set(featured) - {target["name"] for _, target in targets}:
+        raise LookupError(f"no report has the targets {sorted(unknown)}; update the template")
+    met = [(name, target) for name, target in targets if target["met"]]
+    missed = [(name, target) for name, target in targets if not target["met"]]
+    shown = [(name, target) for name, target in met if target["name"] in featured] + missed
+    return "\n".join(
+        [
+            f"ProcGuard meets {len(met)} of its {len(targets)} goals. Here are key ones, and every miss:",
+            "",
+            "| Benchmark | Goal | Result |",
+            "|---|---|---|",
+            *(_goal_row(name, target) for name, target in shown),
+        ]
+    )
+
+
+def _goal_row(benchmark: str, target: Json) -> str:
+    name = target["name"].removeprefix("the ")
+    limit, measured = number(target["target"]), number(target["measured"])
+    if not target["met"]:
+        # Rounding must not make a narrow miss look equal to its limit.
+        measured = f"**{target['measured'] if measured == limit else measured}, missed**"
+    sign = {"at most": "≤", "at least": "≥"}[target["bound"]]
+    return f"| `{benchmark}` | {name[0].upper()}{name[1:]} {sign} {limit} | {measured} |"
 
 
 def _table(report: Json) -> str:

@@ -48,16 +48,30 @@ def test_each_benchmark_accepts_the_flags_that_the_suite_passes_to_it(benchmark:
 
 def test_a_placeholder_renders_the_selected_result_and_raises_if_it_is_ambiguous_or_unknown() -> None:
     assert render("{{quorum; torchft; 8}}, {{quorum; torchft; 2; ms}}", REPORTS) == "2 ms, 0.5 ms"
+    assert render("{{quorum; torchft; 8; #}}", REPORTS) == "2"
     assert "| torchft | 5 | 2 ms |" in render("{{quorum; *}}", REPORTS)
     for invalid in ("{{quorum; torchft}}", "{{quorum; other}}", "{{other}}"):
         with pytest.raises(LookupError):
             render(invalid, REPORTS)
 
 
-def test_rendered_report_shows_its_date_commit_and_missed_targets() -> None:
+def test_rendered_report_shows_its_command_date_and_commit() -> None:
     text = render("{{quorum}}", REPORTS)
-    assert all(part in text for part in ("2026-12-21", "abc1234", "slow is 3"))
-    assert "fast" not in text
+    assert all(part in text for part in ("python -m benchmarks.quorum", "2026-12-21", "abc1234"))
+
+
+def test_the_goals_table_has_every_missed_target_and_the_met_ones_that_it_names() -> None:
+    text = render("{{goals}}", REPORTS | {"unmeasured": None})
+    assert "1 of its 2" in text and "| Slow ≤ 1 | **3, missed** |" in text and "Fast" not in text
+    text = render("{{goals; fast; slow}}", REPORTS)
+    assert "| Fast ≤ 1 | 0 |" in text and text.count("Slow") == 1
+    with pytest.raises(LookupError, match="renamed"):
+        render("{{goals; renamed}}", REPORTS)
+
+
+def test_a_narrow_miss_is_not_rounded_to_its_limit() -> None:
+    report = REPORTS["quorum"] | {"targets": [asdict(Target.at_most("ratio", 1, 1.003))]}
+    assert "1.003, missed" in render("{{goals}}", {"quorum": report})
 
 
 @pytest.mark.parametrize(

@@ -55,16 +55,18 @@ def lighthouse(monkeypatch):
         yield
 
 
-def steps(output, replica, replicas, after=0):
-    """Return the steps above ``after`` that ``replica`` committed with ``replicas`` participants."""
-    printed = re.findall(rf"\[replica {replica}\] step (\d+): {replicas} replicas", output.read_text())
-    return [step for step in map(int, printed) if step > after]
+def epochs(output, replica, replicas, after=-1):
+    """Return the accuracy in each epoch after ``after`` that ended with ``replicas`` participants."""
+    line = rf"\[replica {replica}\] epoch (\d+): accuracy ([\d.]+)%, replicas: {replicas}"
+    printed = re.findall(line, output.read_text())
+    return {int(epoch): float(accuracy) for epoch, accuracy in printed if int(epoch) > after}
 
 
 def test_quickstart_job_continues_after_a_replica_is_killed_and_the_replica_then_rejoins(terminal, tmp_path):
     (script,) = code_blocks(QUICKSTART, "python")
     (tmp_path / "train.py").write_text(script)
-    launch, status, failures, _demo = code_blocks(QUICKSTART, "bash")
+    launch, kill, inspect = code_blocks(QUICKSTART, "bash")
+    status, failures = inspect.splitlines()
 
     def output_of(command):
         process, output = terminal(command)
@@ -72,34 +74,32 @@ def test_quickstart_job_continues_after_a_replica_is_killed_and_the_replica_then
         return output.read_text()
 
     launcher, output = terminal(f"PET_MASTER_PORT=29510 {launch}")
-    together = until(lambda: steps(output, 1, 2), "both replicas train")[-1]
+    together = max(until(lambda: epochs(output, 1, 2), "both replicas train"))
     processes = psutil.Process(launcher.pid).children(recursive=True)
     workers = [each for each in processes if each.cmdline()[1:] == ["-u", "train.py"]]
     (victim,) = [each for each in workers if each.environ()["REPLICA_GROUP_ID"] == "1"]
     assert str(victim.pid) in output_of(status)
 
-    victim.kill()
-    alone = until(lambda: steps(output, 0, 1, after=together), "the survivor continues")[-1]
+    subprocess.run(["sh", "-c", kill], cwd=tmp_path, check=True)
+    alone = max(until(lambda: epochs(output, 0, 1, after=together), "the survivor continues"))
     assert "SIGKILL" in output_of(failures)
 
-    until(lambda: steps(output, 1, 2, after=alone), "the restarted replica trains")
-    # While it catches up, the restarted replica may log one step with a single participant. The surviving
-    # replica must have logged the same step.
-    abstained = steps(output, 1, 1, after=together)
-    assert len(abstained) <= 1 and set(abstained) <= set(steps(output, 0, 1))
+    healed = min(until(lambda: epochs(output, 1, 2, after=alone), "the restarted replica trains"))
+    until(lambda: healed in epochs(output, 0, 2), "the survivor ends the same epoch")
+    assert epochs(output, 1, 2)[healed] == epochs(output, 0, 2)[healed] > epochs(output, 1, 2)[together]
+    assert [each for each in workers if not each.is_running()] == [victim]
     launcher.terminate()
     launcher.wait(DEADLINE_S)
 
 
-def test_readme_example_trains_its_linear_model_to_the_expected_weights(lighthouse, tmp_path, monkeypatch):
-    """The model learns to predict the sum of its inputs, so every weight must be close to 1."""
+def test_the_accuracy_of_the_readme_example_rises_gradually(lighthouse, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (script,) = code_blocks("README.md", "python")
     script, count = re.subn(r"loader\.epochs\(\d+\)", "loader.epochs(4)", script)
     assert count == 1
-    names = {}
-    exec(script, names)
-    torch.testing.assert_close(names["model"].weight, torch.ones(1, 16), atol=0.01, rtol=0)
+    exec(script, {})
+    first, second, third, last = map(float, re.findall(r"accuracy ([\d.]+)%", capsys.readouterr().out))
+    assert first < second < third < last and 2 * first < last < 50
 
 
 @pytest.mark.parametrize(

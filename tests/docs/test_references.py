@@ -46,10 +46,22 @@ def test_relative_links_in_the_readmes_point_to_existing_files(page):
     assert [target for target in targets if not ((REPOSITORY / page).parent / target).exists()] == []
 
 
-@pytest.mark.parametrize("language", ["python", "bash"])
+@pytest.mark.parametrize("language", ["python", "bash", "text"])
 def test_english_and_chinese_readmes_have_the_same_code_blocks_apart_from_comments(language):
     english, chinese = (
         [re.sub(r" +# .*", "", block) for block in code_blocks(page, language)]
         for page in ("README.md", "README.zh-CN.md")
     )
     assert english == chinese != []
+
+
+def test_english_and_chinese_readmes_have_the_same_sections_and_links():
+    english, chinese = (
+        re.findall(r"(?m)^#+ |\]\(docs/[^)]+", text_of(page)) for page in ("README.md", "README.zh-CN.md")
+    )
+    assert english == chinese
+
+
+@pytest.mark.parametrize("language", ["python", "text"])
+def test_the_quickstart_has_the_script_and_the_output_of_the_readme(language):
+    assert code_blocks("docs/getting-started/quickstart.md", language) == code_blocks("README.md", language)

@@ -82,7 +82,7 @@ def shortened(script):
     """Limit a script to two epochs or eight steps."""
     script = re.sub(r"(\.epochs\(|_epochs=)\d+", r"\g<1>2", script)
     script = re.sub(r"(current_step\(\) < |\.steps\()\d+", r"\g<1>8", script)
-    return re.sub(r"(?m)^(STEPS, .*) = .*$", r"\1 = 8, 2, 4", script).replace("sleep(0.1)", "sleep(0)")
+    return re.sub(r"(?m)^(STEPS, .*) = .*$", r"\1 = 8, 2, 4", script)
 
 
 @contextmanager

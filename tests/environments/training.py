@@ -12,7 +12,6 @@ import subprocess
 import time
 from contextlib import contextmanager
 
-import psutil
 import pytest
 
 from tests.docs.pages import code_blocks
@@ -39,9 +38,9 @@ class ReadmeJob:
         self.launcher, self.log = launcher, log
 
     def epochs(self):
-        """Return the epoch, the replica count and the loss of each line that the script printed."""
-        lines = re.findall(r"epoch (\d+): (\d+) replicas, loss ([\d.e+-]+)\n", self.log.read_text())
-        return [(int(epoch), int(replicas), float(loss)) for epoch, replicas, loss in lines]
+        """Return the epoch, the replica count and the accuracy of each line that the script printed."""
+        lines = re.findall(r"epoch (\d+): accuracy ([\d.]+)%, replicas: (\d+)\n", self.log.read_text())
+        return [(int(epoch), int(replicas), float(accuracy)) for epoch, accuracy, replicas in lines]
 
     def await_epoch(self, replicas, after=-1):
         deadline = time.monotonic() + DEADLINE_S
@@ -49,10 +48,6 @@ class ReadmeJob:
             assert self.launcher.poll() is None and time.monotonic() < deadline, self.log.read_text()
             time.sleep(0.05)
         return found[-1]
-
-    def kill_a_replica(self):
-        children = psutil.Process(self.launcher.pid).children(recursive=True)
-        next(each for each in children if each.cmdline()[1:] == ["-u", "train.py"]).kill()
 
 
 @contextmanager
@@ -72,17 +67,18 @@ def test_the_readme_works_literally_in_a_fresh_clone_through_a_kill_and_a_stop(t
     (clone / "train.py").write_text(README_SCRIPT)
     with readme_job(clone, tmp_path / "first.log") as first:
         together = first.await_epoch(replicas=2)
-        first.kill_a_replica()
+        (kill,) = [block for block in code_blocks("README.md", "bash") if block.startswith("kill")]
+        subprocess.run(["sh", "-c", kill], cwd=clone, check=True)
         alone = first.await_epoch(replicas=1, after=together)
         first.await_epoch(replicas=2, after=alone)
     assert first.epochs()[0][0] == 0
     stopped_in = max(first.epochs())[0]
 
-    # All of the script's epochs would take minutes. The test below runs a shorter one to its end.
+    # All of the script's epochs would take a minute. The test below runs a shorter one to its end.
     with readme_job(clone, tmp_path / "second.log") as second:
         second.await_epoch(replicas=2, after=stopped_in + 5)
     assert min(second.epochs())[0] in (stopped_in, stopped_in + 1)
-    assert max(second.epochs())[2] < 1e-6
+    assert max(second.epochs())[2] > max(first.epochs())[2] > first.epochs()[0][2]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
