@@ -1,11 +1,15 @@
 """The ``procguard status`` and ``procguard kill`` commands.
 
 Both talk to either a guard (the process supervisor) or a lighthouse (the quorum server). Unless an option
-selects the target, they use the first of these (see docs/decisions/guard.md):
+selects the target, they use the first of these:
 
 1. The lighthouse in ``PROCGUARD_LIGHTHOUSE``, if set.
 2. The local guard, if one is running.
 3. The lighthouse on localhost.
+
+A configured lighthouse comes first, so that starting a guard does not change what a script addresses. Guards
+register in a private runtime directory, so a service with a private ``/tmp`` needs ``--config`` or
+``--socket``.
 """
 
 from __future__ import annotations

@@ -94,6 +94,9 @@ def demo(
     while the lighthouse is down.
 
     Exits with code 0 if all survivors were notified, none was restarted, and the final weights are identical.
+
+    --json prints events (with told_ms, next_step_ms and healed_ms), weights_equal, accuracy, steps_lost,
+    false_notices, survivors_restarted, broken_promises and lighthouse.
     """
     _check_dependencies()
     from procguard.demo.report import comparison, failed_checks, success_summary

@@ -3,6 +3,10 @@
 ``oldest`` is Python 3.10 with every dependency at its lower bound, and ``newest`` is the newest Python with
 the core alone. Both use conda-forge's builds, and a user who cannot write to the installation runs the jobs.
 Other arguments go to pytest. This module needs only the standard library.
+
+Without ``micromamba``, both environments use the current Python, unless ``CI`` is set, which makes that an
+error. To select tests, run ``python -m tests.environments --only oldest -k lightning``. torchft needs a newer
+PyTorch, so ``make test-all`` tests its lower bound.
 """
 
 from __future__ import annotations

@@ -2,6 +2,19 @@
 
 ``prepare`` sets up a model, optimizer and data loader in one call. It is built from the other classes in this
 package, which you can also combine yourself. Requires the ``torch`` extra.
+
+Each directory imports only from those listed below it:
+
+- ``trainers``: what the Lightning, Transformers and Accelerate adapters share.
+- ``setup``: the options and the builder behind every front end.
+- ``wrappers``: the model and optimizers that ``prepare()`` returns.
+- ``manager``: ``TrainingManager``, which connects the rows below.
+- ``repeats``: gradient outliers and audits.
+- ``checkpointing``, then ``verification``: snapshots and resumes; detection of diverged replicas.
+- ``data``, ``gradients``: which samples a rank gets; how gradients are averaged and applied.
+- ``loop``: the position of the script's loop. ``loop/guesses`` holds every guess about what a script means.
+- ``model``, then ``groups``: inspection of models and optimizers; process groups.
+- ``internals``: all private PyTorch API, garbage collector searches and stack frames.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@ moment, the forked child inherits the pipe, and ``subprocess`` blocks until that
 loader worker, that can take hours. This module uses ``posix_spawn``, which needs no pipe.
 
 The new process imports this module too, so it uses no third-party packages.
+
+``fork`` would break ZeroMQ, and ``multiprocessing`` would import the training script again. A fork lock can
+deadlock and misses forks from C. The guard uses one anyway, because it must set working directories and
+report why programs fail to start. Trainers often crash in their first steps, so the first quorum waits up to
+five seconds for the spawned listener.
 """
 
 from __future__ import annotations

@@ -5,6 +5,12 @@ A loop gets a *body*: an object with the script's ``manager`` and ``loader``, an
 - ``train(batch, epoch)`` trains on a batch, and returns whether that committed a step.
 - ``end_epoch()`` is the code between epochs.
 - ``register(values)`` makes a dict part of the training state.
+
+The table combines ways to write a training loop with each front end and with restart points: a discarded
+step, a resume, a heal and a join, within an epoch and at its boundary. Each cell compares every update's
+samples and the final weights with plain PyTorch. ``loader.epochs(n)`` and ``manager.steps(n)`` must be right
+without a warning. A loop that ``loops.py`` marks as ambiguous may instead warn in its first run. Select cells
+with, for example, ``pytest tests/adapters/table -k 'range_with_next and resume'``.
 """
 
 from __future__ import annotations
