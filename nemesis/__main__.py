@@ -37,6 +37,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--nodes", action="store_true", help=f"lose whole nodes ({len(SCENARIOS)} seeds by default)")
     add("--bucket", action="store_true", help=f"save to MinIO ({len(bucket.SCENARIOS)} seeds by default)")
+    add("--report", action="store_true", help="compare the report's lost time with the commit times")
     add("--layout", help="use this layout, REPLICASxRANKS[-fsdp][-NODESn][-separate], for all seeds")
     add("--jobs", type=int, default=2, help="seeds to run concurrently (default: %(default)s)")
     add("--json", action="store_true", help="print the results as JSON, and progress to stderr")
@@ -60,7 +61,9 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
         if (value := getattr(options, name)) is not None and not 0 < value < math.inf:
             raise ValueError(f"--{name.replace('_', '-')} must be a positive number, got {value}.")
     run_args = tuple(shlex.split(options.run_args))
-    settings = Settings(options.script, run_args, options.pace, options.max_stall, options.timeout)
+    settings = Settings(
+        options.script, run_args, options.pace, options.max_stall, options.timeout, options.report
+    )
     layout = None if options.layout is None else Layout.parse(options.layout)
     names = None if options.faults is None else [name for name in options.faults.split(",") if name]
     if options.nodes and options.bucket:
@@ -129,6 +132,10 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     try:
         plans = _plans(options)
+        if options.report and any(plan.settings.script not in ("built_in", "launched") for plan in plans):
+            raise ValueError(
+                "--report needs local checkpoints. Use --nodes, --checkpoints or --script built_in."
+            )
         if options.dry_run:
             print("\n".join(f"seed {plan.seed}, {plan.layout}: {' '.join(plan.faults)}" for plan in plans))
             return 0

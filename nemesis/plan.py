@@ -44,6 +44,7 @@ class Settings:
     pace_s: float = 0.3
     max_stall_s: float = 15.0
     timeout_s: float = 180.0
+    checks_report: bool = False
 
 
 @dataclass(frozen=True)

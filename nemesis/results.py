@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import shlex
+import subprocess
+import sys
 from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from nemesis import oracle
+from nemesis import lost_time, oracle
 from nemesis.directory import Directory, read
 from nemesis.plan import Feature, Plan, Settings
 from nemesis.record import Record
@@ -32,6 +36,8 @@ class Result(Struct):
     cpu_seconds: float
     reproduce: str
     logs: str | None
+    reported_lost_s: float | None = None
+    measured_lost_s: float | None = None
 
     def __str__(self) -> str:
         outcome = "FAIL" if self.violations else "ok  "
@@ -41,6 +47,8 @@ class Result(Struct):
             *(f"     undetected, as documented: {note}" for note in self.undetected),
             *(f"     {violation}" for violation in self.violations),
         ]
+        if (reported_s := self.reported_lost_s) is not None:
+            lines += [f"     lost time: {reported_s:.2f} s reported, {self.measured_lost_s:.2f} s measured"]
         lines += [f"     logs: {self.logs}"] if self.logs else []
         lines += [f"     reproduce: {self.reproduce}"] if self.violations else []
         return "\n".join(lines)
@@ -63,6 +71,7 @@ def command_for(plan: Plan) -> str:
         "timeout": (settings.timeout_s, defaults.timeout_s),
     }
     words += [f"--{name}={value}" for name, (value, default) in options.items() if value != default]
+    words += ["--report"] * settings.checks_report
     return f"python -m nemesis {shlex.join(words)}"
 
 
@@ -75,6 +84,10 @@ def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
     violations = oracle.violations(run) if record.episodes else []
     if exit_code:
         violations.append(f"the injector itself exited with {exit_code}; see {directory.log.name}")
+    reported_s = measured_s = None
+    if plan.settings.checks_report:
+        reported_s, measured_s = _reported_lost_s(directory), lost_time.measure(run.events("commit"))
+        violations += lost_time.violations(reported_s, measured_s)
     return Result(
         seed=plan.seed,
         layout=str(plan.layout),
@@ -88,7 +101,15 @@ def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
         cpu_seconds=round(record.cpu_s, 1),
         reproduce=command_for(plan),
         logs=str(directory.path),
+        reported_lost_s=reported_s,
+        measured_lost_s=measured_s,
     )
+
+
+def _reported_lost_s(directory: Directory) -> float | None:
+    command = [Path(sys.executable).with_name("procguard"), "report", directory.checkpoints, "--json"]
+    result = subprocess.run([*map(str, command)], capture_output=True, check=False)
+    return None if result.returncode else float(json.loads(result.stdout)["lost_s"])
 
 
 @cache

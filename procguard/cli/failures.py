@@ -19,6 +19,7 @@ from procguard.cli.find_guard import guard_flags, not_empty
 from procguard.cli.guard_verbs import width_of_terminal
 from procguard.cli.report import report_page
 from procguard.cli.status_and_kill import guard_option, keys_option, lighthouse_option, timeout_option
+from procguard.cli.stored_report import stored_report
 from procguard.errors import UsageError
 from procguard.system.text import printable
 
@@ -149,13 +150,29 @@ def _print_table(
 
 
 @click.command(epilog=TARGET_HELP)
+@click.argument("directory", metavar="[DIR]", required=False)
 @_guard_and_lighthouse_options
-def report(**options: Any) -> None:
-    """Print a failure report in Markdown.
+@click.option("--json", "json_wanted", is_flag=True, help="With DIR, print one JSON object.")
+@click.option("--html", "html_wanted", is_flag=True, help="With DIR, print a self-contained HTML page.")
+def report(
+    *, directory: str | None = None, json_wanted: bool = False, html_wanted: bool = False, **options: Any
+) -> None:
+    """Print a report of failures, their causes, and their cost.
 
-    The report lists failures, their causes, and their cost. With a guard, it includes the last output of the
-    most recently failed workers. Example: procguard report > report.md
+    DIR is a job's checkpoint directory or bucket URL. Its report covers all launches.
+
+    Without DIR, the report is in Markdown. With a guard, it includes the last output of the most recently
+    failed workers. Example: procguard report > report.md
     """
+    if json_wanted and html_wanted:
+        raise UsageError("--json and --html cannot be combined; choose one")
+    if directory is not None:
+        if given := [name for name, value in options.items() if value and name != "timeout"]:
+            raise UsageError(f"DIR ({directory!r}) cannot be combined with --{given[0]}; remove one of them")
+        click.echo(stored_report(directory, as_json=json_wanted, as_html=html_wanted))
+        return
+    if json_wanted or html_wanted:
+        raise UsageError("--json and --html need DIR, the job's checkpoint directory: procguard report DIR")
     sources = find_sources(options)
     failure_data = query_sources(sources)
     reports = (

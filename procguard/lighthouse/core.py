@@ -45,6 +45,7 @@ from procguard.lighthouse.roster import Roster
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.wire.check_messages import CheckReport
 from procguard.wire.diagnosis_messages import Diagnosis, Vitals
+from procguard.wire.feed_messages import FeedAnswer, FeedRequest
 from procguard.wire.messages import (
     AnswerWanted,
     Beacon,
@@ -120,6 +121,7 @@ class Core:
             NodeReport: self.rendezvous.report,
             StoreRequest: self.rendezvous.store,
             SnapshotRequest: self._snapshot_request,
+            FeedRequest: self._feed_request,
             RosterRequest: self.roster.request,
             LeaseUpdate: self.roster.update_lease,
             CheckReport: NodeCheckResults(self._outbox).report,
@@ -242,6 +244,10 @@ class Core:
 
     def _snapshot_request(self, peer: bytes, request: SnapshotRequest, now: float) -> None:
         self._outbox.send(peer, self.snapshot(request.job_id, now))
+
+    def _feed_request(self, peer: bytes, request: FeedRequest, now: float) -> None:
+        job, empty = self.members.jobs.get(request.job_id), FeedAnswer(uptime_s=request.uptime_s)
+        self._outbox.send(peer, job.feed(now).answer(request, self.epoch, now) if job else empty)
 
     # --- time
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.incidents.feed_events import add_end
 from procguard.lighthouse.members import Job, Member, Slot, Trigger
 from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.timers import Timers
@@ -228,6 +229,7 @@ class MemberList:
         job = self.jobs[member.job_id]
         job.notices.add(notice)
         job.record_end(member, notice, now)
+        add_end(job, member, notice, slot, now)
         if job.standing is not None:
             job.standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         self.mark_changed(member.job_id)

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from procguard.lighthouse.health.progress import Progress
 from procguard.lighthouse.health.records import JobHealth, MemberHealth
+from procguard.lighthouse.incidents.feed import Feed
 from procguard.lighthouse.incidents.log import IncidentLog
 from procguard.lighthouse.notices import NoticeLog
 from procguard.lighthouse.outcome.launch import Launch
@@ -392,6 +393,8 @@ class Job:
         self.health = JobHealth(Progress(stall_timeout_s))
         self.launch: Launch[Member] | None = None
         """The latest launch. A launch is one run of the job, including all replica restarts."""
+        self._feed: Feed | None = None
+        self._feed_launch = self.launch
         self.last_quorum: QuorumClaim | None = None
         self.is_quorum_restored = False
         """Whether ``last_quorum`` predates a lighthouse restart and was restored from a member's report."""
@@ -424,19 +427,32 @@ class Job:
         """Return the alive and suspect members, sorted by replica ID."""
         return sorted([m for m in self.members.values() if m.state <= _SUSPECT], key=_REPLICA_ID)
 
+    def feed(self, now: float) -> Feed:
+        """Return the feed of the latest launch."""
+        if self._feed is None or self._feed_launch is not self.launch:
+            self._feed, self._feed_launch = Feed(now), self.launch
+        return self._feed
+
+    def _record_commit(self, step: int, now: float) -> None:
+        progress = self.health.progress
+        if step > progress.step and progress.has_started:
+            progress.record_step(step, now)
+            self.feed(now).commit(step, progress.full_size, now)
+            self.health.dropout = None
+
     def record_step(self, member: Member, step: int, now: float) -> None:
         """Record a member's step as job progress, but only if the member is in the last quorum."""
         progress = self.health.progress
         if (step <= progress.step and progress.has_started) or member.answer is not self.health.quorum:
             return
         if member.answer is not None:
-            progress.record_step(step, now)
+            self._record_commit(step, now)
         elif (
             self.last_quorum is not None
             and (member.replica_id, member.incarnation) in self.last_quorum.members
         ):
             if progress.has_started:
-                progress.record_step(step, now)
+                self._record_commit(step, now)
             else:
                 progress.resume(step, len(self.last_quorum.members), now)
 
@@ -447,7 +463,7 @@ class Job:
             quarantine.incident.ended_at = now
         elif member.answer is not None and member.answer is self.health.quorum:
             if notice.left_in_good_order:
-                progress.record_step(notice.step, now)
+                self._record_commit(notice.step, now)
                 progress.replica_left()
             else:
                 progress.mark_disrupted()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from procguard.wire.check_messages import CheckAnswer, CheckReport
 from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, Vitals
+from procguard.wire.feed_messages import FeedAnswer, FeedRequest
 from procguard.wire.messages import (
     Ack,
     AnswerWanted,
@@ -57,6 +58,7 @@ FromMember = (
     | RosterRequest
     | LeaseUpdate
     | CheckReport
+    | FeedRequest
 )
 FromLighthouse = (
     Welcome
@@ -80,6 +82,7 @@ FromLighthouse = (
     | LaunchStatus
     | RosterAnswer
     | CheckAnswer
+    | FeedAnswer
 )
 Message = FromMember | FromLighthouse
 
@@ -104,6 +107,7 @@ KINDS: dict[int, type[Message]] = {
     18: RosterRequest,
     19: LeaseUpdate,
     20: CheckReport,
+    21: FeedRequest,
     32: Welcome,
     33: Rejected,
     34: Rejoin,
@@ -125,6 +129,7 @@ KINDS: dict[int, type[Message]] = {
     50: LaunchStatus,
     51: RosterAnswer,
     52: CheckAnswer,
+    53: FeedAnswer,
 }  # fmt: skip
 """A kind number is never reused for another message within a protocol version."""
 

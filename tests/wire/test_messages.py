@@ -64,6 +64,7 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         18: "RosterRequest",
         19: "LeaseUpdate",
         20: "CheckReport",
+        21: "FeedRequest",
         32: "Welcome",
         33: "Rejected",
         34: "Rejoin",
@@ -85,6 +86,7 @@ def test_message_kind_numbers_match_the_fixed_list_for_protocol_version_1():
         50: "LaunchStatus",
         51: "RosterAnswer",
         52: "CheckAnswer",
+        53: "FeedAnswer",
     }
 
 

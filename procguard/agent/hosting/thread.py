@@ -12,7 +12,7 @@ import select
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
@@ -22,6 +22,8 @@ from msgspec.structs import replace
 
 from procguard.admin.lease import append_lease, read_lease
 from procguard.admin.query import Observer
+from procguard.admin.report.record import Outcome
+from procguard.admin.report.recorder import Recorder
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
 from procguard.agent.hosting import core
 from procguard.agent.hosting.core import Hosting, Settings
@@ -39,6 +41,7 @@ from procguard.transport import address_file
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import try_decode
 from procguard.wire.legacy import LIGHTHOUSE_PROBE
+from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.protocol import Message
 from procguard.wire.roster_messages import Presence, RosterAnswer
 
@@ -50,6 +53,11 @@ LEGACY_PROBES = 3
 """A lighthouse that answers this many status requests, but no roster request, is from an earlier release."""
 CLOSE_TIMEOUT_S = 3.0
 POLL_S = 0.05
+_OUTCOMES: dict[JobOutcome, Outcome] = {
+    JobOutcome.FINISHED: "finished",
+    JobOutcome.STOPPED: "stopped",
+    JobOutcome.FAILED: "failed",
+}
 
 
 class HostingThread:
@@ -66,6 +74,7 @@ class HostingThread:
 
     Attributes:
         state: the state machine, which other threads may only read.
+        recorder: the job's incidents and report, if it has replicas.
         on_error: called once, on a background thread, with the error that ``check`` raises.
     """
 
@@ -100,6 +109,11 @@ class HostingThread:
             self._report.with_suffix(READY_SUFFIX).touch()
         else:
             self._stack.enter_context(set_variable(address_file.VARIABLE, str(self._address_file)))
+        named = _Directory(directory, self._report)
+        self.recorder = Recorder(
+            lambda: named.read() or (self.state.answer.directory if self.state.answer else ""),
+            lambda: self.state.is_serving,
+        )
         self._storage, self._starter = JobThread("procguard-lease"), JobThread("procguard-lighthouse")
         self._thread = threading.Thread(target=self._run, name="procguard-hosting", daemon=True)
         self._thread.start()
@@ -118,7 +132,11 @@ class HostingThread:
             self._stack.enter_context(
                 set_variable(JOB_KEY_VARIABLE, digest([self._settings.launch, self.state.job]))
             )
-        return self._addresses[-1]
+        address = self._addresses[-1]
+        if self.seats:
+            job_id = self._settings.job_id or self.state.job
+            self.recorder.follow(partial(ZmqMemberTransport, address.host, address.port), job_id)
+        return address
 
     def check(self) -> None:
         """Raise the error that keeps this launcher from being part of the job, if there is one."""
@@ -130,6 +148,7 @@ class HostingThread:
         if self._is_closed:
             return
         try:
+            self.recorder.finish(_OUTCOMES.get(self.state.outcome.outcome) if self.state.outcome else None)
             self._post(partial(self.state.leave, presence))
             deadline = time.monotonic() + (linger_s if self.state.is_serving else 0.0)
             while time.monotonic() < deadline:
@@ -281,6 +300,30 @@ class HostingThread:
         except ProcGuardError as error:
             self.lighthouse = None
             self._post(partial(self.state.lighthouse_failed, str(error)))
+
+
+class _Directory:
+    """The checkpoint directory that the workers have named in ``report``, or else that of the launcher."""
+
+    def __init__(self, default: str, report: Path) -> None:
+        self._directory, self._report = default, report
+
+    def read(self) -> str:
+        with suppress(OSError):
+            self._directory = os.fsdecode(self._report.read_bytes())
+        return self._directory
+
+
+@contextmanager
+def recording(directory: str, is_writer: Callable[[], bool]) -> Iterator[Recorder]:
+    """Yield a recorder for the workers that are started within this context."""
+    with ExitStack() as stack:
+        if not isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
+            files = TemporaryDirectory(prefix="procguard_report_", ignore_cleanup_errors=True)
+            report = Path(stack.enter_context(files), "directory")
+            report.with_suffix(READY_SUFFIX).touch()
+            stack.enter_context(set_variable(DIRECTORY_REPORT.name, str(report)))
+        yield stack.enter_context(closing(Recorder(_Directory(directory, report).read, is_writer)))
 
 
 @contextmanager

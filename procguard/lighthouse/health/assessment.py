@@ -21,6 +21,7 @@ HEAL_ACTIVE_WINDOW_S = 10.0
 HEAL_DEBOUNCE_S = 0.3
 """Ignore a heal's progress for this long after a quorum forms, because a new heal may fail immediately."""
 FAILURES_TO_SHOW = 3
+_ALL_BUSY = "all replicas are computing or hung"
 _WAITING_PHASES = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
 
 
@@ -30,6 +31,8 @@ class Assessment(NamedTuple):
     waited_for: tuple[str, ...] = ()
     """During a stall, the IDs of the replicas that are blocking the others. The list may be truncated."""
     pauses_stall_detection: bool = False
+    culprit: str = ""
+    """The replica that caused a stall, if one stands out. It may have left the job since."""
 
 
 def quorum_members(job: Job) -> list[Member]:
@@ -86,10 +89,7 @@ def assess(job: Job, now: float) -> Assessment:
         )
     gap_s = progress.gap_s(now)
     if gap_s > progress.stall_after_s:
-        why, waited_for = _stall_cause(job, members)
-        return Assessment(
-            HealthState.STALLED, f"no step committed for {format_duration(gap_s)}: {why}", waited_for
-        )
+        return _assess_stall(job, members, f"no step committed for {format_duration(gap_s)}", now)
     failing = _describe_failures(job)
     if not progress.has_committed:
         return Assessment(HealthState.STARTING, failing or "waiting for the first step to commit")
@@ -129,6 +129,20 @@ def _describe_failures(job: Job) -> str:
     return f"the last {count} steps failed: {health.failure}" if count >= FAILURES_TO_SHOW else ""
 
 
+def _assess_stall(job: Job, members: Sequence[Member], headline: str, now: float) -> Assessment:
+    health = job.health
+    why, waited_for = _stall_cause(job, members)
+    culprit = "" if why == _ALL_BUSY else "".join(waited_for[:1])
+    if (dropout := health.dropout) is not None:
+        if not waited_for:
+            culprit = dropout.replica_id
+        # The others are busy repeating the step. They are to blame only once that takes too long as well.
+        elif now - max(dropout.at, health.formed_at) <= health.progress.stall_after_s:
+            culprit, waited_for = dropout.replica_id, ()
+            why = f"recovering from the loss of {format_replicas([culprit])}: {dropout.cause}"
+    return Assessment(HealthState.STALLED, f"{headline}: {why}", waited_for, culprit=culprit)
+
+
 def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, ...]]:
     if job.standing is not None and job.standing.is_unreachable:
         return "no heartbeats from any member of the quorum, which may still be training", ()
@@ -137,11 +151,13 @@ def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, .
         return str(waiting.message()), ()
     if failing := _describe_failures(job):
         return failing, ()
-    busy = [member.replica_id for member in members if busy_ranks(member)]
+    # A silent or suspended rank blocks the others, whichever phase it reported last.
+    busy = [m.replica_id for m in members if any(s.suspect or s.stopped for s in m.slots.values())]
+    busy = busy or [member.replica_id for member in members if busy_ranks(member)]
     healers = [m for m in members if m.step < job.health.progress.step and not m.request]
     busy = busy or [m.replica_id for m in healers if any(s.phase is Phase.HEAL for s in m.slots.values())]
     if len(busy) == len(members) > 1:
-        return "all replicas are computing or hung", tuple(busy[:NAMES_SHOWN_MAX])
+        return _ALL_BUSY, tuple(busy[:NAMES_SHOWN_MAX])
     if busy:
         return f"waiting for {format_replicas(busy)}", tuple(busy[:NAMES_SHOWN_MAX])
     if waiting and waiting.have:
@@ -223,7 +239,7 @@ def cost_view(job: Job, now: float) -> CostView:
 
 def health_view(job: Job, now: float) -> HealthView:
     health, progress, stall = job.health, job.health.progress, job.health.stall
-    state, reason, waited_for, _ = assess(job, now)
+    state, reason, waited_for, *_ = assess(job, now)
     since = health.state_since if state is health.state and health.state_since is not None else now
     return HealthView(
         state,

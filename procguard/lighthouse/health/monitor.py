@@ -40,6 +40,7 @@ from procguard.lighthouse.health.quarantine import (
 from procguard.lighthouse.health.records import HealthOptions, Stall
 from procguard.lighthouse.health.review import Review, nonfinite_blames
 from procguard.lighthouse.health.stragglers import SLOWDOWN_TO_RECOVER, find_stragglers, worth_evicting
+from procguard.lighthouse.incidents.feed_events import add_quorum, add_stall
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
 from procguard.lighthouse.quorum.rules import Waiting
@@ -205,6 +206,7 @@ class HealthMonitor:
             for each in quorum.participants
         )
         health.progress.on_quorum_formed(step, len(quorum.participants), now, after_failure=has_failed)
+        add_quorum(job, quorum, has_failed, now)
         incumbents = set(job.last_quorum.members if job.last_quorum else ())
         for member in [job.members[each.replica_id] for each in quorum.participants]:
             if (member.replica_id, member.incarnation) not in incumbents:
@@ -344,6 +346,8 @@ class HealthMonitor:
         health, progress, state = job.health, job.health.progress, assessment.state
         if assessment.pauses_stall_detection and health.checked_at is not None:
             progress.pause(now - health.checked_at, now)
+            if state is HealthState.PAUSED:
+                job.feed(now).paused_s += now - health.checked_at
         health.checked_at = now
         is_over = state is HealthState.FINISHED or not job.members
         if is_over:
@@ -375,11 +379,16 @@ class HealthMonitor:
             began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
             if last := [each.ended_at for each in health.incidents if each.kind is HealthIncidentKind.STALL]:
                 began_at = max(began_at, last[-1] or now)
-            incident = health.add_incident(HealthIncidentKind.STALL, name, assessment.reason, began_at)
+            incident = health.add_incident(
+                HealthIncidentKind.STALL, assessment.culprit, assessment.reason, began_at
+            )
+            if job.live():
+                add_stall(job, assessment.culprit, assessment.reason, now)
             cost = job.incidents.cost(now)
             observed_s = job.incidents.observed_s(began_at)
             health.stall = Stall(incident, observed_s, cost.seconds_settled or 0.0)
         health.stall.incident.reason = clipped(assessment.reason)
+        health.stall.incident.replica_id = health.stall.incident.replica_id or assessment.culprit
         member = job.members.get(name)
         if member is not None and member.health.report is not None:
             for slot in busy_ranks(member)[:1]:
@@ -396,11 +405,15 @@ class HealthMonitor:
         slot = self._members.by_token.get(diagnosis.token)
         if slot is None or not slot.member.live:
             return
-        stall = self._members.jobs[slot.member.job_id].health.stall
+        job = self._members.jobs[slot.member.job_id]
+        stall = job.health.stall
         if diagnosis.number != STACK_TRACE_REQUEST_ID:
             self._probes.receive(slot, diagnosis, now)
         elif stall is not None:
+            is_first = not stall.stack_replica_id
             stall.stack, stall.stack_replica_id = diagnosis.stack, slot.member.replica_id
+            if is_first and assess(job, now).state is HealthState.STALLED:
+                add_stall(job, stall.incident.replica_id, stall.incident.reason, now)
 
     def due_for_trial(self, job: Job, now: float) -> list[Member]:
         """Return the quarantined members that have waited long enough for their next trial step."""

@@ -155,6 +155,14 @@ class Stall:
     stack_replica_id: str = ""
 
 
+class Dropout(NamedTuple):
+    """A replica that failed, or was left out of a quorum, since the last commit."""
+
+    replica_id: str
+    cause: str
+    at: float
+
+
 @dataclass(eq=False)
 class JobHealth:
     progress: Progress = field(default_factory=Progress)
@@ -180,6 +188,7 @@ class JobHealth:
     probed_commits: int = 0
     """The job's commit count when ``failed_links`` was measured."""
     stall: Stall | None = None
+    dropout: Dropout | None = None
     stalled_s: float = 0.0
     stall_cost_s: float = 0.0
     """The part of ``stalled_s`` that is not already counted as time lost to a failure or departure."""
@@ -187,6 +196,9 @@ class JobHealth:
     quarantines: int = 0
     in_quarantine: int = 0
     """An upper bound on the number of quarantined members, used to skip a scan when there are none."""
+
+    def record_dropout(self, replica_id: str, cause: str, now: float) -> None:
+        self.dropout = self.dropout or Dropout(replica_id, cause, now)
 
     def add_incident(
         self, kind: HealthIncidentKind, replica_id: str, reason: str, at: float

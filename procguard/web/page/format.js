@@ -39,6 +39,11 @@ export function count(number) {
   return number === null || number === undefined ? "" : grouped.format(number);
 }
 
+/** 0.9996 as "99.9 %". A ratio is never rounded up. */
+export function percent(ratio) {
+  return `${(Math.floor(ratio * 1000) / 10).toFixed(1)} %`;
+}
+
 /** "1 step", "3 steps". */
 export function counted(number, noun) {
   return unit(count(number), `${noun}${number === 1 ? "" : "s"}`);

@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/htm-preact.js";
 import { Age } from "./clock.js";
-import { clean, count, counted, span } from "./format.js";
+import { clean, count, counted, percent, span } from "./format.js";
 import { HEALTH_TONES, sizeOf, stepOf, waitInWords } from "./jobs.js";
 import { store } from "./store.js";
 
@@ -81,7 +81,6 @@ function Job({ job }) {
   const wait = waitInWords(job.waiting);
   const { cost, health, outcome, saved } = job;
   const isStopped = health?.state === "finished" && outcome?.outcome === "stopped";
-  const percent = (ratio) => `${(Math.floor(ratio * 1000) / 10).toFixed(1)} %`;
   const incidents = cost && [cost.failures && counted(cost.failures, "failure"), cost.departures && counted(cost.departures, "departure")].filter(Boolean);
   return html`<li><b>${clean(job.job_id)}</b>
     ${health && html`<span class=${HEALTH_TONES[health.state]} title=${clean(health.reason)}>${isStopped ? "stopped" : health.state} for ${span(health.in_state_s, true)}</span>`}

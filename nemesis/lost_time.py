@@ -1,0 +1,34 @@
+"""Compares the lost time in a job's report with that in the workers' commit times. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import mean, median
+
+from nemesis.record import Event
+
+TOLERANCE = 0.1
+
+
+def measure(commits: Sequence[Event]) -> float:
+    """Return the time from the first commit to the last, minus the usual time of the steps in between."""
+    by_process: dict[tuple[str, int], list[Event]] = {}
+    for commit in commits:
+        by_process.setdefault((commit.host, commit.pid), []).append(commit)
+    gaps = [b.time - a.time for own in by_process.values() for a, b in pairwise(own) if b.step == a.step + 1]
+    if not gaps:
+        return 0.0
+    limit_s = 2 * median(gaps)
+    step_s = mean(gap for gap in gaps if gap <= limit_s)
+    first, last = commits[0], commits[-1]
+    return last.time - first.time - (last.step - first.step) * step_s
+
+
+def violations(reported_s: float | None, measured_s: float) -> list[str]:
+    """``reported_s`` is None if there is no report."""
+    if reported_s is None:
+        return ["the checkpoint directory has no report"]
+    if abs(reported_s - measured_s) > TOLERANCE * measured_s:
+        return [f"the report's lost time differs by more than {TOLERANCE:.0%} from that of the commits"]
+    return []

@@ -1,0 +1,297 @@
+"""Folds a launch's events into its record. Does no I/O.
+
+A *pause* runs from the last commit before an incident to the first commit after it, so it includes the time
+to detect the incident. Its events divide it into categories. All of it is lost, except for declared pauses
+and the usual time of the steps that it committed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from copy import deepcopy
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from procguard.admin.report.record import Incident, Kind, LaunchRecord, Member, Outcome, Pause, Span
+from procguard.wire.feed_messages import EventKind, FeedEvent
+
+INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
+TIMED_STEPS_MAX = 20
+"""The usual step time is a moving average over about this many steps."""
+LOST_UNSEEN = "lost together with the lighthouse"
+_KINDS: dict[EventKind, Kind] = {
+    EventKind.FAILURE: "failure",
+    EventKind.DEPARTURE: "departure",
+    EventKind.EXCLUSION: "exclusion",
+    EventKind.STALL: "stall",
+}
+
+
+class Entry(NamedTuple):
+    feed: str
+    number: int | None
+    """Counts from 1 in each feed. None for the latest commit, which may be repeated."""
+    at: float
+    event: FeedEvent
+
+
+def apply(record: LaunchRecord, entry: Entry) -> None:
+    """Add an event to the record, unless the record already includes it."""
+    feed, number, at, event = entry
+    if feed not in record.feeds:
+        record.feeds, record.position, record.declared_s = [*record.feeds, feed][-FEEDS_MAX:], 0, 0.0
+        record.began_at = record.began_at or at
+        _pause(record, at)
+    if feed != record.feeds[-1] or (number is not None and number <= record.position):
+        return
+    record.position, record.updated_at = number or record.position, max(record.updated_at, at)
+    if event.kind is EventKind.COMMIT:
+        _commit(record, event, at)
+    elif event.kind is EventKind.JOIN:
+        _join(record, event, at)
+    elif event.kind is EventKind.QUORUM:
+        _quorum(record, event, at)
+    elif event.kind is EventKind.FINISH:
+        _remove(record, event.replica, at)
+    elif event.kind is EventKind.STALL:
+        _stall(record, event, at)
+    elif event.kind is EventKind.NOTE:
+        _note(record, event, at)
+    else:
+        _end(record, event, at)
+    record.replicas = event.replicas or record.replicas
+
+
+def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRecord:
+    """Return a copy that accounts for everything up to ``at``."""
+    record = deepcopy(record)
+    record.outcome, record.updated_at = outcome, at
+    if (pause := record.pause) is not None:
+        is_down = any(each.key in pause.keys and each.kind != "departure" for each in record.incidents)
+        _settle(record, pause, 0.0, at if is_down and outcome != "finished" else pause.marked_at)
+    for name in list(record.members):
+        _remove(record, name, at)
+    return record
+
+
+# --- time
+
+
+def _pause(record: LaunchRecord, at: float) -> Pause:
+    record.pause = record.pause or Pause(record.accounted_at or at)
+    return record.pause
+
+
+def _mark(pause: Pause, category: str, until: float) -> None:
+    if until > pause.marked_at:
+        _add(pause.seconds, category, until - pause.marked_at)
+        pause.marked_at = until
+
+
+def _add(totals: dict[str, Any], key: str, amount: float) -> None:
+    totals[key] = totals.get(key, 0) + amount
+
+
+def _commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    steps, pause = event.step - record.step, record.pause
+    if steps <= 0:
+        return
+    record.step = event.step
+    if pause is not None:
+        pause.steps += steps
+        if pause.needs_quorum:  # the step preceded the failure, and its heartbeat was late
+            return
+    declared_s, record.declared_s = max(0.0, event.seconds - record.declared_s), event.seconds
+    if pause is not None:
+        _settle(record, pause, declared_s, at)
+        _update(
+            record,
+            lambda each: each.back_s is None and (each.kind == "stall" or each.replica in record.members),
+            lambda each: replace(each, back_s=max(0.0, at - each.at), back_step=event.step),
+        )
+    elif record.accounted_at is not None:
+        gap_s = max(0.0, at - record.accounted_at)
+        record.timed_steps = min(record.timed_steps, TIMED_STEPS_MAX) + steps
+        weight = steps / record.timed_steps
+        record.step_s = (1 - weight) * record.step_s + weight * max(0.0, gap_s - declared_s) / steps
+        _advance(record, gap_s, at)
+    if record.first_commit_at is None:
+        record.first_commit_at = record.accounted_at = at
+
+
+def _advance(record: LaunchRecord, useful_s: float, at: float) -> None:
+    share = len(record.members) / max(record.replicas, len(record.members)) if record.members else 1.0
+    record.productive_s += useful_s * share
+    record.accounted_at = max(at, record.accounted_at or at)
+
+
+def _settle(record: LaunchRecord, pause: Pause, declared_s: float, at: float) -> None:
+    record.pause = None
+    if record.first_commit_at is None:  # starting up is not a loss
+        return
+    _mark(pause, pause.category, at)
+    left_s = useful_s = pause.steps * record.step_s + declared_s
+    for category in dict.fromkeys([pause.category, *pause.seconds]):
+        seconds = pause.seconds.get(category, 0.0)
+        _charge(record, pause, category, max(0.0, seconds - left_s))
+        left_s = max(0.0, left_s - seconds)
+    _advance(record, useful_s - left_s, pause.marked_at)
+
+
+def _charge(record: LaunchRecord, pause: Pause, category: str, seconds: float, steps: int = 0) -> None:
+    _add(record.lost_s, category, seconds)
+    record.steps_lost += steps
+    _update(
+        record,
+        lambda each: each.key in pause.keys,
+        lambda each: replace(each, lost_s=each.lost_s + seconds, steps_lost=each.steps_lost + steps),
+    )
+
+
+# --- membership
+
+
+def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    name, known = event.replica, record.members.get(event.replica)
+    if known is not None and known.incarnation == event.text:
+        known.feed = record.feeds[-1]
+        return
+    if known is not None:
+        _lose(record, name, tuple(host for host in known.hosts if host not in event.hosts) or known.hosts, at)
+    record.members[name] = Member(event.text, event.hosts, at, record.feeds[-1])
+    pause = _pause(record, at)
+    pause.has_joins = True
+    keys = {each.key for each in record.incidents if _is_down(each, name)}
+    pause.keys |= keys
+    _update(record, lambda each: each.key in keys, lambda each: replace(each, healed_from=event.detail))
+
+
+def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    pause, before = _pause(record, at), record.step
+    if record.first_step is None:
+        record.first_step = event.step
+    record.step = max(before, event.step)
+    for name, member in list(record.members.items()):
+        if member.feed != record.feeds[-1]:
+            _lose(record, name, member.hosts, at)
+    if pause.needs_quorum or pause.category == "stalls":
+        _mark(pause, pause.category, at)
+    else:
+        _mark(pause, "healing" if pause.has_joins else "repeated", at)
+    pause.category, pause.needs_quorum = "healing" if pause.has_joins else "restart", False
+    pause.steps += max(0, event.step - before)
+    if event.step < before:
+        # Steps from before this launch are not part of its observed time.
+        useful_s = max(0.0, record.observed_s - sum(record.lost_s.values()))
+        seconds = min((before - event.step) * record.step_s, useful_s)
+        _charge(record, pause, "repeated", seconds, before - event.step)
+        record.productive_s *= 1 - seconds / useful_s if useful_s else 1.0
+    record.step = event.step
+
+
+def _lose(record: LaunchRecord, name: str, hosts: tuple[str, ...], at: float) -> None:
+    """Record a failure that no lighthouse has reported."""
+    undetected_s = max(0.0, at - (record.accounted_at or at))
+    cause = LOST_UNSEEN if name else "node lost"
+    _end(record, FeedEvent(EventKind.FAILURE, record.step, name, hosts, cause, seconds=undetected_s), at)
+
+
+def _remove(record: LaunchRecord, name: str, at: float) -> bool:
+    if (member := record.members.pop(name, None)) is not None:
+        record.spans += [Span(host, member.since, max(at, member.since)) for host in member.hosts]
+        del record.spans[:-SPANS_MAX]
+    return member is not None
+
+
+# --- incidents
+
+
+def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    name, member = event.replica, record.members.get(event.replica)
+    if name and not event.hosts:  # a new lighthouse knows the replica only from its peers' last quorum
+        if member is not None:
+            event = event._replace(hosts=member.hosts, text=LOST_UNSEEN)
+        elif len(record.feeds) > 1:
+            return
+    began_at = at - event.seconds
+    stall = next((each for each in record.incidents if each.kind == "stall" and each.back_s is None), None)
+    if member is not None and stall is not None and stall.replica == name:
+        began_at = stall.at
+    elif member is not None and member.feed != record.feeds[-1] and record.pause is not None:
+        began_at = record.pause.marked_at  # no lighthouse was there to notice
+    began_at = min(at, max(began_at, record.accounted_at or record.began_at))
+    was_training = _remove(record, name, began_at)
+    key = _add_incident(record, event, began_at)
+    if was_training:
+        pause = _pause(record, at)
+        is_discarded = event.kind is not EventKind.DEPARTURE and not (pause.seconds or stall)
+        _mark(pause, "repeated" if is_discarded else pause.category, began_at)
+        _mark(pause, "detection", at)
+        pause.category, pause.needs_quorum = "restart", True
+        pause.keys = {each.key for each in record.incidents if each.key in pause.keys} | {key}
+
+
+def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    pause = _pause(record, at)
+    if pause.keys:  # an incident already explains this pause
+        _update(
+            record,
+            lambda each: each.key in pause.keys and each.kind == "stall" and each.replica == event.replica,
+            lambda each: replace(each, line=event.detail),
+        )
+    else:
+        pause.category = "stalls"
+        pause.keys.add(_add_incident(record, event, max(at - event.seconds, record.began_at)))
+
+
+def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    name = event.replica
+    last = next((each for each in record.incidents[::-1] if _is_down(each, name)), None)
+    if last is not None:
+        if not last.root_cause:
+            explained = replace(last, root_cause=event.text, line=event.detail or last.line)
+            _update(record, lambda each: each is last, lambda _: explained)
+        return
+    record.early_notes[name] = event.text, event.detail
+    if name not in record.members:
+        _add_incident(record, event._replace(kind=EventKind.FAILURE, text="failed outside training"), at)
+
+
+def _add_incident(record: LaunchRecord, event: FeedEvent, at: float) -> str:
+    kind, key = _KINDS[event.kind], f"{record.feeds[-1]}/{record.position}/{event.replica}"
+    root_cause, line = ("", "") if kind == "stall" else record.early_notes.pop(event.replica, ("", ""))
+    record.incidents.append(
+        Incident(
+            key,
+            kind,
+            at,
+            max(event.step, record.step),
+            event.replica,
+            event.hosts,
+            event.text,
+            root_cause,
+            line or event.detail,
+            len(record.members),
+            max(record.replicas, event.replicas),
+        )
+    )
+    del record.incidents[:-INCIDENTS_MAX]
+    if kind == "failure":
+        record.failures += 1
+        for host in event.hosts:
+            _add(record.host_failures, host, 1)
+        if len(record.host_failures) > HOSTS_MAX:
+            record.host_failures = dict(Counter(record.host_failures).most_common(HOSTS_MAX // 2))
+    return key
+
+
+def _is_down(incident: Incident, replica: str) -> bool:
+    return incident.replica == replica and incident.back_s is None and incident.kind != "stall"
+
+
+def _update(
+    record: LaunchRecord, applies: Callable[[Incident], bool], change: Callable[[Incident], Incident]
+) -> None:
+    record.incidents = [change(each) if applies(each) else each for each in record.incidents]

@@ -1,0 +1,96 @@
+"""One launcher's copy of a launch's record, which it can merge with the stored one. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+from procguard.admin.report.accounting import Entry, apply
+from procguard.admin.report.record import LaunchRecord
+from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent
+from procguard.wire.messages import clipped
+
+ENTRIES_MAX = 10_000
+
+
+def described(kind: EventKind, replica: str, hosts: Sequence[str], text: str, line: str = "") -> FeedEvent:
+    """Return an event whose texts can be encoded, whatever a script has put into them."""
+    names = tuple(dict.fromkeys(map(clipped, hosts)))
+    return FeedEvent(kind, 0, clipped(replica), names, clipped(text, CAUSE_MAX), clipped(line, CAUSE_MAX))
+
+
+class Journal:
+    """Takes events from the lighthouse's feed or, in a job without replicas, from the agent.
+
+    Attributes:
+        cursor: the feed, and how many of its events have arrived.
+    """
+
+    def __init__(self, token: str) -> None:
+        self.record, self.cursor = LaunchRecord(), ("", 0)
+        self._token = token
+        self._entries: deque[Entry] = deque(maxlen=ENTRIES_MAX)
+        self._commit: Entry | None = None
+        self._attempts: list[int] = []
+        self._step: int | None = None
+
+    def receive(self, answer: FeedAnswer, at: float) -> None:
+        """``at`` is the time from which the answer's ages count."""
+        known = self.cursor[1] if answer.feed == self.cursor[0] else 0
+        for number, (age_s, event) in enumerate(answer.events, answer.position + 1):
+            if number > known:
+                self._add(Entry(answer.feed, number, at - age_s, event))
+        if answer.commit and self.cursor == (answer.feed, answer.position + len(answer.events)):
+            self._add(Entry(answer.feed, None, at - answer.commit[0], answer.commit[1]))
+
+    def started(self, attempt: int, hosts: Sequence[str], at: float) -> None:
+        if self.record.members:
+            self.add(FeedEvent(EventKind.DEPARTURE, text="restarted because the job's nodes changed"), at)
+        self._attempts, self._step = [*self._attempts[:1], attempt], None
+        self.add(described(EventKind.JOIN, "", hosts, f"{self._token}/{attempt}"), at)
+
+    def stepped(self, step: int, at: float) -> None:
+        if self._step is None:  # only now is it known where the workers have resumed
+            self.add(FeedEvent(EventKind.QUORUM, step - 1, replicas=1), at)
+            self.add(FeedEvent(EventKind.COMMIT, step), at)
+        elif step > self._step:
+            self._add(Entry(self._token, None, at, FeedEvent(EventKind.COMMIT, step)))
+        self._step = step
+
+    def add(self, event: FeedEvent, at: float) -> None:
+        """Add an event of this launcher's own."""
+        self._add(Entry(self._token, self.cursor[1] + 1, at, event))
+
+    def merge(self, stored: LaunchRecord) -> bool:
+        """Return whether ``stored`` describes this launch. If it knows more of the past, continue it."""
+        own = self.record
+        if self._attempts:
+            if stored.outcome == "finished" or not self._attempts[-1]:
+                return False
+            knows_more = self._attempts[0] > 0 and self._token not in stored.feeds
+            entries = [each for each in self._entries if each.at > stored.updated_at]
+            if not knows_more:
+                return stored.updated_at >= own.began_at
+        else:
+            entries = list(self._entries)
+            joined = {each.event.text for each in entries if each.event.kind is EventKind.JOIN}
+            if not (
+                {*own.feeds} & {*stored.feeds} or joined & {m.incarnation for m in stored.members.values()}
+            ):
+                return False
+            knows_more = stored.feeds[0] not in own.feeds or (entries[0].number or 0) > 1
+        if knows_more:
+            self.record, stored.outcome = stored, None
+            for entry in filter(None, [*entries, self._commit]):
+                apply(stored, entry)
+        return True
+
+    def _add(self, entry: Entry) -> None:
+        apply(self.record, entry)
+        if entry.number is None:
+            self._commit = entry
+            return
+        if self._commit is not None and self._attempts:  # the lighthouse's feed includes this commit itself
+            self._entries.append(self._commit)
+        self._entries.append(entry)
+        self.cursor, self._commit = (entry.feed, entry.number), None

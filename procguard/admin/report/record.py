@@ -1,0 +1,122 @@
+"""The stored record of one launch. Times are Unix seconds. New fields need defaults."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from procguard.wire.messages import UInt63
+
+VERSION = 1
+Time = Annotated[float, Meta(ge=0, le=1e11)]
+Outcome = Literal["finished", "stopped", "failed"]
+Kind = Literal["failure", "departure", "exclusion", "stall"]
+CATEGORIES = {
+    "detection": "Detection",
+    "restart": "Restart",
+    "healing": "Healing",
+    "repeated": "Repeated steps",
+    "stalls": "Stalls",
+}
+"""The parts of lost time, with their labels."""
+
+
+class Incident(Struct, frozen=True):
+    key: str
+    """The same on all nodes, also after a takeover."""
+    kind: Kind
+    at: Time
+    """When the incident began, which is before it was detected."""
+    step: UInt63
+    replica: str
+    hosts: tuple[str, ...]
+    cause: str
+    root_cause: str = ""
+    """The launcher's diagnosis."""
+    line: str = ""
+    remaining: UInt63 = 0
+    replicas: UInt63 = 0
+    back_s: Time | None = None
+    """The time from ``at`` until the job committed a step with the replica, or any step after a stall."""
+    back_step: UInt63 | None = None
+    healed_from: str = ""
+    steps_lost: UInt63 = 0
+    """Committed steps that were rolled back."""
+    lost_s: Time = 0.0
+    """How long the whole job paused, including repeated steps. Overlapping incidents each show all of it."""
+
+
+class Span(Struct, frozen=True):
+    """A period in which a replica trained on a host."""
+
+    host: str
+    began_at: Time
+    ended_at: Time
+
+
+class Member(Struct):
+    incarnation: str
+    hosts: tuple[str, ...]
+    since: Time
+    feed: str
+
+
+class Pause(Struct):
+    """A gap between commits that contains an incident or a new quorum."""
+
+    marked_at: Time
+    """The time up to which ``seconds`` accounts for the gap."""
+    category: str = "restart"
+    """What the job has been doing since then."""
+    seconds: dict[str, Time] = {}
+    steps: UInt63 = 0
+    """Commits that were reported during the pause."""
+    needs_quorum: bool = False
+    has_joins: bool = False
+    keys: set[str] = set()
+    """The incidents that are charged for it."""
+
+
+class LaunchRecord(Struct):
+    version: int = VERSION
+    serial: UInt63 = 0
+    """Increases with every write."""
+    began_at: Time = 0.0
+    updated_at: Time = 0.0
+    outcome: Outcome | None = None
+    first_step: UInt63 | None = None
+    step: UInt63 = 0
+    first_commit_at: Time | None = None
+    accounted_at: Time | None = None
+    """The totals cover the time from ``first_commit_at`` until this."""
+    productive_s: Time = 0.0
+    """The time that was not lost, weighted by the fraction of replicas that trained."""
+    lost_s: dict[str, Time] = {}
+    steps_lost: UInt63 = 0
+    failures: UInt63 = 0
+    host_failures: dict[str, UInt63] = {}
+    incidents: list[Incident] = []
+    spans: list[Span] = []
+
+    # With the remaining fields, another launcher can continue the record.
+    feeds: list[str] = []
+    position: UInt63 = 0
+    """The number of events of the last feed that the record includes."""
+    members: dict[str, Member] = {}
+    replicas: UInt63 = 0
+    pause: Pause | None = None
+    declared_s: Time = 0.0
+    """The last feed's total of declared pauses."""
+    step_s: Time = 0.0
+    timed_steps: UInt63 = 0
+    early_notes: dict[str, tuple[str, str]] = {}
+    """The root cause and line for each replica whose launcher reported them before the failure."""
+
+    @property
+    def observed_s(self) -> float:
+        return max(0.0, (self.accounted_at or 0.0) - (self.first_commit_at or 0.0))
+
+
+def goodput(productive_s: float, observed_s: float) -> float | None:
+    return min(1.0, max(0.0, productive_s / observed_s)) if observed_s > 0 else None

@@ -1,0 +1,245 @@
+"""Follows a launch's events in a launcher, and stores its report.
+
+Every launcher keeps the whole record, so any of them can take over as the *writer*. The lighthouse and the
+storage each have a thread here, so that neither can block the launcher.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from copy import deepcopy
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+from uuid import uuid4
+
+from procguard.admin.query import RECONNECT_AFTER_S, Observer
+from procguard.admin.report import store
+from procguard.admin.report.accounting import closed
+from procguard.admin.report.journal import Journal, described
+from procguard.admin.report.page import render_page
+from procguard.admin.report.record import Incident, LaunchRecord, Outcome, goodput
+from procguard.admin.report.totals import build_report
+from procguard.errors import UsageError
+from procguard.snapshots.storage.interface import Storage
+from procguard.snapshots.storage.locations import locate, storage_at
+from procguard.system.text import printable
+from procguard.transport.base import MemberTransport
+from procguard.wire.codec import try_decode
+from procguard.wire.feed_messages import NOTES_MAX, EventKind, FeedAnswer, FeedEvent, FeedRequest
+from procguard.wire.legacy import LIGHTHOUSE_PROBE
+
+_log = logging.getLogger(__name__)
+
+POLL_S, ANSWER_S = 0.4, 1.0
+WRITE_S = 10.0
+"""The interval between writes while nothing but commits happens."""
+FINISH_TIMEOUT_S = 5.0
+LEGACY_PROBES = 3
+"""A lighthouse that answers this many status requests, but no feed request, is from an earlier release."""
+
+
+class Summary(NamedTuple):
+    step: int
+    duration_s: float
+    failures: int
+    goodput: float | None
+    report: str
+    """The page's path or URL, or empty if there is none."""
+
+
+class Recorder:
+    """Only ``finish`` and ``close`` block.
+
+    Args:
+        directory: returns the checkpoint directory, or an empty string while it is unknown.
+        is_writer: true on one node. If that node is lost, the lighthouse appoints another.
+    """
+
+    def __init__(self, directory: Callable[[], str], is_writer: Callable[[], bool]) -> None:
+        self._directory, self._is_writer = directory, is_writer
+        self._token = uuid4().hex
+        self._began_at, self._origin = time.time(), time.monotonic()
+        self._journal, self._lock = Journal(self._token), threading.Lock()
+        self._notes: dict[str, FeedEvent] = {}
+        self._is_appointed = self._is_answered = self._has_warned = False
+        self._outcome: Outcome | None = None
+        self._summary: Summary | None = None
+        self._page = self._name = ""
+        self._serial = 0
+        self._earlier: dict[str, LaunchRecord | None] = {}
+        self._stop_following, self._stop_writing = threading.Event(), threading.Event()
+        self._follower: threading.Thread | None = None
+        self._writer = _start(self._keep_writing)
+
+    def follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
+        """Take the events from a lighthouse."""
+        self._follower = self._follower or _start(lambda: self._follow(connect, job_id))
+
+    def explain(self, replica: str, root_cause: str, line: str = "") -> None:
+        """Tell all nodes why one of this node's replicas has just failed."""
+        note = described(EventKind.NOTE, replica, [socket.gethostname()], root_cause, line)
+        with self._lock:
+            self._notes = {key: each for key, each in self._notes.items() if each.replica != replica}
+            self._notes[uuid4().hex] = note
+
+    def started(self, attempt: int, hosts: Sequence[str]) -> None:
+        """Record a start of the workers of a job without replicas."""
+        with self._lock:
+            self._journal.started(attempt, hosts, self._now())
+
+    def stepped(self, step: int | None) -> None:
+        """Record the latest step of a job without replicas."""
+        if step is not None and 0 < step < 1 << 63:
+            with self._lock:
+                self._journal.stepped(step, self._now())
+
+    def failed(self, hosts: Sequence[str], cause: str, line: str = "", undetected_s: float = 0.0) -> None:
+        """Record a failed attempt of a job without replicas."""
+        event = described(EventKind.FAILURE, "", hosts, cause, line)
+        with self._lock:
+            self._journal.add(event._replace(seconds=undetected_s), self._now())
+
+    def incidents(self) -> list[Incident]:
+        """Return this launch's incidents, oldest first."""
+        with self._lock:
+            return list(self._journal.record.incidents)
+
+    def finish(self, outcome: Outcome | None) -> Summary:
+        """Fetch the last events and write the page. Later calls return the same result."""
+        if self._summary is None:
+            self._outcome = outcome
+            for stop, thread in (self._stop_following, self._follower), (self._stop_writing, self._writer):
+                stop.set()
+                if thread is not None:
+                    thread.join(FINISH_TIMEOUT_S)
+            if self._writer.is_alive():
+                self._warn(f"no response within {FINISH_TIMEOUT_S:g} s")
+            with self._lock:
+                record = closed(self._journal.record, outcome, self._now())
+            duration_s = record.updated_at - min(self._began_at, record.began_at or self._began_at)
+            ratio = goodput(record.productive_s, record.observed_s)
+            self._summary = Summary(record.step, duration_s, record.failures, ratio, self._page)
+        return self._summary
+
+    def close(self) -> None:
+        self.finish(None)
+
+    def _now(self) -> float:
+        """Return the Unix time, without the jumps of the system clock."""
+        return self._began_at + time.monotonic() - self._origin
+
+    # --- the lighthouse's thread
+
+    def _follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
+        probes, has_feed = 0, False
+        with closing(Observer(connect(), RECONNECT_AFTER_S)) as observer:
+            while has_feed or probes < LEGACY_PROBES:
+                is_last, answer = self._stop_following.is_set(), None
+                observer.send(request := self._request(job_id))
+                if not has_feed:
+                    observer.transport.send(LIGHTHOUSE_PROBE)
+                deadline = time.monotonic() + ANSWER_S
+                while answer is None and (left_s := deadline - time.monotonic()) > 0:
+                    observer.transport.wait(left_s)
+                    for message in observer.receive(try_decode):
+                        if isinstance(message, FeedAnswer):
+                            has_feed, answer = True, message if message.uptime_s == request.uptime_s else None
+                        else:
+                            probes += 1
+                self._receive(answer)
+                if answer is None or not answer.has_more:
+                    if is_last:
+                        return
+                    self._stop_following.wait(POLL_S)
+
+    def _request(self, job_id: str) -> FeedRequest:
+        roles = bool(self._directory()), self._is_writer()
+        with self._lock:
+            notes, uptime_s = tuple(islice(self._notes.items(), NOTES_MAX)), time.monotonic() - self._origin
+            return FeedRequest(job_id, self._token, *self._journal.cursor, uptime_s, *roles, notes)
+
+    def _receive(self, answer: FeedAnswer | None) -> None:
+        """An answer that came late is dropped, because its ages would be wrong."""
+        self._is_answered = answer is not None
+        self._is_appointed = answer is not None and answer.writer == self._token
+        if answer is not None:
+            with self._lock:
+                self._journal.receive(answer, self._began_at + answer.uptime_s)
+                for key in answer.noted:
+                    self._notes.pop(key, None)
+
+    # --- the storage's thread
+
+    def _keep_writing(self) -> None:
+        written, due_at, is_last = None, 0.0, False
+        while not is_last:
+            is_last = self._stop_writing.wait(POLL_S)
+            directory, cursor = self._directory(), self._journal.cursor
+            writes = self._is_appointed or self._is_writer()
+            state = directory, writes, cursor
+            if directory and cursor[0] and (is_last or state != written or time.monotonic() >= due_at):
+                if written is None or written[:2] != state[:2]:
+                    self._name = ""
+                written, due_at = state, time.monotonic() + WRITE_S
+                try:
+                    self._store(directory, writes, is_last)
+                except (OSError, ValueError, UsageError) as error:
+                    self._warn(getattr(error, "strerror", "") or str(error))
+
+    def _store(self, directory: str, writes: bool, is_last: bool) -> None:
+        location = locate(directory)
+        if is_last and self._serial and isinstance(location, Path) and not location.is_dir():
+            return  # the script has removed its checkpoints
+        storage = storage_at(location, store.RETRY_S)
+        if is_last and self._follower and not (writes or self._is_answered) and self._outcome == "finished":
+            # The lighthouse is gone, and its host may have been lost too late for a takeover.
+            writes = self._find_launch(storage) != "finished"
+        elif not self._name:
+            self._find_launch(storage)
+        if writes:
+            with self._lock:
+                record = deepcopy(self._journal.record)
+            record.serial, record.updated_at, record.outcome = self._serial + 1, self._now(), self._outcome
+            store.write_launch(storage, self._name, record)
+            self._serial += 1
+            if self._serial == 1:
+                store.prune(storage)
+            # Earlier launches are read in advance, because a preempted job has little time to exit.
+            names = [name for name in store.launch_names(storage) if name != self._name]
+            for name in {*names} - self._earlier.keys():
+                self._earlier[name] = store.read_launch(storage, name)
+            if is_last:
+                report = build_report(directory, [*map(self._earlier.get, names), record])
+                storage.put(store.PAGE_NAME, render_page(report).encode())
+        if is_last:
+            self._page = str(location / store.PAGE_NAME)
+
+    def _find_launch(self, storage: Storage) -> Outcome | None:
+        """Choose the name under which to store this launch, and return its stored outcome."""
+        names = store.launch_names(storage)
+        stored = store.read_launch(storage, names[-1]) if names else None
+        self._name, self._serial = store.next_name(names), 0
+        if stored is not None:
+            outcome = stored.outcome
+            with self._lock:
+                if self._journal.merge(stored):
+                    self._name, self._serial = names[-1], stored.serial
+                    return outcome
+        return None
+
+    def _warn(self, problem: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s", printable(f"Cannot write the job's report to {self._directory()}: {problem}"))
+
+
+def _start(run: Callable[[], None]) -> threading.Thread:
+    thread = threading.Thread(target=run, name="procguard-report", daemon=True)
+    thread.start()
+    return thread

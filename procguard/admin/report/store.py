@@ -1,0 +1,60 @@
+"""Keeps one record per launch in the checkpoint directory. Every function can block, and raise ``OSError``.
+
+Writes alternate between two files, so one is intact even if a host loses power before it has flushed a write.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from uuid import uuid4
+
+import msgspec
+
+from procguard.admin.report.record import VERSION, LaunchRecord
+from procguard.snapshots.storage.interface import Storage
+from procguard.snapshots.storage.local import NotRegularFile
+from procguard.system.decoding import resolved
+
+REPORT_DIRECTORY, PAGE_NAME = ".procguard-report", "report.html"
+LAUNCHES_MAX = 500
+RECORD_BYTES_MAX = 1 << 25
+RETRY_S = 5.0
+_FILE = re.compile(r"([0-9]{9}-[0-9a-f]{8})\.[01]\.json")
+
+
+def launch_names(storage: Storage) -> list[str]:
+    """Return the names of the stored launches, oldest first."""
+    return sorted({match[1] for match in map(_FILE.fullmatch, storage.names(REPORT_DIRECTORY)) if match})
+
+
+def next_name(names: list[str]) -> str:
+    number = int(names[-1].partition("-")[0]) if names else 0
+    return f"{number + 1:09d}-{uuid4().hex[:8]}"
+
+
+def read_launch(storage: Storage, name: str) -> LaunchRecord | None:
+    """Return the newest intact copy, or None if both are damaged or in a newer format."""
+    copies = []
+    for slot in (0, 1):
+        with suppress(FileNotFoundError, NotRegularFile, ValueError, msgspec.DecodeError, RecursionError):
+            content = storage.read(_file(name, slot), RECORD_BYTES_MAX)
+            copies.append(msgspec.json.decode(content, type=resolved(LaunchRecord)))
+    usable = [each for each in copies if each.version == VERSION and each.feeds]
+    return max(usable, key=lambda each: each.serial, default=None)
+
+
+def write_launch(storage: Storage, name: str, record: LaunchRecord) -> None:
+    storage.put(_file(name, record.serial % 2), msgspec.json.encode(record))
+
+
+def prune(storage: Storage) -> None:
+    """Delete the oldest launches, and what their interrupted writes have left."""
+    if old := tuple(launch_names(storage)[:-LAUNCHES_MAX]):
+        for name in storage.names(REPORT_DIRECTORY):
+            if name.startswith(old):
+                storage.delete(f"{REPORT_DIRECTORY}/{name}")
+
+
+def _file(name: str, slot: int) -> str:
+    return f"{REPORT_DIRECTORY}/{name}.{slot}.json"

@@ -1,0 +1,114 @@
+"""Combines the records of a job's launches into its report, which is also the JSON output. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
+
+from msgspec import Struct
+
+from procguard.admin.report.accounting import INCIDENTS_MAX, SPANS_MAX, closed
+from procguard.admin.report.record import CATEGORIES, VERSION, Incident, LaunchRecord, Outcome, Span, goodput
+
+RESUMED_WITHIN_S = 3600.0
+"""The time between two launches is lost only if the job resumed within this time."""
+
+
+class Launch(Struct):
+    began_at: float
+    ended_at: float
+    outcome: Outcome | None
+    """None if the launch is still running or was killed."""
+    first_step: int
+    step: int
+
+
+class RootCause(Struct):
+    cause: str
+    line: str
+    count: int = 0
+    lost_s: float = 0.0
+    hosts: list[str] = []
+
+
+class Report(Struct):
+    version: int
+    directory: str
+    step: int
+    failures: int
+    goodput: float | None
+    observed_s: float
+    lost_s: float
+    lost_by_category: dict[str, float]
+    steps_lost: int
+    causes: list[RootCause]
+    host_failures: list[tuple[str, int]]
+    """Most failures first."""
+    launches: list[Launch]
+    incidents: list[Incident]
+    spans: list[Span]
+    warnings: list[str]
+
+
+def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Report:
+    """``stored`` is in order, has None for each unreadable launch, and has at least one record."""
+    records = [closed(each, each.outcome, each.updated_at) for each in stored if each is not None]
+    lost = {name: sum(each.lost_s.get(name, 0.0) for each in records) for name in CATEGORIES}
+    productive_s = sum(each.productive_s for each in records)
+    observed_s = sum(each.observed_s for each in records)
+    steps_lost = sum(each.steps_lost for each in records)
+    trained = [each for each in records if each.first_commit_at is not None]
+    for before, after in pairwise(trained):
+        if before.outcome == "finished":
+            continue
+        steps = 0 if after.first_step is None else before.step - after.first_step
+        # A launch that was killed may have committed steps after its last write, which makes this negative.
+        repeated_s = min(steps * before.step_s, before.productive_s)
+        gap_s = (after.first_commit_at or 0.0) - (before.accounted_at or 0.0)
+        if 0 < gap_s < RESUMED_WITHIN_S:
+            useful_s = min(gap_s, after.step_s + max(0.0, -repeated_s))
+            lost["restart"] += gap_s - useful_s
+            observed_s, productive_s = observed_s + gap_s, productive_s + useful_s
+        if steps > 0:
+            lost["repeated"] += repeated_s
+            steps_lost, productive_s = steps_lost + steps, productive_s - repeated_s
+    incidents = [incident for each in records for incident in each.incidents][-INCIDENTS_MAX:]
+    failures = sum(each.failures for each in records)
+    hosts: Counter[str] = Counter()
+    for each in records:
+        hosts.update(each.host_failures)
+    warnings = []
+    if unreadable := len(stored) - len(records):
+        warnings.append(f"Launches that are omitted as damaged or from a newer release: {unreadable}.")
+    if unlisted := failures - sum(each.kind == "failure" for each in incidents):
+        warnings.append(f"Earlier failures that are counted but not listed: {unlisted}.")
+    return Report(
+        VERSION,
+        directory,
+        (trained or records)[-1].step,
+        failures,
+        goodput(productive_s, observed_s),
+        observed_s,
+        sum(lost.values()),
+        lost,
+        steps_lost,
+        _causes(incidents),
+        hosts.most_common(),
+        [Launch(r.began_at, r.updated_at, r.outcome, r.first_step or 0, r.step) for r in records],
+        incidents,
+        [span for each in records for span in each.spans][-SPANS_MAX:],
+        warnings,
+    )
+
+
+def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
+    """Group the incidents by cause, the most expensive first. A stall that ended in a failure counts once."""
+    causes: dict[tuple[str, str], RootCause] = {}
+    for each in {(each.replica, each.at): each for each in incidents}.values():
+        if each.kind != "departure" or each.root_cause:
+            key = each.root_cause or each.cause, each.line
+            cause = causes.setdefault(key, RootCause(*key))
+            cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.lost_s
+            cause.hosts = sorted({*cause.hosts, *each.hosts})
+    return sorted(causes.values(), key=lambda cause: -cause.lost_s)

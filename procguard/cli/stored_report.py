@@ -1,0 +1,95 @@
+"""``procguard report DIR``: prints the report that a job keeps in its checkpoint directory."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from procguard.admin.report import store
+from procguard.admin.report.page import render_page
+from procguard.admin.report.record import CATEGORIES, Incident
+from procguard.admin.report.totals import Report, build_report
+from procguard.cli.incidents import format_cost, format_local_time, format_percent, pluralize
+from procguard.cli.report import TOP_FAILURES_SHOWN
+from procguard.errors import UsageError
+from procguard.snapshots.storage.locations import locate, storage_at
+from procguard.system.text import format_duration, join_names, printable, table
+
+
+def stored_report(directory: str, *, as_json: bool, as_html: bool) -> str:
+    report = _read(directory)
+    if as_json:
+        return json.dumps(msgspec.to_builtins(report), indent=2)
+    return render_page(report) if as_html else "\n".join(_lines(report))
+
+
+def _read(directory: str) -> Report:
+    try:
+        storage = storage_at(locate(directory), store.RETRY_S)
+        records = [store.read_launch(storage, name) for name in store.launch_names(storage)]
+    except OSError as error:
+        raise UsageError(
+            f"cannot read {directory!r}: {error.strerror or error}. Pass the job's checkpoint directory"
+        ) from None
+    if not records:
+        raise UsageError(
+            f"no job is recorded in {directory!r}. Pass the checkpoint directory of a job that procguard-run "
+            "has started, or omit DIR to query a running lighthouse"
+        )
+    if not any(records):
+        raise UsageError(
+            f"the records in {directory!r} are damaged or from a newer release. Upgrade ProcGuard, or open "
+            f"{store.PAGE_NAME} in that directory"
+        )
+    return build_report(directory, records)
+
+
+def _lines(report: Report) -> Iterator[str]:
+    last = report.launches[-1]
+    outcome, failures = (last.outcome or "last seen").capitalize(), pluralize(report.failures, "failure")
+    yield f"{outcome} at step {report.step}, {format_local_time(last.ended_at)}."
+    ratio = "" if report.goodput is None else f", {format_percent(report.goodput)} goodput"
+    loss = format_cost(report.steps_lost, report.lost_s, " and ")
+    yield f"{failures}{ratio}. Lost {loss} in {format_duration(report.observed_s)}."
+    yield from report.warnings
+    lost = [(CATEGORIES[key], format_duration(seconds)) for key, seconds in report.lost_by_category.items()]
+    yield from _section("Lost time", (), lost if report.lost_s else [])
+    causes = [
+        (
+            str(each.count),
+            format_duration(each.lost_s),
+            join_names(each.hosts),
+            f"{each.cause} [{each.line}]" if each.line else each.cause,
+        )
+        for each in report.causes
+    ]
+    yield from _section("Root causes", ("Count", "Lost", "Hosts", "Cause"), causes)
+    hosts = [(host, str(count)) for host, count in report.host_failures[:TOP_FAILURES_SHOWN]]
+    yield from _section("Hosts that failed most", (), hosts)
+    headings = ("When", "Step", "Replica", "Hosts", "Lost", "Back after", "Cause")
+    yield from _section("Incidents", headings, [_incident_row(each) for each in report.incidents])
+    launches = [
+        (format_local_time(each.began_at), f"{each.first_step} to {each.step}", each.outcome or "unknown")
+        for each in report.launches
+    ]
+    yield from _section("Launches", ("Began", "Steps", "Outcome"), launches)
+
+
+def _incident_row(incident: Incident) -> tuple[str, ...]:
+    return (
+        format_local_time(incident.at),
+        str(incident.step),
+        incident.replica or "-",
+        join_names(incident.hosts),
+        format_cost(incident.steps_lost, incident.lost_s),
+        "-" if incident.back_s is None else format_duration(incident.back_s),
+        f"{incident.kind}: {incident.cause}",
+    )
+
+
+def _section(title: str, headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    if rows:
+        yield f"\n{title}"
+        yield from table([[printable(cell) for cell in row] for row in (headings, *rows) if row])

@@ -1,0 +1,78 @@
+"""Keeps the recent events of a launch for its launchers, which do the accounting and the storage.
+
+Only the commits before and after another event are kept, so a healthy job adds nothing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import islice
+
+from procguard.wire.feed_messages import CAUSE_MAX, EventKind, FeedAnswer, FeedEvent, FeedRequest
+from procguard.wire.messages import Incarnation
+
+EVENTS_MAX, PAGE_MAX = 10_000, 250
+WRITER_SILENT_S = 5.0
+"""Another launcher stores the report once its writer has been silent for this long."""
+
+
+class Feed:
+    """The events of one launch at one lighthouse.
+
+    Attributes:
+        members: the replicas that have joined a quorum, and have not ended or been left out since.
+        has_lost_member: whether ``members`` has shrunk since the last quorum.
+        paused_s: the total duration of declared pauses.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.members: dict[str, Incarnation] = {}
+        self.has_lost_member = False
+        self.paused_s = 0.0
+        self._events: deque[tuple[float, FeedEvent]] = deque(maxlen=EVENTS_MAX)
+        self._count = 0
+        self._commit: tuple[float, FeedEvent] | None = None
+        self._keeps_commit = True
+        self._began_at = self._active_at = self._writer_at = now
+        self._writer = ""
+        self._noted: deque[str] = deque(maxlen=PAGE_MAX)
+
+    def add(self, event: FeedEvent, now: float) -> None:
+        event = event._replace(text=event.text[:CAUSE_MAX], detail=event.detail[:CAUSE_MAX])
+        for entry in filter(None, [self._commit, (now, event)]):
+            self._events.append(entry)
+            self._count += 1
+        self._commit, self._keeps_commit, self._active_at = None, event.kind is not EventKind.COMMIT, now
+
+    def commit(self, step: int, replicas: int, now: float) -> None:
+        event = FeedEvent(EventKind.COMMIT, step, seconds=self.paused_s, replicas=replicas)
+        if self._keeps_commit:
+            self.add(event, now)
+        else:
+            self._commit, self._active_at = (now, event), now
+
+    def answer(self, request: FeedRequest, epoch: int, now: float) -> FeedAnswer:
+        name = f"{epoch}-{self._began_at:.3f}"
+        if request.feed != name and now - self._active_at > request.uptime_s:
+            return FeedAnswer(uptime_s=request.uptime_s)
+        for key, note in request.notes:
+            if key not in self._noted and note.kind is EventKind.NOTE:
+                self._noted.append(key)
+                self.add(note._replace(hosts=note.hosts[:1]), now)
+        is_free = request.token == self._writer or now - self._writer_at > WRITER_SILENT_S
+        if request.can_write and (request.is_writer or is_free):
+            self._writer, self._writer_at = request.token, now
+        dropped = self._count - len(self._events)
+        first = min(max(dropped, request.position if request.feed == name else 0), self._count)
+        page = [*islice(reversed(self._events), self._count - first)][::-1][:PAGE_MAX]
+        has_more = first + len(page) < self._count
+        return FeedAnswer(
+            name,
+            first,
+            tuple([(now - at, event) for at, event in page]),
+            has_more,
+            (now - self._commit[0], self._commit[1]) if self._commit and not has_more else None,
+            self._writer,
+            tuple([key for key, _ in request.notes]),
+            request.uptime_s,
+        )

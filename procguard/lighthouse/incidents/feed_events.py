@@ -1,0 +1,82 @@
+"""Describes changes to a job as events of its feed."""
+
+from __future__ import annotations
+
+from procguard.lighthouse.members import Job, Member, Slot
+from procguard.wire.feed_messages import EventKind, FeedEvent
+from procguard.wire.messages import CauseKind, LeaveReason, Notice, Quorum
+
+HOSTS_MAX = 64
+
+
+def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
+    feed = job.feed(now)
+    members = {each.replica_id: each.incarnation for each in quorum.participants}
+    if members == feed.members and not (has_failed or feed.has_lost_member):
+        return
+    for name in sorted(feed.members.keys() - members.keys()):
+        member = job.members[name]
+        quarantine = member.health.quarantine
+        why = f"quarantined: {quarantine.blame.reason}" if quarantine else "did not join the quorum in time"
+        idle_s = 0.0 if quarantine else member.watchdog.idle_s(now)
+        feed.add(_event(EventKind.EXCLUSION, job, member, why, idle_s), now)
+        job.health.record_dropout(name, why, now)
+    sources = _heal_sources(quorum)
+    for name, incarnation in members.items():
+        if feed.members.get(name) != incarnation:
+            event = _event(EventKind.JOIN, job, job.members[name], str(incarnation))
+            feed.add(event._replace(detail=sources.get(name, "")), now)
+    feed.add(_event(EventKind.QUORUM, job, None, ""), now)
+    feed.members, feed.has_lost_member = members, False
+
+
+def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: float) -> None:
+    """``slot`` is the rank that failed or left, if the cause is a single rank."""
+    feed, cause = job.feed(now), notice.cause
+    if not notice.left or cause.leave_reason is LeaveReason.FAILED:
+        kind = EventKind.FAILURE
+    else:
+        is_silent_exit = cause.leave_reason is LeaveReason.UNSTATED and cause.signal is None
+        kind = EventKind.FINISH if notice.has_finished or is_silent_exit else EventKind.DEPARTURE
+    undetected_s = 0.0
+    if cause.kind in (CauseKind.STALLED, CauseKind.STOPPED):
+        undetected_s = job.health.progress.gap_s(now)
+    elif kind is EventKind.FAILURE:
+        undetected_s = now - min([each.heartbeat_at for each in member.slots.values()], default=now)
+    event = _event(kind, job, member, str(cause), undetected_s)
+    feed.add(event._replace(hosts=(slot.process.host,)) if slot else event, now)
+    if feed.members.pop(member.replica_id, None) is not None:
+        feed.has_lost_member = True
+        if not notice.left_in_good_order:
+            job.health.record_dropout(member.replica_id, str(cause), now)
+
+
+def add_stall(job: Job, name: str, reason: str, now: float) -> None:
+    event = _event(EventKind.STALL, job, job.members.get(name), reason, job.health.progress.gap_s(now))
+    job.feed(now).add(event, now)
+
+
+def _event(kind: EventKind, job: Job, member: Member | None, text: str, seconds: float = 0.0) -> FeedEvent:
+    progress, stall = job.health.progress, job.health.stall
+    name = member.replica_id if member else ""
+    hosts = sorted({slot.process.host for slot in member.slots.values()})[:HOSTS_MAX] if member else ()
+    line = _own_frame(stall.stack) if stall and stall.stack_replica_id == name else ""
+    return FeedEvent(kind, progress.step, name, (*hosts,), text, line, max(0.0, seconds), progress.full_size)
+
+
+def _own_frame(stack: str) -> str:
+    """Return the innermost frame of a formatted stack, preferably one outside the libraries."""
+    frames = [line.strip() for line in stack.splitlines() if line.startswith('  File "')]
+    own = [frame for frame in frames if "/lib/python" not in frame]
+    return "".join((own or frames)[-1:])
+
+
+def _heal_sources(quorum: Quorum) -> dict[str, str]:
+    """Return the source that ``client.step.heal_plan`` first assigns to rank 0 of each outdated replica."""
+    newest = max((each.step, each.committed_in) for each in quorum.participants)
+    sources = [each.replica_id for each in quorum.participants if (each.step, each.committed_in) == newest]
+    behind = [each for each in quorum.participants if (each.step, each.committed_in) != newest]
+    return {
+        each.replica_id: sources[(nth + each.commit_failures) % len(sources)]
+        for nth, each in enumerate(behind)
+    }

@@ -1,0 +1,99 @@
+// The report of a job, which `admin/report/page.py` inlines into one file with its data.
+
+import { html, render } from "./vendor/htm-preact.js";
+import { clean, count, counted, listed, percent, replicaName, span, timeOfDay } from "./format.js";
+
+const HOSTS_SHOWN_MAX = 10;
+const LANES_SHOWN_MAX = 24;
+const TONES = { failure: "bad", departure: "idle", exclusion: "busy", stall: "busy" };
+const OUTCOMES = { finished: ["good", "Finished"], stopped: ["idle", "Stopped"], failed: ["bad", "Failed"] };
+
+const outcomeOf = (launch) => OUTCOMES[launch.outcome] ?? ["busy", "Last seen"];
+const duration = (seconds) => (seconds < 0.001 ? "none" : span(seconds));
+const hostsOf = ({ hosts }) => listed(hosts.map(clean));
+
+function Bars({ name, title, rows, format }) {
+  const most = Math.max(...rows.map(([, value]) => value)) || 1;
+  return html`<figure class=${`compute ${name}`}><figcaption><b>${title}</b></figcaption>
+    ${rows.length === 0 && html`<p class="empty">None</p>`}
+    <ul>${rows.map(([label, value]) => html`<li><span title=${clean(label)}>${clean(label)}</span>
+      <span class=${`bar ${name === "lost" ? "busy" : "bad"}`} style=${{ width: `${(100 * value) / most}%` }}></span>
+      <span>${format(value)}</span></li>`)}</ul>
+  </figure>`;
+}
+
+/** Return `[host, {spans, incidents}]` pairs, starting with the hosts that had the most incidents. */
+function lanesOf({ spans, incidents }) {
+  const lanes = new Map();
+  const laneOf = (host) => lanes.get(host) ?? lanes.set(host, { spans: [], incidents: [] }).get(host);
+  for (const one of spans) laneOf(one.host).spans.push(one);
+  incidents.forEach((one, index) => one.hosts.forEach((host) => laneOf(host).incidents.push({ ...one, index })));
+  return [...lanes].sort(([a, x], [b, y]) => y.incidents.length - x.incidents.length || a.localeCompare(b, "en", { numeric: true }));
+}
+
+function HostTimeline({ report }) {
+  const { launches } = report;
+  const [from, to] = [launches[0].began_at, launches.at(-1).ended_at];
+  const x = (at) => Math.min(100, Math.max(0, (100 * (at - from)) / (to - from || 1)));
+  const between = (a, b) => ({ left: `${x(a)}%`, right: `${100 - x(b)}%` });
+  const endOf = ({ at, back_s }) => (back_s === null ? (launches.find((one) => one.ended_at >= at)?.ended_at ?? to) : at + back_s);
+  const lanes = lanesOf(report).map(([host, { spans, incidents }]) => html`<div class="lane">
+    <span title=${clean(host)}>${clean(host)}</span>
+    <div>${spans.map((one) => html`<span class="up" style=${between(one.began_at, one.ended_at)}></span>`)}
+      ${incidents.map((one) => html`<a class=${`mark ${TONES[one.kind]}`} href=${`#incident-${one.index}`}
+        title=${`Step ${count(one.step)}: ${clean(one.cause)}`} style=${between(one.at, endOf(one))}></a>`)}</div>
+  </div>`);
+  return html`<section class="charts"><figure class="stack">
+    <figcaption><b>Timeline per host</b><span><i class="dot good"></i> training <i class="dot bad"></i> failed <i class="dot busy"></i> stalled or excluded <i class="dot"></i> left</span></figcaption>
+    ${lanes.slice(0, LANES_SHOWN_MAX)}
+    ${lanes.length > LANES_SHOWN_MAX && html`<details><summary>${counted(lanes.length - LANES_SHOWN_MAX, "more host")}</summary>${lanes.slice(LANES_SHOWN_MAX)}</details>`}
+    <div class="lane"><span></span><p class="axis"><span>${timeOfDay(from)}</span><span>${timeOfDay(to)}</span></p></div>
+  </figure></section>`;
+}
+
+function Table({ name, title, headings, rows }) {
+  return rows.length > 0 && html`<section class=${`charts ${name}`}><table><caption>${title}</caption>
+    <thead><tr>${headings.map((heading) => html`<th scope="col">${heading}</th>`)}</tr></thead>
+    <tbody>${rows.map((cells, index) => html`<tr id=${`${name}-${index}`}>${cells.map((cell) => html`<td>${cell}</td>`)}</tr>`)}</tbody>
+  </table></section>`;
+}
+
+function recoveryOf({ back_s, healed_from, steps_lost }) {
+  return [
+    back_s === null ? "did not return" : `after ${span(back_s)}`,
+    healed_from && `healed from ${replicaName(healed_from)}`,
+    steps_lost > 0 && `${counted(steps_lost, "step")} repeated`,
+  ].filter(Boolean).join(", ");
+}
+
+function Report({ report, labels }) {
+  const [tone, outcome] = outcomeOf(report.launches.at(-1));
+  const facts = {
+    Goodput: report.goodput === null ? "unknown" : percent(report.goodput),
+    "Time observed": duration(report.observed_s),
+    "Time lost": duration(report.lost_s),
+    Failures: count(report.failures),
+    "Steps repeated": count(report.steps_lost),
+  };
+  return html`<header class="top"><span class="brand">ProcGuard</span><span class="place">${clean(report.directory)}</span></header>
+  <main class="report">
+    <div class="summary"><h1><span class=${`dot ${tone}`}></span>${outcome} at step ${count(report.step)}</h1></div>
+    ${report.warnings.map((text) => html`<p class="banner">${text}</p>`)}
+    <dl class="facts">${Object.entries(facts).map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>
+    <${HostTimeline} report=${report} />
+    <section class="charts">
+      <${Bars} name="lost" title="Where the lost time went" format=${duration}
+        rows=${Object.entries(labels).map(([key, label]) => [label, report.lost_by_category[key]])} />
+      <${Bars} name="hosts" title="Hosts that failed most" format=${count} rows=${report.host_failures.slice(0, HOSTS_SHOWN_MAX)} />
+    </section>
+    <${Table} name="root-cause" title="Root causes" headings=${["Cause", "Hosts", "Count", "Time lost"]}
+      rows=${report.causes.map((one) => [html`${clean(one.cause)}<code>${clean(one.line)}</code>`, hostsOf(one), count(one.count), duration(one.lost_s)])} />
+    <${Table} name="incident" title="Incidents" headings=${["When", "Step", "Replica", "Host", "Cause", "Time lost", "Back"]}
+      rows=${report.incidents.map((one) => [html`<time>${timeOfDay(one.at)}</time>`, count(one.step), clean(one.replica), hostsOf(one),
+        html`<span class=${TONES[one.kind]}>${one.kind}:</span> ${clean(one.cause)}`, duration(one.lost_s), recoveryOf(one)])} />
+    <${Table} name="launch" title="Launches" headings=${["Began", "Duration", "First step", "Outcome"]}
+      rows=${report.launches.map((one) => [timeOfDay(one.began_at), duration(one.ended_at - one.began_at), count(one.first_step), `${outcomeOf(one)[1]} at step ${count(one.step)}`])} />
+  </main>`;
+}
+
+render(html`<${Report} ...${JSON.parse(document.getElementById("data").textContent)} />`, document.getElementById("app"));

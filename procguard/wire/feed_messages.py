@@ -1,0 +1,80 @@
+"""The *feed*: the numbered events of a launch, from which each launcher builds the job's report."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from procguard.wire.messages import Name, Seconds, Text, UInt63, optional_fields
+
+NOTES_MAX = 16
+CAUSE_MAX = 500
+"""Senders truncate causes to this length."""
+
+
+class EventKind(IntEnum):
+    COMMIT = 0
+    """The job reached ``step``. ``seconds`` is the feed's total of declared pauses."""
+    JOIN = 1
+    """The replica is in the quorum that follows. ``text`` is its incarnation, and ``detail`` its source."""
+    QUORUM = 2
+    """A quorum starts at ``step``, after a change of members or a failed step."""
+    FAILURE = 3
+    """``text`` is the cause, ``detail`` the source line, and ``seconds`` how long it went undetected."""
+    DEPARTURE = 4
+    """The replica left gracefully before the end of training."""
+    FINISH = 5
+    EXCLUSION = 6
+    """A quorum formed without this live replica."""
+    STALL = 7
+    NOTE = 8
+    """``text`` is the root cause of the replica's last failure, and ``detail`` its source line."""
+
+
+@optional_fields()
+class FeedEvent(NamedTuple):
+    kind: EventKind
+    step: UInt63 = 0
+    replica: Text = ""
+    hosts: tuple[Text, ...] = ()
+    text: Text = ""
+    detail: Text = ""
+    seconds: Seconds = 0.0
+    replicas: UInt63 = 0
+    """The size of the full job."""
+
+
+@optional_fields()
+class FeedRequest(NamedTuple):
+    job_id: Name
+    token: Name
+    """Identifies the launcher's process."""
+    feed: Text
+    position: UInt63
+    """How many events of ``feed`` the launcher has."""
+    uptime_s: Seconds
+    """A feed that has been idle for longer belongs to an earlier launch."""
+    can_write: bool
+    is_writer: bool
+    notes: Annotated[tuple[tuple[Name, FeedEvent], ...], Meta(max_length=NOTES_MAX)]
+    """``NOTE`` events with unique IDs, which the launcher repeats until they are acknowledged."""
+
+
+@optional_fields()
+class FeedAnswer(NamedTuple):
+    feed: Text = ""
+    """Changes with the launch and with the lighthouse. Empty if this launch has no events yet."""
+    position: UInt63 = 0
+    """The number of events before ``events``."""
+    events: tuple[tuple[Seconds, FeedEvent], ...] = ()
+    """With their ages."""
+    has_more: bool = False
+    commit: tuple[Seconds, FeedEvent] | None = None
+    """The latest commit, if it is newer than all events."""
+    writer: Text = ""
+    """The token of the launcher that stores the report."""
+    noted: tuple[Name, ...] = ()
+    uptime_s: Seconds = 0.0
+    """Echoes the request, which dates an answer that was read late."""
