@@ -394,7 +394,7 @@ class Job:
         self.launch: Launch[Member] | None = None
         """The latest launch. A launch is one run of the job, including all replica restarts."""
         self._feed: Feed | None = None
-        self._feed_launch = self.launch
+        self._feed_launch: Launch[Member] | None = None
         self.last_quorum: QuorumClaim | None = None
         self.is_quorum_restored = False
         """Whether ``last_quorum`` predates a lighthouse restart and was restored from a member's report."""

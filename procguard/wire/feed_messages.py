@@ -30,7 +30,7 @@ class EventKind(IntEnum):
     """A quorum formed without this live replica."""
     STALL = 7
     NOTE = 8
-    """``text`` is the root cause of the replica's last failure, and ``detail`` its source line."""
+    """``text`` is the root cause of the replica's failure, ``detail`` its line, and ``seconds`` its age."""
 
 
 @optional_fields()

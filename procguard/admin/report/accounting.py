@@ -159,7 +159,10 @@ def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         known.feed = record.feeds[-1]
         return
     if known is not None:
-        _lose(record, name, tuple(host for host in known.hosts if host not in event.hosts) or known.hosts, at)
+        gone = tuple(host for host in known.hosts if host not in event.hosts)
+        if name or gone:  # a job without replicas also restarts to admit a node
+            _lose(record, name, gone or known.hosts, at)
+        _remove(record, name, at)
     record.members[name] = Member(event.text, event.hosts, at, record.feeds[-1])
     pause = _pause(record, at)
     pause.has_joins = True
@@ -174,7 +177,7 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         record.first_step = event.step
     record.step = max(before, event.step)
     for name, member in list(record.members.items()):
-        if member.feed != record.feeds[-1]:
+        if name and member.feed != record.feeds[-1]:
             _lose(record, name, member.hosts, at)
     if pause.needs_quorum or pause.category == "stalls":
         _mark(pause, pause.category, at)
@@ -243,13 +246,18 @@ def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         )
     else:
         pause.category = "stalls"
-        pause.keys.add(_add_incident(record, event, max(at - event.seconds, record.began_at)))
+        pause.keys.add(
+            _add_incident(record, event, max(at - event.seconds, record.accounted_at or record.began_at))
+        )
 
 
 def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     name = event.replica
-    last = next((each for each in record.incidents[::-1] if _is_down(each, name)), None)
-    if last is not None:
+    last = next(
+        (each for each in record.incidents[::-1] if each.replica == name and each.kind != "stall"), None
+    )
+    # After a warm restart, the replica may be back before the note arrives.
+    if last is not None and (last.back_s is None or last.at + last.back_s >= at - event.seconds):
         if not last.root_cause:
             explained = replace(last, root_cause=event.text, line=event.detail or last.line)
             _update(record, lambda each: each is last, lambda _: explained)

@@ -47,7 +47,7 @@ class Journal:
         if self.record.members:
             self.add(FeedEvent(EventKind.DEPARTURE, text="restarted because the job's nodes changed"), at)
         self._attempts, self._step = [*self._attempts[:1], attempt], None
-        self.add(described(EventKind.JOIN, "", hosts, f"{self._token}/{attempt}"), at)
+        self.add(described(EventKind.JOIN, "", hosts, str(attempt)), at)
 
     def stepped(self, step: int, at: float) -> None:
         if self._step is None:  # only now is it known where the workers have resumed
@@ -64,10 +64,12 @@ class Journal:
     def merge(self, stored: LaunchRecord) -> bool:
         """Return whether ``stored`` describes this launch. If it knows more of the past, continue it."""
         own = self.record
+        if self._token in stored.feeds:
+            return True
         if self._attempts:
             if stored.outcome == "finished" or not self._attempts[-1]:
                 return False
-            knows_more = self._attempts[0] > 0 and self._token not in stored.feeds
+            knows_more = self._attempts[0] > 0
             entries = [each for each in self._entries if each.at > stored.updated_at]
             if not knows_more:
                 return stored.updated_at >= own.began_at

@@ -66,7 +66,7 @@ class Recorder:
         self._token = uuid4().hex
         self._began_at, self._origin = time.time(), time.monotonic()
         self._journal, self._lock = Journal(self._token), threading.Lock()
-        self._notes: dict[str, FeedEvent] = {}
+        self._notes: dict[str, tuple[float, FeedEvent]] = {}
         self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
@@ -82,11 +82,14 @@ class Recorder:
         self._follower = self._follower or _start(lambda: self._follow(connect, job_id))
 
     def explain(self, replica: str, root_cause: str, line: str = "") -> None:
-        """Tell all nodes why one of this node's replicas has just failed."""
+        """Tell all nodes why one of this node's replicas has just failed. Without replicas, pass ``""``."""
         note = described(EventKind.NOTE, replica, [socket.gethostname()], root_cause, line)
         with self._lock:
-            self._notes = {key: each for key, each in self._notes.items() if each.replica != replica}
-            self._notes[uuid4().hex] = note
+            if not replica:
+                self._journal.add(note, self._now())
+                return
+            self._notes = {key: each for key, each in self._notes.items() if each[1].replica != replica}
+            self._notes[uuid4().hex] = time.monotonic(), note
 
     def started(self, attempt: int, hosts: Sequence[str]) -> None:
         """Record a start of the workers of a job without replicas."""
@@ -161,8 +164,9 @@ class Recorder:
     def _request(self, job_id: str) -> FeedRequest:
         roles = bool(self._directory()), self._is_writer()
         with self._lock:
-            notes, uptime_s = tuple(islice(self._notes.items(), NOTES_MAX)), time.monotonic() - self._origin
-            return FeedRequest(job_id, self._token, *self._journal.cursor, uptime_s, *roles, notes)
+            now, pending = time.monotonic(), islice(self._notes.items(), NOTES_MAX)
+            notes = tuple((key, note._replace(seconds=now - at)) for key, (at, note) in pending)
+            return FeedRequest(job_id, self._token, *self._journal.cursor, now - self._origin, *roles, notes)
 
     def _receive(self, answer: FeedAnswer | None) -> None:
         """An answer that came late is dropped, because its ages would be wrong."""

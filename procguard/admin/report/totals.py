@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
@@ -13,6 +14,8 @@ from procguard.admin.report.record import CATEGORIES, VERSION, Incident, LaunchR
 
 RESUMED_WITHIN_S = 3600.0
 """The time between two launches is lost only if the job resumed within this time."""
+_DURATION = re.compile(r"[0-9.]+ (ms|s|min)\b")
+"""Causes that differ only in a measured duration are grouped."""
 
 
 class Launch(Struct):
@@ -107,8 +110,8 @@ def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
     causes: dict[tuple[str, str], RootCause] = {}
     for each in {(each.replica, each.at): each for each in incidents}.values():
         if each.kind != "departure" or each.root_cause:
-            key = each.root_cause or each.cause, each.line
-            cause = causes.setdefault(key, RootCause(*key))
+            text = each.root_cause or each.cause
+            cause = causes.setdefault((_DURATION.sub("", text), each.line), RootCause(text, each.line))
             cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.lost_s
             cause.hosts = sorted({*cause.hosts, *each.hosts})
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)
