@@ -2,6 +2,8 @@
 
 This runs a lighthouse, a guard and two remote agents. UTS namespaces give each agent its own host name.
 Four replicas train, and one is killed. It takes two minutes, and needs Linux, Chromium and pngquant.
+
+The report's image comes from a PyTorch job on three such hosts. The argument ``report`` takes only that one.
 """
 
 from __future__ import annotations
@@ -40,6 +42,34 @@ for batch in range(10 ** 6):
     time.sleep(0.7)
 """
 SHARDS = "import time\nfor shard in range(8):\n    print('shard', shard, flush=True)\n    time.sleep(1)"
+FAULTY = """\
+import os, socket, time
+from pathlib import Path
+import torch
+from torch.utils.data import DataLoader
+from procguard.adapters.torch import prepare
+
+def is_due(host, at):
+    marker = Path(f"fault-{at}")
+    return socket.gethostname() == host and step >= at and not marker.exists() and not marker.touch()
+
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+manager, model, optimizer, loader = prepare(model, optimizer, DataLoader(torch.ones(9000, 8), batch_size=2))
+for batch in loader:
+    step = manager.current_step()
+    optimizer.zero_grad()
+    time.sleep(0.1)
+    if is_due("node-3", 150):
+        raise OSError("cannot read shard 17")
+    if is_due("node-2", 550):
+        time.sleep(3600)
+    if is_due("node-3", 1200):
+        os.kill(os.getpid(), 9)
+    model(batch).square().mean().backward()
+    optimizer.step()
+manager.shutdown()
+"""
 RUN_S = 100
 """The run time before the screenshots, which show about the last two minutes."""
 DEADLINE_S = 60
@@ -159,6 +189,30 @@ def run_scenario(url: str, browser: Any) -> None:
             take(page, name)
 
 
+def take_report(directory: Path, browser: Any) -> None:
+    """Run a job with an exception, a hang and a crash, and take the screenshot of its report."""
+    script, report = directory / "train.py", directory / "checkpoints" / "report.html"
+    script.write_text(FAULTY)
+    command = (
+        sys.executable,
+        "-m",
+        "procguard.agent",
+        "--replicas=3",
+        "--nnodes=3",
+        "--local-addr=127.0.0.1",
+    )
+    options = (f"--checkpoint-dir={report.parent}", f"--master-port={free_ports()}", str(script))
+    with ExitStack() as machines:
+        for host in ("node-1", "node-2", "node-3"):
+            machines.enter_context(running(host, *command, *options, directory=directory / host))
+        deadline = time.monotonic() + 6 * DEADLINE_S
+        while not report.exists() and time.monotonic() < deadline:
+            time.sleep(1)
+    with browsers.page(browser, viewport={"width": 1200, "height": 960}, device_scale_factor=1.5) as page:
+        page.goto(report.as_uri())
+        take(page, "report")
+
+
 def main(arguments: Sequence[str]) -> None:
     for program in ("pngquant", "unshare"):
         if not shutil.which(program):
@@ -166,12 +220,11 @@ def main(arguments: Sequence[str]) -> None:
     if reason := browsers.missing():
         sys.exit(reason)
     IMAGES.mkdir(exist_ok=True)
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        cluster(Path(directory)) as url,
-        browsers.chromium() as browser,
-    ):
-        run_scenario(url, browser)
+    with tempfile.TemporaryDirectory() as directory, browsers.chromium() as browser:
+        if "report" not in arguments:
+            with cluster(Path(directory)) as url:
+                run_scenario(url, browser)
+        take_report(Path(directory), browser)
 
 
 if __name__ == "__main__":

@@ -99,13 +99,12 @@ def _commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if steps <= 0:
         return
     record.step = event.step
-    if pause is not None:
+    if pause is not None and pause.needs_quorum:  # the step preceded the failure, and its heartbeat was late
         pause.steps += steps
-        if pause.needs_quorum:  # the step preceded the failure, and its heartbeat was late
-            return
+        return
     declared_s, record.declared_s = max(0.0, event.seconds - record.declared_s), event.seconds
     if pause is not None:
-        _settle(record, pause, declared_s, at)
+        _settle(record, pause, steps * record.step_s + declared_s, at)
         _update(
             record,
             lambda each: each.back_s is None and (each.kind == "stall" or each.replica in record.members),
@@ -127,17 +126,25 @@ def _advance(record: LaunchRecord, useful_s: float, at: float) -> None:
     record.accounted_at = max(at, record.accounted_at or at)
 
 
-def _settle(record: LaunchRecord, pause: Pause, declared_s: float, at: float) -> None:
+def _settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) -> None:
+    """End a pause, which began with ``pause.steps`` and ended with ``last_steps_s`` of useful time."""
     record.pause = None
     if record.first_commit_at is None:  # starting up is not a loss
         return
     _mark(pause, pause.category, at)
-    left_s = useful_s = pause.steps * record.step_s + declared_s
-    for category in dict.fromkeys([pause.category, *pause.seconds]):
-        seconds = pause.seconds.get(category, 0.0)
-        _charge(record, pause, category, max(0.0, seconds - left_s))
-        left_s = max(0.0, left_s - seconds)
-    _advance(record, useful_s - left_s, pause.marked_at)
+    parts, total_s = pause.seconds, sum(pause.seconds.values())
+    _deduct(parts, [*parts], pause.steps * record.step_s)
+    _deduct(parts, [pause.category, *reversed(parts)], last_steps_s)
+    for category, seconds in parts.items():
+        _charge(record, pause, category, seconds)
+    _advance(record, total_s - sum(parts.values()), pause.marked_at)
+
+
+def _deduct(parts: dict[str, float], order: list[str], seconds: float) -> None:
+    for category in order:
+        taken_s = min(seconds, parts.get(category, 0.0))
+        _add(parts, category, -taken_s)
+        seconds -= taken_s
 
 
 def _charge(record: LaunchRecord, pause: Pause, category: str, seconds: float, steps: int = 0) -> None:

@@ -129,6 +129,11 @@ def test_with_one_command_on_every_node_a_spare_replaces_the_lost_host_of_the_li
     assert "This spare takes the place of node" in output
     assert_exact(tmp_path, 0.5)
     assert "outcome: finished" in procguard("status", f"--checkpoint-dir={tmp_path / 'shared'}").stderr
+    report = json.loads(procguard("report", str(tmp_path / "shared"), "--json").stdout)
+    assert [(each["first_step"], each["outcome"]) for each in report["launches"]] == [(0, "finished")]
+    assert report["host_failures"] == [[socket.gethostname(), 1]]
+    assert report["step"] == int(lines(tmp_path / "job.steps")[-1][0])
+    assert "lost together with the lighthouse" in (tmp_path / "shared" / "report.html").read_text()
 
 
 @pytest.mark.chaos

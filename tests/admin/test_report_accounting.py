@@ -1,0 +1,229 @@
+"""The record that a launcher builds from a real lighthouse's feed, in virtual time. Steps take 1 s."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import msgspec
+import pytest
+
+from procguard.admin.report import accounting
+from procguard.admin.report.journal import Journal, described
+from procguard.admin.report.totals import build_report
+from procguard.client.step.heal_plan import recovery_plan
+from procguard.lighthouse.incidents import feed
+from procguard.wire.codec import decode, encode
+from procguard.wire.feed_messages import EventKind, FeedRequest
+from procguard.wire.messages import Cause, CauseKind, LeaveReason, Phase
+from tests.lighthouse.health.training_job import TrainingJob
+
+STACK = '  File "train.py", line 7, in main\n  File "/usr/lib/python3.11/queue.py", line 171, in get\n'
+
+
+class Job(TrainingJob):
+    def __init__(self, names="abc"):
+        super().__init__(names, min_replicas=1)
+        self.journal = Journal("first")
+        self.commit(11)
+
+    def new_trainer(self, name, **traits):
+        trainer = super().new_trainer(name, **traits)
+        trainer.process = trainer.process._replace(host=f"node-{name}")
+        return trainer
+
+    def ask(self, **fields):
+        request = FeedRequest(self.job().job_id, "first", "", 0, self.now, True, False, ())._replace(**fields)
+        return decode(encode(self.send(b"launcher", request)[-1].message))
+
+    def report(self, journal=None, **fields):
+        journal, has_more = journal or self.journal, True
+        while has_more:
+            answer = self.ask(feed=journal.cursor[0], position=journal.cursor[1], **fields)
+            journal.receive(answer, 1000 + self.now)
+            has_more = answer.has_more
+        return build_report("", [journal.record])
+
+    def regroup(self, names):
+        self.request(*names, failed=True)
+        self.await_quorum()
+
+    def bring_back(self, name):
+        self.join(name, phase=Phase.COMPUTE)
+        self.request(name)
+        self.commit()
+
+
+def lost(report):
+    return {name: round(seconds, 1) for name, seconds in report.lost_by_category.items() if seconds >= 0.05}
+
+
+def test_a_clean_run_with_a_declared_pause_loses_nothing():
+    job = Job()
+    job.set_phase("abc", Phase.PAUSED)
+    job.commit(seconds=30)
+    for name in "abc":
+        job.leave(name, 12, LeaveReason.FINISHED)
+    report = job.report()
+    assert (report.step, report.incidents, report.lost_s, report.goodput) == (12, [], 0, 1)
+
+
+@pytest.mark.parametrize("page_max", [2, feed.PAGE_MAX])
+def test_a_lost_node_costs_the_discarded_step_detection_restart_and_healing(monkeypatch, page_max):
+    monkeypatch.setattr(feed, "PAGE_MAX", page_max)
+    job = Job()
+    job.advance(0.51)
+    job.silence("c")
+    job.advance(2.99)
+    job.regroup("ab")
+    job.commit(5)
+    job.bring_back("c")
+    source = job.members[recovery_plan(job.quorum, "c", 0, False).source]
+    job.commit(seconds=4)
+    report = job.report()
+    assert lost(report) == {"repeated": 0.5, "detection": 1, "restart": 2, "healing": 3}
+    assert report.goodput == pytest.approx((11 + 6 * 2 / 3) / 23.5)
+    (one,) = report.incidents
+    assert (one.step, one.hosts, one.remaining, one.replicas) == (11, ("node-c",), 2, 3)
+    assert (one.back_step, one.healed_from, one.steps_lost) == (18, source, 0)
+    assert (one.back_s, one.lost_s) == pytest.approx((13, 6.5), abs=0.05)
+
+
+def test_a_hang_counts_from_the_last_commit_and_never_blames_the_survivor():
+    job = Job("ab")
+    job.set_phase("a", Phase.COLLECTIVE)
+    job.advance(20)
+    job.answer_probes(stack=STACK)
+    job.kill("b", cause=Cause(CauseKind.STALLED))
+    job.set_phase("a", Phase.COMPUTE)
+    job.regroup("a")
+    job.advance(0.9)
+    (stall,) = job.health.incidents
+    assert (stall.replica_id, job.health.waited_for) == ("b", ())
+    assert stall.reason.endswith("recovering from the loss of replica b: no progress")
+    job.commit(seconds=0.1)
+    report = job.report()
+    assert lost(report) == {"detection": 20}
+    assert job.job().incidents[0].seconds_lost == pytest.approx(20)
+    assert [(each.hosts, each.line) for each in report.causes] == [
+        (["node-b"], STACK.split("\n", maxsplit=1)[0].strip())
+    ]
+
+
+def test_a_survivor_that_then_hangs_itself_is_blamed():
+    job = Job("ab")
+    job.kill("b")
+    job.regroup("a")
+    job.advance(30)
+    assert job.health.waited_for == ("a",)
+
+
+@pytest.mark.parametrize(("waiting", "culprit"), [("ac", "b"), ("", "")])
+def test_a_stall_names_a_replica_only_if_the_others_wait_for_it(waiting, culprit):
+    job = Job()
+    job.set_phase(waiting, Phase.COLLECTIVE)
+    job.commit(seconds=15)
+    report = job.report()
+    assert (lost(report), report.failures) == ({"stalls": 14}, 0)
+    assert [each.replica for each in report.incidents] == [job.health.incidents[0].replica_id] == [culprit]
+
+
+def test_a_rollback_counts_once_for_overlapping_failures():
+    job = Job("ab")
+    job.kill("a", "b")
+    job.advance(5)
+    job.join("a", "b", step=7)
+    job.regroup("ab")
+    job.commit()
+    report = job.report()
+    assert (report.failures, report.steps_lost, lost(report)["repeated"]) == (2, 4, 4)
+    assert report.lost_s == pytest.approx(report.observed_s - 7)
+
+
+def test_a_launcher_that_joins_after_a_takeover_continues_the_stored_record():
+    job = Job()
+    job.report()
+    stored = deepcopy(job.journal.record)
+    job.silence("a", "b", "c")
+    job.advance(12)
+    job.restart()
+    job.reconnect("b", "c")
+    job.regroup("bc")
+    job.commit(3)
+    job.report(late := Journal("late"))
+    assert late.merge(stored)
+    report = job.report()
+    assert job.report(late) == report
+    assert report.host_failures == [("node-a", 1)]
+    assert lost(report) == {"detection": round(report.observed_s - 13, 1)}
+
+
+def test_a_root_cause_that_arrives_after_the_recovery_belongs_to_that_failure():
+    job = Job()
+    job.kill("c")
+    job.regroup("ab")
+    job.bring_back("c")
+    job.commit(2)
+    note = described(EventKind.NOTE, "c", [], "ValueError", "train.py:3")._replace(seconds=3.0)
+    job.report(notes=(("id", note),))
+    job.kill("c")
+    report = job.report(notes=(("id", note),))
+    assert [(each.root_cause, each.line) for each in report.incidents] == [
+        ("ValueError", "train.py:3"),
+        ("", ""),
+    ]
+
+
+def test_another_launcher_becomes_the_writer_only_while_the_first_is_silent():
+    job = Job()
+    assert job.ask(is_writer=True).writer == job.ask(token="second").writer == "first"
+    job.commit(6)
+    assert job.ask(token="second").writer == "second"
+    assert job.ask(is_writer=True).writer == "first"
+
+
+def test_a_new_launcher_does_not_get_the_events_of_an_earlier_launch():
+    job = Job()
+    job.kill("a", "b", "c")
+    job.advance(2)
+    assert (job.ask(uptime_s=1.0).events, bool(job.ask(uptime_s=3.0).events)) == ((), True)
+
+
+def attempt(journal, number, steps, at, hosts=("a", "b")):
+    journal.started(number, hosts, at)
+    for offset, step in enumerate(steps, 1):
+        journal.stepped(step, at + offset)
+    return journal
+
+
+@pytest.mark.parametrize(
+    ("outcome", "at", "expected"),
+    [(None, 140, {"restart": 30, "repeated": 4}), ("stopped", 9000, {"repeated": 4}), ("finished", 140, {})],
+)
+def test_a_later_launch_adds_the_downtime_and_the_steps_that_it_repeats(outcome, at, expected):
+    first, second = attempt(Journal("1"), 0, range(1, 11), 100), attempt(Journal("2"), 0, range(7, 20), at)
+    first.record.outcome = outcome
+    assert not second.merge(first.record)
+    assert lost(build_report("", [first.record, second.record])) == expected
+
+
+def test_without_replicas_a_spare_continues_the_record_of_the_node_that_it_replaces():
+    first, spare = (
+        attempt(Journal("1"), 0, range(1, 11), 100),
+        attempt(Journal("2"), 1, range(9, 20), 130, "cb"),
+    )
+    assert spare.merge(first.record)
+    report = build_report("", [spare.record])
+    assert (report.step, report.host_failures, report.steps_lost, report.lost_s) == (19, [("a", 1)], 2, 22)
+
+
+def test_the_record_stops_growing_but_its_totals_stay_complete(monkeypatch):
+    monkeypatch.setattr(accounting, "INCIDENTS_MAX", 10)
+    monkeypatch.setattr(accounting, "SPANS_MAX", 10)
+    journal = Journal("1")
+    for number in range(500):
+        attempt(journal, number, [2 * number + 1, 2 * number + 2], 100 + 10 * number)
+        journal.add(described(EventKind.FAILURE, "", ["a"], "x" * 9000), 102 + 10 * number)
+    report = build_report("", [journal.record])
+    assert (report.host_failures, report.lost_s) == ([("a", 500)], pytest.approx(499 * 8))
+    assert report.warnings == ["Earlier failures that are counted but not listed: 490."]
+    assert len(msgspec.json.encode(journal.record)) < 10_000

@@ -1,0 +1,105 @@
+"""The report's files in a checkpoint directory or a bucket, and ``procguard report DIR``."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import threading
+
+import pytest
+from click.testing import CliRunner
+
+from procguard.admin.report import recorder as recorders
+from procguard.admin.report import store
+from procguard.admin.report.recorder import Recorder
+from procguard.cli.failures import report
+from procguard.errors import UsageError
+from procguard.snapshots.inspection import checkpoints_at
+from procguard.snapshots.storage.locations import locate, storage_at
+
+
+def launch(directory, host="node-1", cause="exited with code 1"):
+    recorder = Recorder(lambda: str(directory), lambda: True)
+    recorder.started(0, [host])
+    recorder.stepped(1)
+    recorder.stepped(5)
+    recorder.failed([host], cause)
+    recorder.explain("", cause, "train.py:7")
+    recorder.started(1, [host])
+    recorder.stepped(4)
+    recorder.stepped(9)
+    return recorder.finish("finished")
+
+
+def printed(*arguments):
+    return CliRunner().invoke(report, [*map(str, arguments)], catch_exceptions=False).output
+
+
+def test_the_report_covers_the_newest_launches_in_every_format(place, monkeypatch):
+    monkeypatch.setattr(store, "LAUNCHES_MAX", 3)
+    for host in ("pruned", "a", "b", "b"):
+        summary = launch(place, host, "bad\x1b[2J\n\udc80")
+    assert (summary.step, summary.failures, summary.report) == (9, 1, f"{place}/report.html")
+    found = json.loads(printed(place, "--json"))
+    assert (found["host_failures"], found["steps_lost"]) == ([["b", 2], ["a", 1]], 6)
+    assert r"bad\x1b[2J\n? [train.py:7]" in printed(place)
+    assert printed(place, "--html")[:-1] == storage_at(locate(place)).read("report.html", 1 << 20).decode()
+    assert not checkpoints_at(locate(place)).steps()
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b'{"version":1,"ser', b"\0\xff", b"{}", b'{"version":2,"feeds":["a"],"serial":99}']
+)
+def test_a_torn_write_falls_back_to_the_other_copy_and_an_unreadable_launch_is_reported(tmp_path, content):
+    launch(tmp_path)
+    storage = storage_at(tmp_path)
+    (name,) = store.launch_names(storage)
+    record = store.read_launch(storage, name)
+    record.serial += 1
+    store.write_launch(storage, name, record)
+    first, second = (tmp_path / store.REPORT_DIRECTORY).iterdir()
+    first.write_bytes(content)
+    assert "1 failure," in printed(tmp_path)
+    second.write_bytes(content)
+    with pytest.raises(UsageError, match="damaged or from a newer release"):
+        printed(tmp_path)
+    launch(tmp_path)
+    assert "omitted as damaged or from a newer release: 1" in printed(tmp_path)
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_unusable_storage_costs_one_warning_and_not_the_summary(tmp_path, monkeypatch, caplog, hangs):
+    (tmp_path / "file").touch()
+    released = threading.Event()
+    if hangs:
+        monkeypatch.setattr(recorders, "FINISH_TIMEOUT_S", 0.1)
+        monkeypatch.setattr(store, "launch_names", lambda _: released.wait() and [])
+    summary = launch(tmp_path / "file")
+    released.set()
+    assert (summary.step, summary.failures, summary.report) == (9, 1, "")
+    assert caplog.text.count("Cannot write the job's report") == 1
+
+
+@pytest.mark.parametrize(
+    ("arguments", "problem"),
+    [
+        (["missing"], "no job is recorded in 'missing'"),
+        ([__file__], "cannot read"),
+        (["--json"], "need DIR"),
+        (["a", "--json", "--html"], "choose one"),
+        (["a", "--job=b"], "cannot be combined with --job"),
+    ],
+)
+def test_wrong_arguments_are_explained(arguments, problem):
+    with pytest.raises(UsageError, match=problem):
+        printed(*arguments)
+
+
+def test_the_page_needs_neither_the_web_extra_nor_pytorch(tmp_path):
+    launch(tmp_path)
+    code = (
+        "import sys; sys.modules.update(dict.fromkeys(['fastapi', 'starlette', 'uvicorn', 'torch']))\n"
+        "from procguard.cli.failures import report; report()"
+    )
+    assert b"node-1" in subprocess.check_output([sys.executable, "-c", code, tmp_path, "--html"])

@@ -1,0 +1,58 @@
+"""A job's report in a real browser, opened from a file."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.admin.report.journal import Journal, described
+from procguard.admin.report.page import render_page
+from procguard.admin.report.totals import build_report
+from procguard.wire.feed_messages import EventKind
+from tests.web import browser as browsers
+
+HOSTILE = [
+    "</script><script>window.injected = 1</script>",
+    '"><img src=x onerror="window.injected = 1">',
+    "<!--<script>",
+    "${window.injected = 1}`&lt;\\u003c",
+    "__proto__",
+    "节点" + "w" * 400,
+]
+
+
+@pytest.mark.parametrize("width", [1440, 390])
+def test_the_report_shows_hostile_names_as_text_and_loads_nothing(browser, tmp_path, width):
+    journal, hosts = Journal("token"), [f"\u202e{each}\x1b" for each in HOSTILE]
+    for number in range(len(hosts) + 1):
+        at = 1e9 + 10 * number
+        journal.started(number, hosts, at)
+        journal.stepped(5 * number + 1, at + 1)
+        journal.stepped(5 * number + 5, at + 5)
+        for text in hosts[number : number + 1]:
+            journal.add(described(EventKind.FAILURE, "", [text], text, text)._replace(seconds=3), at + 8)
+    journal.record.outcome = "finished"
+    (file := tmp_path / "report.html").write_text(render_page(build_report(HOSTILE[0], [journal.record])))
+    with browsers.page(browser, viewport={"width": width, "height": 900}, offline=True) as page:
+        requests = []
+        page.on("request", lambda request: requests.append(request.url))
+        page.goto(file.as_uri())
+
+        def texts(selector):
+            return [each.replace("\xa0", " ") for each in page.locator(selector).all_text_contents()]
+
+        assert page.inner_text("h1") == "Finished at step 35"
+        assert texts(".facts dd") == ["53.1 %", "1 min", "30 s", "6", "0"]
+        assert texts(".lost li :last-child") == ["18 s", "12 s", "none", "none", "none"]
+        for selector in (
+            ".lane > [title]",
+            ".hosts [title]",
+            ".root-cause code",
+            ".incident td:nth-child(4)",
+        ):
+            assert sorted(texts(selector)) == sorted(HOSTILE)
+        page.locator(".lane", has_text="__proto__").locator(".mark").click()
+        assert "failure: __proto__" in page.inner_text("tr:target")
+        assert page.evaluate("[window.injected, document.images.length]") == [None, 0]
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        assert [url for url in requests if not url.startswith("data:")] == [file.as_uri()]
+        assert page.problems == []
