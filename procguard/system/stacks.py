@@ -20,7 +20,7 @@ This is a separate signal because ``faulthandler`` supports only one output file
 """
 OUTER_FRAMES_MAX, INNER_FRAMES_MAX = 30, 30
 _FRAME = re.compile(r'^  File "(.*)", line (\d+),? in (.*)$', re.MULTILINE)
-_THREAD = re.compile(r"^(?:Current thread|Thread) (0x[0-9a-f]+).*$", re.MULTILINE)
+_THREAD = re.compile(r"^(?:(?:Current thread|Thread) (0x[0-9a-f]+)|Stack \(most recent).*$", re.MULTILINE)
 _ESCAPE = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8})")
 
 Stack = list[tuple[str, int, str]]
@@ -47,10 +47,11 @@ def parse_traceback(text: str) -> Stack:
 
 
 def parse_dump(text: str) -> dict[int, Stack]:
-    """Return the stacks in a ``faulthandler`` dump by thread ID. The main thread is last."""
+    """Return the stacks in a ``faulthandler`` dump by thread ID (0 if unnamed). The main thread is last."""
     _, *parts = _THREAD.split(_ESCAPE.sub(lambda escape: chr(int(escape[0][2:], 16)), text))
     return {
-        int(parts[at], 16): _truncate(parse_traceback(parts[at + 1])[::-1]) for at in range(0, len(parts), 2)
+        int(parts[at] or "0", 16): _truncate(parse_traceback(parts[at + 1])[::-1])
+        for at in range(0, len(parts), 2)
     }
 
 

@@ -45,7 +45,7 @@ ERROR_MARKER = "writtenByHook"
 _REGISTER_HANDLER_SOURCE = """\
 import contextlib, faulthandler, os
 with contextlib.suppress(OSError):
-    faulthandler.register(number, os.open(path, os.O_WRONLY | os.O_APPEND))
+    faulthandler.register(number, os.open(path, os.O_WRONLY | os.O_APPEND), all_threads=False)
 """
 
 
@@ -74,8 +74,10 @@ class Inspector:
         faulthandler.register(stacks.HOOK_SIGNAL, self._stacks_fd)
         if not faulthandler.is_enabled():
             faulthandler.enable(self._stacks_fd)
-        # Forked children inherit the stack dump handler. Spawned children install it when they unpickle
-        # multiprocessing's configuration.
+        # A child dumps only its main thread. Reading the frames of another one, which may be running while
+        # the main thread sleeps, can crash the process.
+        os.register_at_fork(after_in_child=self._register_in_fork)
+        # Spawned children install the handler when they unpickle multiprocessing's configuration.
         config = getattr(multiprocessing.current_process(), "_config", {})
         config["procguard_stacks"] = _RegisterInChild(f"{self._path}.stacks")
         with suppress(OSError), open(self._error_file, encoding="utf-8") as file:
@@ -92,6 +94,9 @@ class Inspector:
         sys.excepthook = excepthook
         self._exceptions.install()
         atexit.register(self._exit)
+
+    def _register_in_fork(self) -> None:
+        faulthandler.register(stacks.HOOK_SIGNAL, self._stacks_fd, all_threads=False)
 
     def attach_signal_thread(self) -> None:
         """Handle ``HOOK_SIGNAL`` on the calling thread, so that stack dumps do not interrupt the script."""

@@ -11,6 +11,7 @@ import linecache
 import os
 import pickle  # noqa: TID251 - the format of the flight recorder
 import re
+import subprocess
 import sys
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ import pytest
 from procguard.agent.hook import exceptions, waits
 from procguard.agent.hook.flight_recorder import FlightRecorder
 from procguard.agent.hook.inspector import Inspector
+from procguard.system.stacks import parse_dump
 from tests.agent.conftest import REPOSITORY
 
 INSPECT = """\
@@ -265,3 +267,26 @@ def test_a_rank_with_only_unnamed_process_groups_is_not_reported_as_having_destr
     native._dump_fr_trace = fake_trace_dump("", "0")
     state = Inspector("unused").state()
     assert (list(state["groups"]), state["has_left"]) == (["0"], True)
+
+
+DUMPS_IN_CHILD = """\
+import multiprocessing, signal, sys, threading, time
+def work():
+    threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+    signal.raise_signal(signal.SIGRTMIN + 10)
+if __name__ == "__main__":
+    from procguard.agent.hook.inspector import Inspector
+    Inspector("dump").install()
+    multiprocessing.get_context(sys.argv[1]).Process(target=work).start()
+"""
+
+
+@pytest.mark.parametrize("start_method", ["fork", "spawn"])
+def test_a_child_process_does_not_dump_its_other_threads_which_may_be_running(tmp_path, start_method):
+    (tmp_path / "train.py").write_text(DUMPS_IN_CHILD)
+    environ = os.environ | {"PYTHONPATH": str(REPOSITORY)}
+    subprocess.run(
+        [sys.executable, "train.py", start_method], cwd=tmp_path, env=environ, check=True, timeout=60
+    )
+    (stack,) = parse_dump((tmp_path / "dump.stacks").read_text()).values()
+    assert stack[-1][2] == "work"
