@@ -10,13 +10,17 @@ from collections.abc import Collection
 from functools import partial
 from typing import Any
 
+from torch.nn.parameter import is_lazy
+
 from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
+from procguard.adapters.torch.checkpointing.resumed_state import first_bytes
 from procguard.adapters.torch.checkpointing.settings import DATA_SEED, ScriptSettings
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.loop.state import loop_of
+from procguard.client.healing.shards import local
 from procguard.client.healing.state_tree import by_path, matches_any_key, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
@@ -51,6 +55,8 @@ class ManagerState:
         self._resumed: Resumed | None = None
         """The loaded checkpoint. Kept through the first step, because the script may register more parts."""
         self._unregistered_parts: set[str] = set()
+        self._trained: tuple[int, list[bytes]] = -1, []
+        """The step at which the training loop ended, and samples of its weights."""
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
         """Bind to the Manager's state. Another replica's checkpoint does not overwrite ``may_differ``."""
@@ -66,6 +72,8 @@ class ManagerState:
         parts = {name: functions.save() for name, functions in self._parts().items()}
         parts = {name: part for name, part in parts.items() if name != DISCOVERED_PART or part}
         progress = self._state.save_progress() | {"samples": self._samples_consumed()}
+        if self._sampler is not None and (length := self._sampler.samples_per_epoch):
+            progress["samples_per_epoch"] = length
         if self._sampler is not None and loop_of(self._sampler.manager).position.is_in_epoch:
             progress["in_epoch"] = 1
         return {"progress": progress, "state": parts}
@@ -130,6 +138,29 @@ class ManagerState:
             for name in sorted(self._unregistered_parts):
                 _log.warning("The state %r of the checkpoint was not registered, and is dropped", name)
 
+    def loop_ended(self) -> None:
+        if self._trained[0] != self.step:
+            self._trained = self.step, self._sample_weights()
+
+    def report_replaced_weights(self) -> None:
+        """This only warns, because a script may load its best or averaged weights to have them saved."""
+        step, samples = self._trained
+        if step == self.step and self._resumed is None and samples != self._sample_weights():
+            _log.warning(
+                "The script changed the weights after training, so the checkpoint of step %d holds the "
+                "changed ones. To keep the trained ones, call manager.finish_checkpoints() before the change",
+                step,
+            )
+
+    def _sample_weights(self) -> list[bytes]:
+        groups = self.model.optimizer.param_groups
+        return [
+            first_bytes(local(each))
+            for group in groups
+            for each in group["params"]
+            if each.requires_grad and not is_lazy(each)
+        ]
+
     def _checkpoint_name(self, key: str) -> str:
         if replacement := self._overrides.get(key):
             return replacement[0]
@@ -170,6 +201,9 @@ class ManagerState:
         samples, sampler = saved.get("samples"), self._sampler
         progress = {"batches_committed": saved["step"]} | saved
         if sampler is not None and samples is not None:
+            before, length = saved.get("samples_per_epoch"), sampler.samples_per_epoch
+            if before and length and before != length:  # keep the epoch, and the completed fraction of it
+                samples = _samples_to_batches(samples * length // before, sampler) * sampler.order.share_size
             shares, fixed = _samples_to_batches(samples, sampler), sampler.global_batch
             if fixed is None:
                 progress |= {"batches_committed": shares, "share_offset": 0}

@@ -96,7 +96,7 @@ class ResumedState:
         The bytes are needed because a write through ``.data`` does not increment the version counter.
         """
         return {
-            name: (internals.version_of(each), _first_bytes(local(each)))
+            name: (internals.version_of(each), first_bytes(local(each)))
             for name, each in self._parameters.items()
         }
 
@@ -140,7 +140,7 @@ def restore_hyperparameters(group: dict[str, Any], values: dict[str, Any]) -> No
             group[key] = value
 
 
-def _first_bytes(tensor: torch.Tensor) -> bytes:
+def first_bytes(tensor: torch.Tensor) -> bytes:
     values = tensor.detach().as_strided((min(FINGERPRINT_NUMEL, tensor.numel()),), (1,))
     return bytes(values.cpu().view(torch.uint8).tolist())
 

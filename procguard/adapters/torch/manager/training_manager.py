@@ -119,6 +119,14 @@ class TrainingManager(Manager):
         """
         return self._driver.steps(count)
 
+    def skip_batches(self, count: int, *, is_fixed: bool) -> None:
+        """Advance the data position between steps, on all ranks. ``is_fixed`` is for a fixed global batch."""
+        state = self._state
+        if is_fixed:
+            state.share_offset += count
+        else:
+            state.progress = state.progress._replace(batches=state.progress.batches + count)
+
     @property
     def ends_with_peer(self) -> bool:
         """Whether a peer has finished training, so that ``loader.epochs()`` or ``steps()`` must end too."""
@@ -230,6 +238,8 @@ class TrainingManager(Manager):
 
         Runs at most once per step, and automatically after ``loader.epochs()``, ``steps()`` and ``shutdown``.
         """
+        if self._saving:
+            self._saving.state.loop_ended()
         if self._verifier is not None:
             current = self._round if self._last_committed and not self.should_stop() else None
             self._verifier.verify_final_weights(current, partial(self._all_reduce, "max", timeout))
@@ -414,6 +424,8 @@ class TrainingManager(Manager):
         if is_complete:
             loop_of(self).end_updates()
             self.verify_final_weights(min(FINAL_WEIGHTS_CHECK_TIMEOUT, self._options.timeout))
+            if self._saving and not self._joined_with.group_rank:
+                self._saving.state.report_replaced_weights()
         self._driver.on_training_ended()
         self._stop_verifying()
         with suppress(ProcGuardError):

@@ -274,6 +274,52 @@ def test_a_changed_dataset_length_data_seed_and_dtype_are_reported(tmp_path, cap
         assert f"was {old} and is now {new}" in caplog.text
 
 
+@pytest.mark.parametrize("global_batch_size", [None, 4])
+@pytest.mark.parametrize(
+    ("steps", "length", "next_sample"), [(25, 80, 40), (25, 16, 8), (20, 80, 0), (20, 41, 2)]
+)
+def test_a_changed_dataset_length_keeps_the_epoch_and_its_completed_fraction(
+    tmp_path, global_batch_size, steps, length, next_sample
+):
+    for limit, size in ((steps, 40), (steps + 1, length)):
+        model, data = nn.Linear(1, 1), DataLoader(torch.arange(float(size))[:, None], 4)
+        options = {
+            "checkpoint_dir": tmp_path,
+            "global_batch_size": global_batch_size,
+            "check_outliers": False,
+        }
+        manager, model, optimizer, loader = prepare(
+            model, torch.optim.Adam(model.parameters()), data, **options
+        )
+        for _ in manager.steps(limit):
+            epoch, batch = loader.epoch, loader.take()
+            model(batch).mean().backward()
+            optimizer.step()
+        manager.shutdown()
+    assert (epoch, batch[0].item()) == (2, next_sample)
+
+
+@pytest.mark.parametrize("ending", ["replaces", "restores", "finishes first"])
+def test_the_final_checkpoint_has_the_trained_weights_or_a_warning(tmp_path, caplog, ending):
+    net, resumed = two_layers(), two_layers()
+    manager, model, optimizer, _ = prepare(
+        net, torch.optim.Adam(net.parameters()), None, checkpoint_dir=tmp_path
+    )
+    for _ in manager.steps(2):
+        model(torch.ones(2, 4)).mean().backward()
+        optimizer.step()
+    trained = {name: each.clone() for name, each in net.state_dict().items()}
+    if ending == "finishes first":
+        manager.finish_checkpoints()
+    net.load_state_dict(two_layers().state_dict())
+    if ending == "restores":
+        net.load_state_dict(trained)
+    manager.shutdown()
+    run("prepare", tmp_path, 2, resumed, [torch.optim.Adam(resumed.parameters())])
+    assert torch.equal(resumed[0].weight, trained["0.weight"]) == (ending != "replaces")
+    assert caplog.text.count("manager.finish_checkpoints()") == (ending == "replaces")
+
+
 def test_a_checkpoint_without_recorded_settings_resumes_without_a_report(tmp_path, caplog):
     shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
     assert train(tmp_path, 6)[1] == 5
