@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import accelerate
@@ -19,7 +20,7 @@ from lightning.pytorch.loggers import TensorBoardLogger
 from torch.utils.data import DataLoader, TensorDataset
 
 from procguard.adapters.accelerate import Accelerator
-from procguard.adapters.lightning import ProcGuardStrategy
+from procguard.adapters.lightning import ProcGuardStrategy, shared_timers
 from procguard.adapters.transformers import ProcGuardTrainer
 from tests.adapters.torch.programs import await_file
 
@@ -76,7 +77,7 @@ def options_of(use_procguard):
     )
 
 
-def lightning_recipe(use_procguard):
+def lightning_recipe(use_procguard, callbacks=()):
     layer, data = regression()
 
     class Module(lightning.LightningModule):
@@ -113,7 +114,7 @@ def lightning_recipe(use_procguard):
         accelerator="cpu",
         devices=STEP_SIZE // size // 2 or 1,
         max_epochs=EPOCHS,
-        callbacks=[best],
+        callbacks=[best, *callbacks],
         logger=TensorBoardLogger("logs"),
         log_every_n_steps=1,
         enable_progress_bar=False,
@@ -121,6 +122,30 @@ def lightning_recipe(use_procguard):
     )
     trainer.fit(module, DataLoader(data, size))
     return {"weights": flat(module), "total": module.total, "best": best.best_model_path}
+
+
+def timed_checkpoints_recipe(use_procguard):
+    """An hour passes in every fourth step, but only on the clock of replica 1."""
+
+    class Hourly(ModelCheckpoint):
+        def on_before_backward(self, trainer, module, loss):
+            module.log("step_loss", loss, sync_dist=True)
+            if use_procguard and os.environ["REPLICA_GROUP_ID"] == "1":
+                shared_timers.monotonic = lambda: time.monotonic() + 3600 * (trainer.global_step % 4 == 3)
+
+    when = {"train_time_interval": timedelta(hours=1)} if use_procguard else {"every_n_train_steps": 4}
+    timed = Hourly("timed", "{step}-{step_loss:.3f}", monitor="step_loss", save_top_k=2, **when)
+    result = lightning_recipe(use_procguard, [timed])
+    return result | {"kept": sorted(Path(each).name for each in timed.best_k_models)}
+
+
+class ShortEpochs(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_epoch_stop = state.global_step in (2, 5, 11)
+
+
+def short_epochs_recipe(use_procguard):
+    return transformers_recipe(use_procguard, [ShortEpochs()])
 
 
 class Warmup(transformers.TrainerCallback):
@@ -146,7 +171,7 @@ class Warmup(transformers.TrainerCallback):
         self.steps = state["steps"]
 
 
-def transformers_recipe(use_procguard):
+def transformers_recipe(use_procguard, callbacks=()):
     layer, data = regression()
 
     class Model(torch.nn.Module):
@@ -185,7 +210,7 @@ def transformers_recipe(use_procguard):
         arguments,
         train_dataset=[{"inputs": inputs, "labels": labels} for inputs, labels in data],
         optimizers=(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), None),
-        callbacks=[warmup],
+        callbacks=[warmup, *callbacks],
         **options,
     )
     loss = trainer.train().training_loss

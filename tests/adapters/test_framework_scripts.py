@@ -118,3 +118,16 @@ def test_accelerate_lr_schedule_and_early_stopping_are_unaffected_by_a_killed_re
     for result in results:
         assert result["stopped_at"] == plain["stopped_at"] == 14
         assert result["rate"] == pytest.approx(plain["rate"])
+
+
+def test_replicas_whose_clocks_differ_keep_the_same_time_based_checkpoints(compare, tmp_path):
+    plain, results = compare("timed_checkpoints_recipe", ranks=2)
+    assert len(plain["kept"]) == 2
+    assert [each["kept"] for each in results] == [plain["kept"]] * 4
+    assert sorted(each.name for each in (tmp_path / "timed").iterdir()) == plain["kept"]
+
+
+def test_should_epoch_stop_continues_with_the_next_epoch_despite_a_killed_replica(compare):
+    plain, results = compare("short_epochs_recipe", ranks=2)
+    assert plain["totals"][-1] == 11
+    assert [each["totals"] for each in results] == [plain["totals"]] * 4

@@ -16,6 +16,7 @@ from typing import Any
 from lightning.fabric.utilities.init import _materialize_distributed_module
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, Timer
+from lightning.pytorch.callbacks.early_stopping import EarlyStoppingReason
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.loggers.csv_logs import ExperimentWriter
 from lightning.pytorch.loops.loop import _Loop
@@ -26,6 +27,8 @@ from lightning.pytorch.trainer import call
 from torch import Tensor
 
 from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, AtomicCheckpointIO
+from procguard.adapters.lightning.module_modes import load_modes, read_modes
+from procguard.adapters.lightning.shared_timers import Interval
 from procguard.client.healing.shards import local
 
 LOGGER_STEP_KEY = "batches_that_stepped"
@@ -42,6 +45,8 @@ REPLICA_LOCAL_KEYS = (
 METRICS_KEY = "callback_metrics"
 """The key of the latest metrics, which a healing replica needs if it missed a validation."""
 VALIDATION_METRIC_NAMES_KEY = "validation_metrics"
+MODES_KEY = "module_modes"
+EARLY_STOP_KEY = "stopped_early"
 REPLACED_WEIGHTS_KEY = "replaced_weights"
 """The key of any weights that a checkpoint hook saves in place of the module's, such as EMA weights."""
 
@@ -119,6 +124,25 @@ class TrainingLoops:
         self.has_validated = False
         """Whether a validation has run. Until then, the names of the validation metrics are unknown."""
         self._validation_metrics: set[str] = set()
+        self._initial_modes: dict[str, bool] = {}
+        self._limits = ""
+        self._early_stop: str | None = None
+        """The limits of the training that ``EarlyStopping`` has ended."""
+
+    def begin_training(self) -> None:
+        """Record what the script has set up, before a checkpoint or a peer's state replaces it."""
+        trainer = self._trainer
+        self._initial_modes = read_modes(trainer.lightning_module)
+        rules = [
+            (each.state_key, each.patience, each.min_delta, each.stopping_threshold)
+            for each in trainer.early_stopping_callbacks
+        ]
+        self._limits = repr((trainer.max_epochs, trainer.max_steps, rules))
+
+    def take_early_stop(self) -> bool:
+        """Return whether ``EarlyStopping`` ended the loaded training, and the limits are still the same."""
+        stop, self._early_stop = self._early_stop, None
+        return stop == self._limits
 
     @property
     def epochs_done(self) -> int:
@@ -139,6 +163,9 @@ class TrainingLoops:
         a higher limit continues it.
         """
         self._step_start_counters = self._counters()
+        reasons = {each.stopping_reason for each in self._trainer.early_stopping_callbacks}
+        has_stopped = self._trainer.should_stop and reasons - {EarlyStoppingReason.NOT_STOPPED}
+        self._early_stop = self._limits if has_stopped else None
         if not self._epoch.batch_progress.is_last_batch:
             for counters in self._step_start_counters[EPOCH_PROGRESS_KEY].values():
                 counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
@@ -157,9 +184,15 @@ class TrainingLoops:
     def is_logging(self) -> bool:
         return bool(self._trainer._logger_connector.should_update_logs)
 
-    @property
-    def validates_by_time(self) -> bool:
-        return self._trainer._val_check_time_interval is not None
+    def time_intervals(self) -> list[Interval]:
+        found = [
+            Interval(each, "_last_time_checked", each._train_time_interval.total_seconds())
+            for each in self._trainer.callbacks
+            if isinstance(each, ModelCheckpoint) and each._train_time_interval is not None
+        ]
+        if (seconds := self._trainer._val_check_time_interval) is not None:
+            found.append(Interval(self._trainer, "_last_val_time", seconds))
+        return found
 
     def validation_metrics(self) -> set[str]:
         """Return the names of all metrics that this replica or a peer has logged during validation."""
@@ -184,7 +217,8 @@ class TrainingLoops:
             or (is_plateau and config_or_callback.interval == "step")
         ):
             return bool(trained)
-        validates_last = trainer.val_check_interval == 1.0 and trainer.check_val_every_n_epoch == 1
+        interval = getattr(trainer, "val_check_interval", None)  # missing if it is a duration
+        validates_last = interval == 1.0 and trainer.check_val_every_n_epoch == 1
         if not after_validation and (not validates_last or any(each.on_epoch for each in trained)):
             return True
         return self.has_validated and not _logged_metadata(self._epoch.val_loop._results, metric)
@@ -214,6 +248,7 @@ class TrainingLoops:
             MANAGER_KEY: self.state_dict(),
             METRICS_KEY: dict(self._trainer._logger_connector._callback_metrics),
             VALIDATION_METRIC_NAMES_KEY: sorted(self.validation_metrics()),
+            MODES_KEY: read_modes(self._trainer.lightning_module),
         }
 
     def checkpoint_state(self) -> dict[str, Any]:
@@ -225,7 +260,10 @@ class TrainingLoops:
             if not _is_same_tensor(each, live.get(name))
         }
         return {name: part for name, part in state.items() if name not in MODEL_AND_OPTIMIZER_KEYS} | {
-            REPLACED_WEIGHTS_KEY: replaced
+            REPLACED_WEIGHTS_KEY: replaced,
+            # Only what training has changed, so that an edit of the script's setup takes effect.
+            MODES_KEY: dict(sorted(state[MODES_KEY].items() - self._initial_modes.items())),
+            EARLY_STOP_KEY: self._early_stop,
         }
 
     @property
@@ -236,6 +274,7 @@ class TrainingLoops:
         """Before the first epoch, load the state from a ProcGuard checkpoint or from a peer."""
         self._step_start_counters = self._counters()
         self.load(state)
+        self._early_stop = state.get(EARLY_STOP_KEY)
         epochs = state[MANAGER_KEY][EPOCH_PROGRESS_KEY]["total"]
         self._mid_epoch_counters = state[MANAGER_KEY] if epochs["started"] > epochs["processed"] else None
 
@@ -283,6 +322,7 @@ class TrainingLoops:
         for callback in trainer.callbacks:
             if isinstance(callback, BaseFinetuning):  # on_fit_start restores the optimizer's param groups
                 callback.on_fit_start(trainer, trainer.lightning_module)
+        load_modes(trainer.lightning_module, state.get(MODES_KEY, {}))
         connector.restore_precision_plugin_state()
         if "optimizer_states" in state:
             connector.restore_optimizers_and_schedulers()
@@ -309,10 +349,7 @@ class TrainingLoops:
         """
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
-            # Averaging is a collective, so skip it for time-based intervals, which elapse at different steps
-            # on different replicas.
-            if callback._train_time_interval is None and not self.validates_by_time:
-                average_metrics(callback, metrics, self.validation_metrics())
+            average_metrics(callback, metrics, self.validation_metrics())
             type(callback)._save_topk_checkpoint(callback, trainer, metrics)
 
         def check_time(timer: Any, trainer: Any) -> None:

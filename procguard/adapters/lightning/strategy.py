@@ -21,6 +21,7 @@ from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, is_written
 from procguard.adapters.lightning.internals import (
     METRICS_KEY,
     MODEL_AND_OPTIMIZER_KEYS,
+    MODES_KEY,
     VALIDATION_METRIC_NAMES_KEY,
     TrainingLoops,
     share_log_directory,
@@ -28,9 +29,10 @@ from procguard.adapters.lightning.internals import (
 from procguard.adapters.lightning.job_metrics import average_metrics
 from procguard.adapters.lightning.log_directories import LogDirectories
 from procguard.adapters.lightning.ranks import ReplicaStrategy
+from procguard.adapters.lightning.shared_timers import SharedTimers
 from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
-from procguard.adapters.lightning.unsupported_options import BATCH_COUNT_EXAMPLES, reject_unsupported_options
+from procguard.adapters.lightning.unsupported_options import reject_unsupported_options
 from procguard.adapters.torch import ElasticLoader, TrainingManager
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
@@ -125,6 +127,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._has_healed = False
         """Whether a peer's state was loaded after ``on_train_batch_start`` ran for the current batch."""
         self._logged_replicas = 0
+        self._timers = SharedTimers()
+        self._is_first_fit = True
         self._loaded_checkpoint: dict[str, Any] | None = None
 
     @property
@@ -155,7 +159,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             self.root_device,
             self._heal,
             self._healing_state,
-            ["callbacks", METRICS_KEY, VALIDATION_METRIC_NAMES_KEY, LOGGER_VERSIONS_KEY],
+            ["callbacks", METRICS_KEY, MODES_KEY, VALIDATION_METRIC_NAMES_KEY, LOGGER_VERSIONS_KEY],
             [trainer.lightning_module, *trainer.callbacks],
         )
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
@@ -213,6 +217,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         )
         self._restore_data_position()
         manager, loops, optimizer = self.manager, self._loops, self.optimizers[0]
+        loops.begin_training()
+        self._timers = SharedTimers(loops.time_intervals())
         if manager.stops_on_sigterm:
             loops.remove_sigterm_handler()
         manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
@@ -224,6 +230,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._replica.start(
             manager, state, self.optimizers, VERIFIED_STATE_KEYS, lambda: self._loaders[0].loader.epoch
         )
+        self._trainer.should_stop |= loops.take_early_stop() and self._is_first_fit
+        self._is_first_fit = False
         if loops.resumes_within_epoch:
             self._replica.before_epoch_hooks(manager, optimizer, StateFns(loops.load, loops.checkpoint_state))
         self._has_started_training = True
@@ -250,6 +258,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._loaded_checkpoint = None  # discard a checkpoint that was loaded only for validation
         if self._manager is not None:
             self._loops.restore_callbacks()
+            self._timers.close()
             # Lightning exits with code 0 after SIGTERM, so report explicitly that training has not finished.
             self._manager.shutdown(finished=False if self._trainer.received_sigterm else None)
             del self._writer
@@ -283,6 +292,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             )
 
     def _before_batch(self) -> None:
+        self._timers.hold()
         if not self._is_retrying and not self.manager.is_in_step():
             self._loops.begin_step()
 
@@ -366,9 +376,11 @@ class ProcGuardStrategy(ReplicaStrategy):
                 "every batch"
             )
         self._reject_replica_local_metrics()
+        self._timers.vote(self.manager, self.root_device)
         self._writer.flush()
         if not self.manager.should_commit():
             raise _StepNotCommitted
+        self._timers.release(self.broadcast)
         self.model.on_commit()
         self._log_directories.has_committed = True
         self._trainer.should_stop |= self._ends_schedule
@@ -398,12 +410,6 @@ class ProcGuardStrategy(ReplicaStrategy):
         for each in (*plateaus, *self._trainer.early_stopping_callbacks):
             is_plateau = each in plateaus
             component = "ReduceLROnPlateau" if is_plateau else "EarlyStopping"
-            if self._loops.validates_by_time:
-                raise UsageError(
-                    f"{component} does not support a time-based val_check_interval, because replicas would "
-                    "validate at different steps; specify a number of batches: "
-                    f"Trainer({BATCH_COUNT_EXAMPLES['val_check_interval']})"
-                )
             if self._loops.monitors_training_metric(each, is_plateau):
                 raise UsageError(
                     f"{component} monitors {each.monitor!r}, a training metric that differs between "

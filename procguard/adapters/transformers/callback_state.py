@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
-from transformers.trainer_callback import ExportableState
+from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
 from procguard.adapters.torch.trainers.change_summary import summarize
 from procguard.adapters.torch.trainers.event_files import remove_own_events
@@ -73,6 +73,15 @@ class CallbackState:
                     type(callback).__name__,
                     ", ".join(changed),
                 )
+
+
+def is_out_of_patience(trainer: Any) -> bool:
+    """Other callbacks do not count: one that stops at a time limit expects the next run to continue."""
+    return any(
+        each.early_stopping_patience_counter >= max(1, each.early_stopping_patience)
+        for each in trainer.callback_handler.callbacks
+        if isinstance(each, EarlyStoppingCallback)
+    )
 
 
 def _has_state_dict(callback: Any) -> bool:

@@ -8,13 +8,30 @@ long epoch, and this module derives the real epoch boundaries from ``global_step
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from transformers import TrainerCallback
 
+SKIPPED_STEPS_FILE = "procguard_skipped_steps.txt"
+
 
 class SkipEpochEnd(Exception):
     """Raised to suppress the ``on_epoch_end`` event that Trainer emits when its loop exits."""
+
+
+class DeferredEpochStop(TrainerCallback):
+    """Delays ``should_epoch_stop`` until the step ends, since peers need its gradients. Must come last."""
+
+    _is_requested = False
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._is_requested |= control.should_epoch_stop
+        control.should_epoch_stop = False
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        control.should_epoch_stop |= self._is_requested
+        self._is_requested = False
 
 
 class Epochs(TrainerCallback):
@@ -28,18 +45,56 @@ class Epochs(TrainerCallback):
         self.has_begun = self._has_ended = False
         self.needs_step_hooks = False
         """Whether the callbacks' ``on_step_begin`` must run again, because the replica healed mid-step."""
+        self._skipped = 0
+        """The steps that ``should_epoch_stop`` has cut from epochs."""
+
+    @property
+    def position(self) -> int:
+        """The step that the job would be at if all its epochs had been complete."""
+        return int(self._trainer.state.global_step + self._skipped)
+
+    @property
+    def is_at_limit(self) -> bool:
+        """Like Trainer, end at ``max_steps``, or after as many epochs as those steps normally take."""
+        state = self._trainer.state
+        end = state.max_steps + -state.max_steps % self._steps_per_epoch
+        return bool(state.global_step >= state.max_steps or self.position >= end)
+
+    def end_if_requested(self, skip_data: Callable[[int], None]) -> bool:
+        """Handle ``should_epoch_stop``, which would end Trainer's only epoch. Return whether one ended."""
+        trainer = self._trainer
+        control = trainer.control
+        is_requested, control.should_epoch_stop = control.should_epoch_stop, False
+        if not is_requested or self._has_ended or self.is_at_limit:
+            return False
+        self._skipped += -self.position % self._steps_per_epoch
+        skip_data(self.position // self._steps_per_epoch)
+        control.should_training_stop |= self.is_at_limit
+        trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, control)
+        trainer.control.should_epoch_stop, self._has_ended = False, True
+        return True
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self.has_begun = True
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._before_epoch()
-        if state.global_step % self._steps_per_epoch:
+        if self.position % self._steps_per_epoch:
             self._trainer.on_epoch_resumed()
 
     def state(self) -> dict[str, Any]:
-        """Return the state that a healing replica needs: whether the current epoch has ended."""
-        return {"has_ended": self._has_ended}
+        return {"has_ended": self._has_ended, "skipped": self._skipped}
+
+    def resume(self, state: dict[str, Any]) -> None:
+        self._skipped = state.get("skipped", 0)
+
+    def save(self, checkpoint: Path) -> None:
+        if self._skipped:
+            (checkpoint / SKIPPED_STEPS_FILE).write_text(str(self._skipped))
+
+    def load(self, checkpoint: Path) -> None:
+        if (file := checkpoint / SKIPPED_STEPS_FILE).exists():
+            self._skipped = int(file.read_text())
 
     def on_heal(self, peer_state: dict[str, Any], step_before: int) -> bool:
         """If the heal moved this replica into a new epoch, call ``on_epoch_begin`` and return True.
@@ -49,14 +104,13 @@ class Epochs(TrainerCallback):
             step_before: this replica's ``global_step`` before the heal.
         """
         self.needs_step_hooks = True
+        epoch_before = (step_before + self._skipped) // self._steps_per_epoch
+        self.resume(peer_state)
         if not self.has_begun:  # Trainer is about to call ``on_epoch_begin`` itself
             return False
         trainer, had_ended = self._trainer, self._has_ended
         self._has_ended = peer_state["has_ended"]
-        is_same = (
-            step_before // self._steps_per_epoch == trainer.state.global_step // self._steps_per_epoch
-            and not had_ended
-        )
+        is_same = epoch_before == self.position // self._steps_per_epoch and not had_ended
         if self._has_ended or is_same:
             return False
         trainer.control = trainer.callback_handler.on_epoch_begin(
@@ -72,12 +126,12 @@ class Epochs(TrainerCallback):
         return control
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-        state.epoch = state.global_step / self._steps_per_epoch
+        state.epoch = self.position / self._steps_per_epoch
         if self._trainer.manager.should_stop():
             control.should_training_stop = control.should_save = True
-        if (
-            state.global_step % self._steps_per_epoch or state.global_step >= state.max_steps
-        ):  # Trainer itself calls ``on_epoch_end`` for the last epoch
+        control.should_training_stop |= self.is_at_limit
+        # Trainer itself calls ``on_epoch_end`` for the last epoch.
+        if self.position % self._steps_per_epoch or self.is_at_limit:
             return control
         control = self._trainer.callback_handler.on_epoch_end(args, state, control)
         self._has_ended = True
@@ -92,7 +146,7 @@ class Epochs(TrainerCallback):
         """
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
-        is_interrupted = is_interrupted and state.global_step % self._steps_per_epoch != 0
+        is_interrupted = is_interrupted and self.position % self._steps_per_epoch != 0
         # Also hide the event after a mid-epoch stop. The run that resumes from the checkpoint will emit it.
         if self._has_ended or (is_interrupted and manager.has_checkpoints):
             raise SkipEpochEnd

@@ -25,6 +25,7 @@ from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.held_modules import HeldModules
 from procguard.adapters.transformers.totals import JobTotals
+from procguard.adapters.transformers.training_data import TrainingData
 
 LOSS_START_STEP_ATTRIBUTES = ("_own_losses_start_step", "_initial_global_step", "_globalstep_last_logged")
 """The attributes that hold the step at which a running average of the loss starts.
@@ -59,6 +60,8 @@ class BaseTrainer(Trainer):
     _writer: CheckpointWriter
     _totals: JobTotals
     _epochs: Epochs
+    _data: TrainingData
+    _has_stopped_early = False
     _held: HeldModules
     control: Any
     _total_loss_scalar: float
@@ -128,7 +131,7 @@ class BaseTrainer(Trainer):
         return prepared
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
-        if self._manager is not None and self.state.global_step >= self.state.max_steps:
+        if self._manager is not None and (self._epochs.is_at_limit or self._has_stopped_early):
             return
         # On resume, Trainer iterates over its loader to skip batches. Pass an empty loader, because the real
         # batches come from ``get_batch_samples``. Give the loader its own ``Generator``, so that iterating
@@ -142,6 +145,17 @@ class BaseTrainer(Trainer):
             self.control.should_training_stop = True
             if not self._writer.requested:  # if a save was already requested at this step, do not repeat it
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        """End the epoch on request: first so that a checkpoint includes that, then for ``on_evaluate``."""
+        self._end_epoch_if_requested()
+        super()._maybe_log_save_evaluate(*args, **kwargs)
+        if self._end_epoch_if_requested():
+            super()._maybe_log_save_evaluate(*args, **kwargs)
+            self.control.should_epoch_stop = False
+
+    def _end_epoch_if_requested(self) -> bool:
+        return self._manager is not None and self._epochs.end_if_requested(self._data.skip_to_epoch)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         if self._manager is None:
@@ -170,6 +184,7 @@ class BaseTrainer(Trainer):
             # Restore the best checkpoint's path, which Trainer may have pointed at the staging directory.
             self.state.best_model_checkpoint = best
             if is_first_rank:
+                self._epochs.save(directory)
                 self.state.save_to_json(str(directory / TRAINER_STATE_NAME))
         if is_first_rank:
             rotate_checkpoints(str(checkpoint_path.parent), self.args.save_total_limit, best, use_mtime=True)

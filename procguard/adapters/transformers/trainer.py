@@ -26,8 +26,8 @@ from procguard.adapters.torch.trainers.checkpoint_directory import is_complete, 
 from procguard.adapters.torch.trainers.checkpoint_writer import CheckpointWriter, warn_save_skipped
 from procguard.adapters.torch.trainers.evaluation import evaluation
 from procguard.adapters.torch.wrappers.prepared import PreparedModel
-from procguard.adapters.transformers.callback_state import CallbackState
-from procguard.adapters.transformers.epochs import Epochs
+from procguard.adapters.transformers.callback_state import CallbackState, is_out_of_patience
+from procguard.adapters.transformers.epochs import DeferredEpochStop, Epochs
 from procguard.adapters.transformers.generations import Generations
 from procguard.adapters.transformers.held_modules import HeldModules
 from procguard.adapters.transformers.internals import (
@@ -154,6 +154,7 @@ class ProcGuardTrainer(BaseTrainer):
             )
         self._remaining_batches, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
         self._held, self._generations, self._step_losses = HeldModules(self), None, []
+        self._has_stopped_early = False
         self._manager = manager = replica.join(
             self.args.device,
             self._heal,
@@ -206,6 +207,8 @@ class ProcGuardTrainer(BaseTrainer):
             self._generations = Generations(self, data.torchrun, self._loader.sampler)
         loop_of(self.manager).batches_can_move = not generates_samples(self)
         self.pop_callback(Epochs)
+        self.pop_callback(DeferredEpochStop)
+        self.add_callback(DeferredEpochStop)
         self._epochs = Epochs(self, data.steps_per_epoch(), self._held.train_begun)
         self.callback_handler.callbacks.insert(0, self._epochs)
         self.manager.require_alike(f"trainer: {max_steps} steps")
@@ -251,6 +254,7 @@ class ProcGuardTrainer(BaseTrainer):
         # ``_reducer`` wraps the model only to install the gradient-averaging hooks.
         self._reducer = PreparedModel(self.manager, model, replica.parallelism.local_group, None)
         if resume_from_checkpoint:
+            self._epochs.load(Path(resume_from_checkpoint))
             self._held.load(Path(resume_from_checkpoint), replica.rank)
             if not resume_from(self.manager, self._loader, Path(resume_from_checkpoint)):
                 resume(self.manager, self._data.progress_at(self.state.global_step))
@@ -260,7 +264,10 @@ class ProcGuardTrainer(BaseTrainer):
         state = ManagerState(
             trained, self._loader.sampler, {DEFAULT_PART: ("transformers", self._other_state)}
         )
-        replica.start(self.manager, state, [self.optimizer], VERIFIED_STATE_KEYS, lambda: self._loader.epoch)
+        has_healed = replica.start(
+            self.manager, state, [self.optimizer], VERIFIED_STATE_KEYS, lambda: self._loader.epoch
+        )
+        self._has_stopped_early &= not has_healed
         self._data.align_repeats()
 
     def _check_replicas(self, count: int) -> None:
@@ -437,6 +444,8 @@ class ProcGuardTrainer(BaseTrainer):
         self._held.load_state_dict(state.get(MODULES, {}))
         own = {name: getattr(self.state, name) for name in FIELDS_FROM_TRAINING_ARGS}
         load_progress(self, state[PROGRESS])
+        self._epochs.resume(state.get(EPOCHS, {}))
+        self._has_stopped_early = own["max_steps"] <= self.state.max_steps and is_out_of_patience(self)
         if TOTALS in state:
             self._totals.load_state_dict(state[TOTALS])
         for name, value in own.items():

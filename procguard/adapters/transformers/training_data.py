@@ -163,6 +163,14 @@ class TrainingData:
         seed = self._manager.order_seed
         return progress if seed is None else progress | {"order_seed": seed}
 
+    def skip_to_epoch(self, epoch: int) -> None:
+        """Does nothing for a stream, or for repeated batches, whose position must follow the step number."""
+        if self.loader.is_streaming or (self.torchrun is not None and self.torchrun.layout.repeats > 1):
+            return
+        sampler = self.loader.sampler
+        shares = -(-epoch * self.size() // sampler.order.share_size) - sampler.step_shares.stop
+        self._manager.skip_batches(max(0, shares), is_fixed=sampler.global_batch is not None)
+
     def align_repeats(self) -> None:
         """After a resume with another batch size, return to a position at which repeated batches line up."""
         if self.torchrun is not None and self.torchrun.layout.repeats > 1 and self._manager.share_offset:

@@ -81,8 +81,9 @@ def trainer(directory: Path, **arguments: Any) -> Any:
         "enable_progress_bar": False,
         "enable_model_summary": False,
         "logger": False,
+        "strategy": ProcGuardStrategy(),
     }
-    return lightning.Trainer(strategy=ProcGuardStrategy(), accelerator="cpu", **(options | arguments))
+    return lightning.Trainer(accelerator="cpu", **(options | arguments))
 
 
 @pytest.fixture(scope="module")
@@ -318,6 +319,48 @@ def test_a_healed_replica_trains_the_layers_that_backbone_finetuning_unfroze_on_
     assert behind.trained == ahead.trained == (True, 2)
 
 
+@pytest.mark.parametrize("source", ["peer", "checkpoint"])
+def test_layer_modes_that_an_earlier_epoch_changed_are_restored(tmp_path: Path, source: str) -> None:
+    class WithNorm(FinetunedModel):
+        def __init__(self, state: Any = None) -> None:
+            super().__init__(state)
+            self.backbone = torch.nn.Sequential(self.backbone, torch.nn.BatchNorm1d(1), torch.nn.Dropout())
+            self.layer[0] = self.backbone
+            self.backbone.weight = self.backbone[0].weight
+
+        def on_train_epoch_start(self) -> None:
+            if self.current_epoch == 1:
+                self.backbone[1].track_running_stats = False
+                self.backbone[2].eval()
+
+    state = None
+    for epochs in (3, 4):
+        module = WithNorm(state)
+        strategy = ProcGuardStrategy(checkpoint_dir=tmp_path if source == "checkpoint" else None)
+        trainer(tmp_path, strategy=strategy, max_epochs=epochs).fit(module, batches())
+        assert (module.backbone[1].track_running_stats, module.backbone[2].training) == (False, False)
+        state = module.state if source == "peer" else None
+
+
+@pytest.mark.parametrize("interval", [1.0, 3, timedelta(0)])
+def test_a_job_that_stopped_early_trains_again_only_with_other_limits(tmp_path: Path, interval: Any) -> None:
+    def fit(epochs: int) -> int:
+        training = trainer(
+            tmp_path,
+            strategy=ProcGuardStrategy(checkpoint_dir=tmp_path),
+            callbacks=[EarlyStopping("val_loss", min_delta=1e9, patience=1, check_on_train_epoch_end=False)],
+            enable_checkpointing=False,
+            val_check_interval=interval,
+            max_epochs=epochs,
+        )
+        training.fit(PlateauModel("val_loss"), batches(), batches())
+        return training.global_step
+
+    stopped_at = {1.0: 20, 3: 6}.get(interval, 2)
+    assert [fit(9), fit(9), fit(9)] == [stopped_at] * 3
+    assert fit(10) > stopped_at
+
+
 class Healing(LinearModel):
     """A module that loads ``state`` in its first step, as a healing replica does.
 
@@ -404,10 +447,7 @@ class PlateauModel(LinearModel):
 
 
 def test_early_stopping_and_reduce_lr_on_plateau_may_monitor_only_validation_metrics(tmp_path: Path) -> None:
-    """Monitoring a training metric raises ``UsageError``.
-
-    So does ``ReduceLROnPlateau`` with a time-based ``val_check_interval``.
-    """
+    """Monitoring a training metric raises ``UsageError``, also with a time-based validation."""
 
     def fit(scheduler_metric: str, early_stopping_metric: str) -> None:
         stopping = trainer(
@@ -423,9 +463,9 @@ def test_early_stopping_and_reduce_lr_on_plateau_may_monitor_only_validation_met
         fit("loss", "val_loss")
     with pytest.raises(UsageError, match="EarlyStopping monitors 'loss'"):
         fit("val_loss", "loss")
-    with pytest.raises(UsageError, match=r"ReduceLROnPlateau.*val_check_interval=100"):
+    with pytest.raises(UsageError, match="ReduceLROnPlateau monitors 'loss'"):
         trainer(tmp_path, max_steps=1, val_check_interval="00:00:01:00").fit(
-            PlateauModel("val_loss"), batches(), batches()
+            PlateauModel("loss"), batches(), batches()
         )
 
 

@@ -84,7 +84,12 @@ class Trainer(ProcGuardTrainer):  # type: ignore[misc]
     """A trainer that reports an error in every third ``compute_loss``, which discards the step."""
 
     def __init__(
-        self, directory: Path, accumulation_steps: int = 1, callbacks: Any = (), **arguments: Any
+        self,
+        directory: Path,
+        accumulation_steps: int = 1,
+        callbacks: Any = (),
+        options: Any = (),
+        **arguments: Any,
     ) -> None:
         self.tries = 0
         self.fails = False
@@ -99,7 +104,7 @@ class Trainer(ProcGuardTrainer):  # type: ignore[misc]
         quiet = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "logging_strategy": "no"}
         settings = TrainingArguments(str(directory), **(defaults | quiet | arguments))
         rows = [{"number": number} for number in range(SAMPLES)]
-        extra = {"callbacks": [self.recorder, *callbacks]}
+        extra = {"callbacks": [self.recorder, *callbacks], **dict(options)}
         super().__init__(LinearModel(), settings, train_dataset=rows, eval_dataset=rows, replicas=1, **extra)
 
     def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
@@ -578,3 +583,40 @@ def test_state_can_be_loaded_onto_the_indexed_cpu_device_that_older_trainers_use
     torch.save(torch.arange(3), tmp_path / "optimizer.pt")
     loaded = torch.load(tmp_path / "optimizer.pt", map_location=torch.device("cpu", 0), weights_only=True)
     assert loaded.tolist() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("hook", ["on_step_end", "on_substep_end", "on_save"])
+@pytest.mark.parametrize("is_built_in", [False, True])
+def test_should_epoch_stop_skips_the_rest_of_the_epoch_also_across_a_resume(tmp_path, hook, is_built_in):
+    is_substep, short = hook == "on_substep_end", TrainerCallback()
+
+    def cut(args, state, control, **kwargs):
+        control.should_epoch_stop = state.global_step + is_substep == 2
+
+    setattr(short, hook, cut)
+    options = {"checkpoint_dir": tmp_path / "own"} if is_built_in else {}
+    options |= {} if is_substep else {"global_batch_size": 6}
+    first, again = (
+        Trainer(
+            tmp_path,
+            1 + is_substep,
+            [short],
+            options,
+            num_train_epochs=epochs,
+            train_sampling_strategy="sequential",
+        )
+        for epochs in (2, 3)
+    )
+    first.train()
+    assert first.recorder.epochs == [("begin", 0), ("end", 2), ("begin", 2), ("end", 7)]
+    again.train(resume_from_checkpoint=not is_built_in)
+    assert again.recorder.epochs == [("begin", 7), ("end", 12)]
+    assert (first.recent[-1], again.recent[0], again.state.epoch) == ([27, 28, 29], [0, 1, 2], 3)
+
+
+def test_a_job_that_stopped_early_trains_again_only_with_more_patience_or_steps(tmp_path):
+    def train(patience, steps):
+        callbacks, options = [EarlyStoppingCallback(patience, 1e9)], {"checkpoint_dir": tmp_path / "own"}
+        return Trainer(tmp_path, 1, callbacks, options, max_steps=steps, **KEEPS_BEST).train().global_step
+
+    assert [train(2, 20), train(2, 20), train(4, 20), train(4, 20), train(4, 30)] == [3, 3, 5, 5, 6]

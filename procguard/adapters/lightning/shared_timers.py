@@ -1,0 +1,58 @@
+"""Makes time-based checkpoints and validations happen after the same step on all replicas.
+
+Lightning compares the clock with the time of the last such event. That time is replaced with infinity, which
+is never due, or with minus infinity after a step in which any replica has found the event due.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import inf, isfinite
+from time import monotonic
+from typing import Any, NamedTuple
+
+import torch
+
+from procguard.adapters.torch import TrainingManager
+
+
+class Interval(NamedTuple):
+    owner: Any
+    attribute: str
+    """Where ``owner`` keeps the time of the last event."""
+    seconds: float
+
+
+class SharedTimers:
+    """Costs one small all-reduce per step if there are ``intervals``, and nothing otherwise."""
+
+    def __init__(self, intervals: Sequence[Interval] = ()) -> None:
+        self._intervals, self._last = intervals, [monotonic()] * len(intervals)
+        self._votes: torch.Tensor
+
+    def hold(self) -> None:
+        """Keep Lightning from acting on its own clock. Call before each batch."""
+        for index, (owner, attribute, _) in enumerate(self._intervals):
+            if isfinite(last := getattr(owner, attribute) or inf):
+                self._last[index] = last
+            setattr(owner, attribute, inf)
+
+    def vote(self, manager: TrainingManager, device: torch.device) -> None:
+        """Call before the commit, so that a failed exchange discards the step."""
+        if self._intervals:
+            pairs = zip(self._intervals, self._last, strict=True)
+            due = [float(monotonic() - last >= each.seconds) for each, last in pairs]
+            self._votes = torch.tensor(due, device=device)
+            manager.allreduce(self._votes, "sum").wait()
+
+    def release(self, broadcast: Callable[[Any], Any]) -> None:
+        """After the commit, trigger the events that are due. ``broadcast`` returns rank 0's value."""
+        if self._intervals:
+            for each, votes in zip(self._intervals, broadcast(self._votes.tolist()), strict=True):
+                if votes:
+                    setattr(each.owner, each.attribute, -inf)
+
+    def close(self) -> None:
+        self.hold()
+        for each, last in zip(self._intervals, self._last, strict=True):
+            setattr(each.owner, each.attribute, last)
