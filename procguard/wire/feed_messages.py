@@ -30,7 +30,7 @@ class EventKind(IntEnum):
     """A quorum formed without this live replica."""
     STALL = 7
     NOTE = 8
-    """``text`` is the root cause of the replica's failure, ``detail`` its line, and ``seconds`` its age."""
+    """A launcher's diagnosis of the replica's failure, with the fields of ``FAILURE``."""
 
 
 @optional_fields()
@@ -44,6 +44,8 @@ class FeedEvent(NamedTuple):
     seconds: Seconds = 0.0
     replicas: UInt63 = 0
     """The size of the full job."""
+    delay_s: Seconds = 0.0
+    """How long the launcher had a ``NOTE`` before it sent it."""
 
 
 @optional_fields()

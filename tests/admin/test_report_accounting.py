@@ -137,6 +137,7 @@ def test_a_rollback_counts_once_for_overlapping_failures():
     report = job.report()
     assert (report.failures, report.steps_lost, lost(report)["repeated"]) == (2, 4, 4)
     assert report.lost_s == pytest.approx(report.observed_s - 7)
+    assert [(each.count, each.lost_s) for each in report.causes] == [(2, pytest.approx(report.lost_s))]
 
 
 def test_a_launcher_that_joins_after_a_takeover_continues_the_stored_record():
@@ -163,7 +164,7 @@ def test_a_root_cause_that_arrives_after_the_recovery_belongs_to_that_failure():
     job.regroup("ab")
     job.bring_back("c")
     job.commit(2)
-    note = described(EventKind.NOTE, "c", [], "ValueError", "train.py:3")._replace(seconds=3.0)
+    note = described(EventKind.NOTE, "c", [], "ValueError", "train.py:3")._replace(delay_s=3.0)
     job.report(notes=(("id", note),))
     job.kill("c")
     report = job.report(notes=(("id", note),))
@@ -171,6 +172,23 @@ def test_a_root_cause_that_arrives_after_the_recovery_belongs_to_that_failure():
         ("ValueError", "train.py:3"),
         ("", ""),
     ]
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_a_hang_that_the_launcher_ends_with_sigterm_is_a_failure_whenever_its_note_arrives(position):
+    job = Job("ab")
+    job.advance(5)
+    noted_at, note = job.now, described(EventKind.NOTE, "b", [], "hung")._replace(seconds=5.0)
+    actions = [
+        lambda: job.kill("b", cause=Cause(CauseKind.LEFT, signal=15)),
+        lambda: (job.regroup("a"), job.commit()),
+    ]
+    actions.insert(position, lambda: job.ask(notes=(("id", note._replace(delay_s=job.now - noted_at)),)))
+    for action in actions:
+        action()
+    report = job.report()
+    assert (report.host_failures, lost(report)) == ([("node-b", 1)], {"detection": 5})
+    assert [(each.kind, each.at) for each in report.incidents] == [("failure", pytest.approx(995 + noted_at))]
 
 
 def test_another_launcher_becomes_the_writer_only_while_the_first_is_silent():

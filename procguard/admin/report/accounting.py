@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from procguard.admin.report.record import Incident, Kind, LaunchRecord, Member, Outcome, Pause, Span
+from procguard.admin.report.record import Incident, Kind, LaunchRecord, Member, Note, Outcome, Pause, Span
 from procguard.wire.feed_messages import EventKind, FeedEvent
 
 INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
@@ -55,6 +55,7 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
         _quorum(record, event, at)
     elif event.kind is EventKind.FINISH:
         _remove(record, event.replica, at)
+        record.early_notes.pop(event.replica, None)
     elif event.kind is EventKind.STALL:
         _stall(record, event, at)
     elif event.kind is EventKind.NOTE:
@@ -150,10 +151,18 @@ def _deduct(parts: dict[str, float], order: list[str], seconds: float) -> None:
 def _charge(record: LaunchRecord, pause: Pause, category: str, seconds: float, steps: int = 0) -> None:
     _add(record.lost_s, category, seconds)
     record.steps_lost += steps
+    # A stall that ended in a failure was the time to detect that failure.
+    sharing = {each.key for each in record.incidents if each.key in pause.keys and each.kind != "stall"}
+    shares = {key: seconds / len(sharing or pause.keys) for key in sharing or pause.keys}
     _update(
         record,
         lambda each: each.key in pause.keys,
-        lambda each: replace(each, lost_s=each.lost_s + seconds, steps_lost=each.steps_lost + steps),
+        lambda each: replace(
+            each,
+            lost_s=each.lost_s + seconds,
+            share_s=each.share_s + shares.get(each.key, 0.0),
+            steps_lost=each.steps_lost + steps,
+        ),
     )
 
 
@@ -225,7 +234,8 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
             event = event._replace(hosts=member.hosts, text=LOST_UNSEEN)
         elif len(record.feeds) > 1:
             return
-    began_at = at - event.seconds
+    note = None if event.kind is EventKind.EXCLUSION else record.early_notes.pop(name, None)
+    began_at = min(at - event.seconds, note.began_at if note else at)
     stall = next((each for each in record.incidents if each.kind == "stall" and each.back_s is None), None)
     if member is not None and stall is not None and stall.replica == name:
         began_at = stall.at
@@ -241,6 +251,8 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         _mark(pause, "detection", at)
         pause.category, pause.needs_quorum = "restart", True
         pause.keys = {each.key for each in record.incidents if each.key in pause.keys} | {key}
+    if note is not None:
+        _explain(record, record.incidents[-1], note)
 
 
 def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
@@ -259,47 +271,63 @@ def _stall(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 
 def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    name = event.replica
-    last = next(
-        (each for each in record.incidents[::-1] if each.replica == name and each.kind != "stall"), None
-    )
+    name, noted_at = event.replica, at - event.delay_s
+    note = Note(event.text, event.detail, max(record.began_at, noted_at - event.seconds))
+    own = [each for each in record.incidents if each.replica == name and each.kind != "stall"]
     # After a warm restart, the replica may be back before the note arrives.
-    if last is not None and (last.back_s is None or last.at + last.back_s >= at - event.seconds):
-        if not last.root_cause:
-            explained = replace(last, root_cause=event.text, line=event.detail or last.line)
-            _update(record, lambda each: each is last, lambda _: explained)
-        return
-    record.early_notes[name] = event.text, event.detail
-    if name not in record.members:
+    if own and (own[-1].back_s is None or own[-1].at + own[-1].back_s >= noted_at):
+        _explain(record, own[-1], note)
+    elif name in record.members:
+        record.early_notes[name] = note
+    else:
         _add_incident(record, event._replace(kind=EventKind.FAILURE, text="failed outside training"), at)
+        _explain(record, record.incidents[-1], note)
+
+
+def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
+    if incident.root_cause:
+        return
+    explained = replace(incident, root_cause=note.root_cause, line=note.line or incident.line)
+    # To the lighthouse, a hung replica that its launcher terminates looks like a preempted one.
+    if incident.kind == "departure":
+        _count_failure(record, incident.hosts)
+        earlier_s = max(0.0, incident.at - note.began_at)
+        back_s = None if incident.back_s is None else incident.back_s + earlier_s
+        explained = replace(explained, kind="failure", at=incident.at - earlier_s, back_s=back_s)
+        if record.pause is not None and incident.key in record.pause.keys:
+            parts = record.pause.seconds
+        else:
+            parts, earlier_s = record.lost_s, min(earlier_s, incident.lost_s)
+        _add(parts, "detection", min(earlier_s, parts.get("restart", 0.0)))
+        _deduct(parts, ["restart"], earlier_s)
+    _update(record, lambda each: each is incident, lambda _: explained)
 
 
 def _add_incident(record: LaunchRecord, event: FeedEvent, at: float) -> str:
-    kind, key = _KINDS[event.kind], f"{record.feeds[-1]}/{record.position}/{event.replica}"
-    root_cause, line = ("", "") if kind == "stall" else record.early_notes.pop(event.replica, ("", ""))
-    record.incidents.append(
-        Incident(
-            key,
-            kind,
-            at,
-            max(event.step, record.step),
-            event.replica,
-            event.hosts,
-            event.text,
-            root_cause,
-            line or event.detail,
-            len(record.members),
-            max(record.replicas, event.replicas),
-        )
+    incident = Incident(
+        f"{record.feeds[-1]}/{record.position}/{event.replica}",
+        _KINDS[event.kind],
+        at,
+        max(event.step, record.step),
+        event.replica,
+        event.hosts,
+        event.text,
+        line=event.detail,
+        remaining=len(record.members),
+        replicas=max(record.replicas, event.replicas),
     )
-    del record.incidents[:-INCIDENTS_MAX]
-    if kind == "failure":
-        record.failures += 1
-        for host in event.hosts:
-            _add(record.host_failures, host, 1)
-        if len(record.host_failures) > HOSTS_MAX:
-            record.host_failures = dict(Counter(record.host_failures).most_common(HOSTS_MAX // 2))
-    return key
+    record.incidents = [*record.incidents, incident][-INCIDENTS_MAX:]
+    if incident.kind == "failure":
+        _count_failure(record, event.hosts)
+    return incident.key
+
+
+def _count_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
+    record.failures += 1
+    for host in hosts:
+        _add(record.host_failures, host, 1)
+    if len(record.host_failures) > HOSTS_MAX:
+        record.host_failures = dict(Counter(record.host_failures).most_common(HOSTS_MAX // 2))
 
 
 def _is_down(incident: Incident, replica: str) -> bool:

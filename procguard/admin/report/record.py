@@ -45,6 +45,16 @@ class Incident(Struct, frozen=True):
     """Committed steps that were rolled back."""
     lost_s: Time = 0.0
     """How long the whole job paused, including repeated steps. Overlapping incidents each show all of it."""
+    share_s: Time = 0.0
+    """``lost_s``, divided among overlapping incidents."""
+
+
+class Note(Struct, frozen=True):
+    """A launcher's diagnosis of a failure."""
+
+    root_cause: str
+    line: str
+    began_at: Time
 
 
 class Span(Struct, frozen=True):
@@ -110,8 +120,8 @@ class LaunchRecord(Struct):
     """The last feed's total of declared pauses."""
     step_s: Time = 0.0
     timed_steps: UInt63 = 0
-    early_notes: dict[str, tuple[str, str]] = {}
-    """The root cause and line for each replica whose launcher reported them before the failure."""
+    early_notes: dict[str, Note] = {}
+    """The diagnoses that arrived before their failure, by replica."""
 
     @property
     def observed_s(self) -> float:

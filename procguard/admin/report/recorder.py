@@ -74,6 +74,7 @@ class Recorder:
         self._serial = 0
         self._earlier: dict[str, LaunchRecord | None] = {}
         self._stop_following, self._stop_writing = threading.Event(), threading.Event()
+        self._wake = threading.Event()
         self._follower: threading.Thread | None = None
         self._writer = _start(self._keep_writing)
 
@@ -81,15 +82,17 @@ class Recorder:
         """Take the events from a lighthouse."""
         self._follower = self._follower or _start(lambda: self._follow(connect, job_id))
 
-    def explain(self, replica: str, root_cause: str, line: str = "") -> None:
+    def explain(self, replica: str, root_cause: str, line: str = "", undetected_s: float = 0.0) -> None:
         """Tell all nodes why one of this node's replicas has just failed. Without replicas, pass ``""``."""
         note = described(EventKind.NOTE, replica, [socket.gethostname()], root_cause, line)
+        note = note._replace(seconds=max(0.0, undetected_s))
         with self._lock:
             if not replica:
                 self._journal.add(note, self._now())
                 return
             self._notes = {key: each for key, each in self._notes.items() if each[1].replica != replica}
             self._notes[uuid4().hex] = time.monotonic(), note
+        self._wake.set()
 
     def started(self, attempt: int, hosts: Sequence[str]) -> None:
         """Record a start of the workers of a job without replicas."""
@@ -119,6 +122,7 @@ class Recorder:
             self._outcome = outcome
             for stop, thread in (self._stop_following, self._follower), (self._stop_writing, self._writer):
                 stop.set()
+                self._wake.set()
                 if thread is not None:
                     thread.join(FINISH_TIMEOUT_S)
             if self._writer.is_alive():
@@ -143,6 +147,7 @@ class Recorder:
         probes, has_feed = 0, False
         with closing(Observer(connect(), RECONNECT_AFTER_S)) as observer:
             while has_feed or probes < LEGACY_PROBES:
+                self._wake.clear()
                 is_last, answer = self._stop_following.is_set(), None
                 observer.send(request := self._request(job_id))
                 if not has_feed:
@@ -159,13 +164,13 @@ class Recorder:
                 if answer is None or not answer.has_more:
                     if is_last:
                         return
-                    self._stop_following.wait(POLL_S)
+                    self._wake.wait(POLL_S)
 
     def _request(self, job_id: str) -> FeedRequest:
         roles = bool(self._directory()), self._is_writer()
         with self._lock:
             now, pending = time.monotonic(), islice(self._notes.items(), NOTES_MAX)
-            notes = tuple((key, note._replace(seconds=now - at)) for key, (at, note) in pending)
+            notes = tuple((key, note._replace(delay_s=now - at)) for key, (at, note) in pending)
             return FeedRequest(job_id, self._token, *self._journal.cursor, now - self._origin, *roles, notes)
 
     def _receive(self, answer: FeedAnswer | None) -> None:

@@ -108,10 +108,10 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
 def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
     """Group the incidents by cause, the most expensive first. A stall that ended in a failure counts once."""
     causes: dict[tuple[str, str], RootCause] = {}
-    for each in {(each.replica, each.at): each for each in incidents}.values():
-        if each.kind != "departure" or each.root_cause:
+    for each in incidents:
+        if each.kind != "departure" and (each.kind != "stall" or each.share_s):
             text = each.root_cause or each.cause
             cause = causes.setdefault((_DURATION.sub("", text), each.line), RootCause(text, each.line))
-            cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.lost_s
+            cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.share_s
             cause.hosts = sorted({*cause.hosts, *each.hosts})
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)
