@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 import threading
+from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
@@ -17,6 +18,7 @@ from procguard.cli.failures import report
 from procguard.errors import UsageError
 from procguard.snapshots.inspection import checkpoints_at
 from procguard.snapshots.storage.locations import locate, storage_at
+from tests.guard.processes import until
 
 
 def launch(directory, host="node-1", cause="exited with code 1"):
@@ -66,6 +68,17 @@ def test_a_torn_write_falls_back_to_the_other_copy_and_an_unreadable_launch_is_r
         printed(tmp_path)
     launch(tmp_path)
     assert "omitted as damaged or from a newer release: 1" in printed(tmp_path)
+
+
+def test_a_launch_that_never_trains_does_not_write_to_a_directory_that_is_in_use(tmp_path):
+    with closing(Recorder(lambda: str(tmp_path), lambda: True)) as running:
+        running.started(0, ["a"])
+        until(lambda: store.launch_names(storage_at(tmp_path)), "the first write")
+        rejected = Recorder(lambda: str(tmp_path), lambda: True)
+        rejected.started(0, ["b"])
+        rejected.failed(["b"], "the directory is in use")
+        assert rejected.finish("failed").report == ""
+        assert "0 failures" in printed(tmp_path)
 
 
 @pytest.mark.parametrize("hangs", [False, True])

@@ -211,6 +211,8 @@ class Recorder:
             writes = self._find_launch(storage) != "finished"
         elif not self._name:
             self._find_launch(storage)
+        if not self._name:
+            return
         if writes:
             with self._lock:
                 record = deepcopy(self._journal.record)
@@ -230,7 +232,7 @@ class Recorder:
             self._page = str(location / store.PAGE_NAME)
 
     def _find_launch(self, storage: Storage) -> Outcome | None:
-        """Choose the name under which to store this launch, and return its stored outcome."""
+        """Choose the name under which to store this launch, if any, and return its stored outcome."""
         names = store.launch_names(storage)
         stored = store.read_launch(storage, names[-1]) if names else None
         self._name, self._serial = store.next_name(names), 0
@@ -240,6 +242,10 @@ class Recorder:
                 if self._journal.merge(stored):
                     self._name, self._serial = names[-1], stored.serial
                     return outcome
+                # A launch that is rejected, because the directory is in use, must not change it.
+                is_in_use = outcome is None and self._now() - stored.updated_at < 3 * WRITE_S
+                if is_in_use and self._journal.record.first_commit_at is None:
+                    self._name = ""
         return None
 
     def _warn(self, problem: str) -> None:

@@ -739,6 +739,7 @@ def test_importing_the_transports_loads_only_the_expected_procguard_modules():
         for part in (
             "check_messages",
             "diagnosis_messages",
+            "feed_messages",
             "legacy",
             "messages",
             "outcome_messages",
