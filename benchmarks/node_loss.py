@@ -23,6 +23,7 @@ import click
 from benchmarks import network_link
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
 from nemesis.hosts import Hosts, host_name
+from procguard.admin.lease import read_lease
 
 JOURNAL = "journal.jsonl"
 NODES, RANKS = 2, 2
@@ -82,7 +83,7 @@ class Job:
         self.hosts, self._directory = hosts, directory
         hosts.start(0, command)
         if PROCGUARD[0] in command:
-            self.wait(lambda: "Started a lighthouse" in self.log(0), START_S)
+            self.wait(lambda: read_lease(directory / "shared") is not None, START_S)
         for host in range(1, NODES):
             hosts.start(host, command)
         self.await_steps(STEADY_STEPS)

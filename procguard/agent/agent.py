@@ -35,6 +35,8 @@ from procguard.agent.environment import assign_ranks
 from procguard.agent.files.event_lines import EventLines
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.files.run_record import RunRecord, open_run_directory
+from procguard.agent.hosting.thread import recording
+from procguard.agent.narration.account import Account
 from procguard.agent.preparation import Preparation
 from procguard.agent.readiness import Readiness
 from procguard.agent.replicas.link import SupervisorLink
@@ -62,6 +64,7 @@ from procguard.aliases import keep_old_names
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
+from procguard.exit_codes import DONE, FAILED
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import ExitKind, Stop, StopReason
 from procguard.process.stop_signals import stop_signals
@@ -250,9 +253,17 @@ class LocalElasticAgent:
         common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
         events = self._events = EventLines(directory, spec.event_log_handler, common)
         stack.callback(events.close)
+        self._account = Account.current()
+        if not self._supervisor.is_present:
+            self._account.recorder = stack.enter_context(
+                recording(
+                    os.environ.get("PROCGUARD_CHECKPOINT_DIR", ""),
+                    is_writer=lambda: state.round.number > 0 and state.round.group_rank == 0,
+                )
+            )
         exchange_values = getattr(self._rendezvous, "exchange_values", None)
         self._monitor = WorkerMonitor(
-            options, state, self._step_watch, directory, exchange_values, events, post, stack
+            options, state, self._step_watch, directory, exchange_values, events, post, self._account, stack
         )
         preparation = Preparation(spec, self._logs, directory, self._run_id, self._monitor.hook, stack)
         self._runner = WorkerRunner(options, state, preparation, events, post, stack)
@@ -265,6 +276,7 @@ class LocalElasticAgent:
         event: core.Event = core.Ready()
         if record and (running := self._runner.adopt(record)):
             self._monitor.begin_round()
+            self._monitor.witness.running()
             event = core.Adopted(record.round, running)
         elif record:
             while not self._inbox.empty():  # discard exit events from the previous agent's workers
@@ -300,10 +312,14 @@ class LocalElasticAgent:
         if outcome.ending is OutcomeKind.FAILED:
             is_known_to_all = bool(self._rendezvous and self._rendezvous.cancel_reason())
             self.diagnosis = self._monitor.investigator.conclude(wait=is_known_to_all)
+            self._monitor.witness.diagnosed(self.diagnosis, is_final=True)
         self._events.status(self._core.state.name, reason=outcome.text)
         self._runner.snapshots.before_leaving()
         self._calls.end(outcome)
         self._runner.console.end_round()
+        self._monitor.witness.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
+        self._account.is_stopped = outcome.signal is not None
+        self._account.finish_report(DONE if outcome.ending is OutcomeKind.SUCCEEDED else FAILED)
 
     def _result(self, outcome: Outcome) -> RunResult:
         if outcome.signal is not None:
@@ -363,6 +379,7 @@ class LocalElasticAgent:
                 worker = self._state.group.workers[local_rank_of(event.worker_id)]
                 worker.id = event.pid
                 self._events.status("START", worker)
+                self._monitor.witness.running()
             case WorkerEnded():
                 worker, exit_ = self._state.group.workers[local_rank_of(event.worker_id)], event.exit
                 self._state.record_exit(worker.local_rank, exit_, event.at)
@@ -381,7 +398,14 @@ class LocalElasticAgent:
                 self._step(core.NotJoined(reason, OutcomeKind.FAILED) if reason else event)
             case core.WorkersStopped():
                 self._monitor.record_exits()
+                if self._core.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
+                    self._monitor.witness.failed()
                 self._step(event)
+            case core.Signaled():
+                self._account.stop(event.number)
+                self._step(event)
+            case Diagnosis():
+                self._monitor.witness.diagnosed(event)
             case _ if isinstance(event, core.Event):
                 self._step(event)
 
@@ -415,6 +439,8 @@ class LocalElasticAgent:
         if ends_round and self._core.phase is Phase.RUNNING and self._runner.snapshots.stop_requested:
             # The workers are exiting because a stop was requested, so do not restart them.
             event = core.Signaled(int(SIGTERM))
+        if isinstance(event, core.RoundCanceled) and self._core.phase in (Phase.RUNNING, Phase.FINISHED):
+            self._monitor.witness.canceled(event.why)
         for effect in self._core.step(event):
             self._perform(effect)
         self._state.group.state = self._core.state
@@ -447,21 +473,15 @@ class LocalElasticAgent:
                 self._monitor.record_exits()
                 self._calls.await_others(self._options.barrier_timeout_s)
             case core.Log():
-                _log.warning("%s", effect.text)
+                _log.info("%s", effect.text)
             case core.End():
                 self._outcome = effect.outcome
 
     def _start(self, round_: Round) -> None:
-        previous, max_restarts = self._state.round, self._state.group.spec.max_restarts
         self._runner.begin_round(round_)
         self._monitor.begin_round()
         self._supervisor.set_stop_reason(None)
         self._write_record()
-        if round_.restart_count > previous.restart_count:
-            limit = "" if self._supervisor.limits_restarts else f" of {max_restarts}"
-            _log.warning("Starting restart %d%s", round_.restart_count, limit)
-        elif previous.number:
-            _log.warning("Restarting all workers (not counted toward --max-restarts)")
         self._runner.start(self._calls.worker_environment, self._monitor.liveness.worker_environment)
 
     def _stop(self, stop: core.StopWorkers) -> None:

@@ -37,6 +37,7 @@ from procguard.agent.endpoints import DEFAULT_RUN_ID, PORT_MAX, Mode, Plan, Rend
 from procguard.agent.hosting.core import CONFLICT_S, DEPENDS_ON_NODE_0, Settings
 from procguard.agent.hosting.identity import describe_launch, digest
 from procguard.agent.hosting.thread import HostingThread
+from procguard.agent.narration.account import Account
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings, Variable, parse_flag
@@ -226,7 +227,7 @@ def _find_home(
                 stack.enter_context(host_lock(f"lighthouse-{ports[0]}"))
                 lighthouse = _start_lighthouse(plan.host, ports, settings)
                 if not job.checkpoint_dir:
-                    _log.warning("%s", DEPENDS_ON_NODE_0)
+                    Account.current().remark(DEPENDS_ON_NODE_0)
                 return lighthouse.ports.port, lighthouse, False
             if is_taken or (settings.rank == 0 and waited_s > CONFLICT_S):
                 raise UsageError(

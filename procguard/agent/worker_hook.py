@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from procguard.agent import hook
-from procguard.agent.hook import channel
+from procguard.agent.hook import channel, tracebacks
 from procguard.agent.store_host import StoreHost
 from procguard.errors import UsageError
 
@@ -71,6 +71,15 @@ class WorkerHook:
         """Delete the sockets and other files that the previous round's hooks left behind."""
         for path in self._directory.glob("[0-9]*") if self._directory else ():
             path.unlink(missing_ok=True)
+
+    def take_errors(self) -> list[list[str]]:
+        """Return the deliberate errors that the workers have left for the agent to print."""
+        errors = []
+        with suppress(OSError):
+            for path in sorted(self._directory.glob(f"*{tracebacks.SUFFIX}")) if self._directory else ():
+                errors.append(json.loads(path.read_bytes()))
+                path.unlink()
+        return errors
 
     def repair(self) -> None:
         """Recreate the socket directory if it was deleted. The hooks then recreate their own files in it."""

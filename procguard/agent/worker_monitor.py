@@ -20,6 +20,8 @@ from procguard.agent import core
 from procguard.agent.diagnosis.collector import ExchangeFn
 from procguard.agent.diagnosis.investigator import Investigator, Stall
 from procguard.agent.files.event_lines import EventLines
+from procguard.agent.narration.account import Account
+from procguard.agent.narration.witness import Witness
 from procguard.agent.results import RoundState
 from procguard.agent.spec import AgentOptions
 from procguard.agent.watch.liveness import Hang, Liveness
@@ -58,6 +60,7 @@ class WorkerMonitor:
         exchange_values: ExchangeFn | None,
         events: EventLines,
         post: Callable[[object], None],
+        account: Account,
         stack: ExitStack,
     ) -> None:
         self._state, self._events = state, events
@@ -69,6 +72,7 @@ class WorkerMonitor:
             interval_s=steps.interval_s,
             auto_prepare=options.auto_prepare,
         )
+        self.witness = Witness(account, state, steps, self.hook)
         steps.reports_collectives = self.hook.is_running_in
         self.investigator = Investigator(
             self.hook, steps, exchange_values, state.hostname, post, events.write
@@ -82,12 +86,15 @@ class WorkerMonitor:
         self.liveness = Liveness(os.environ, directory, options.stuck_timeout_s, steps, post, stack)
 
     def begin_round(self) -> None:
+        self.witness.poll()
         self.hook.begin_round()
+        self.witness.starting()
         self.investigator.begin_round(self._state.round, self._state.group.workers)
 
     def check(self, *, is_round_active: bool) -> None:
         self.liveness.check(self._state.pids)
         self.hook.repair()
+        self.witness.poll()
         if is_round_active:
             self.investigator.check(self._state.pids)
             if self._idle_time_exchange and len(self._state.round.nodes) > 1:
@@ -109,10 +116,14 @@ class WorkerMonitor:
         if rank is None:  # the hung process has already exited, or does not belong to a worker
             return None
         path = self._state.save_stacks(rank, hang.stacks)
-        if hang.why:
-            _log.warning("local rank %d %s%s", rank, hang.why, f" (stacks: {path})" if path else "")
+        text = (
+            f"local rank {rank} {hang.why} (on {self._state.hostname}{f', stacks: {path}' if path else ''})"
+        )
         if hang.is_report_only:
+            if hang.why:
+                _log.warning("%s", text)
             return None
+        self.witness.hung(text, "", [self._state.group.workers[rank].global_rank])
         self._state.mark_hung(rank, hang.why, timer_expired=hang.timer is not None)
         if hang.timer is not None:
             self.investigator.capture_before_stop(self._state.pids, hang.why, has_failed=True)
@@ -130,10 +141,12 @@ class WorkerMonitor:
         hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
         for rank in hung:
             self._state.mark_hung(rank, stall.why, timer_expired=False)
-        path = self._state.save_stacks(min(hung), "")
+        path = self._state.save_stacks(min(hung), "") or self._state.save_stacks(
+            min(hung), stall.diagnosis.details
+        )
         text = "; ".join(part for part in (f"the workers {stall.why}", stall.diagnosis.summary) if part)
         stacks = f" (stacks: {path})" if path else ""
-        _log.warning("%s", f"{text}{stacks}\n{stall.diagnosis.details}".rstrip())
+        self.witness.hung(f"{text}{stacks}", stall.diagnosis.details, stall.diagnosis.culprits)
         return core.WorkerHangs(min(hung), text)
 
     def record_exits(self) -> None:

@@ -3,8 +3,7 @@
 A background thread writes the lines, so that a terminal paused with Ctrl-S or an unread pipe cannot block the
 server. If the bounded queue is full, lines are dropped, and their count is logged later.
 
-Messages can quote untrusted text, such as replica names, so the text and JSON styles escape control
-characters.
+Messages can quote untrusted text, such as replica names, so all styles escape control characters.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from queue import Full, Queue
 from procguard.errors import StateError
 from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor, write_all
 from procguard.system.text import printable as printable  # noqa: PLC0414 - re-exported
+from procguard.system.text import printable_lines
 
 LINES_WAITING_MAX = 10_000
 LOG_FILE_MODE = 0o600
@@ -36,6 +36,14 @@ class TextLines(logging.Formatter):
         when = datetime.fromtimestamp(record.created).isoformat(" ", "milliseconds")
         line = f"{when} {record.levelname:<7} {printable(record.getMessage())}"
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
+
+
+class FormattedLines(logging.Formatter):
+    """A Python ``logging`` format. A message may have several lines, but no other control characters."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        record.message = printable_lines(record.message)
+        return super().formatMessage(record)
 
 
 class JsonLines(logging.Formatter):
@@ -117,7 +125,7 @@ def log_output(style: str, level: str, fd: int = 2, path: str | None = None) -> 
     """
     writer = LineWriter(fd, path)
     own = {"text": TextLines, "json": JsonLines}
-    writer.setFormatter(own[style]() if style in own else logging.Formatter(style))
+    writer.setFormatter(own[style]() if style in own else FormattedLines(style))
     root = logging.getLogger("procguard")
     previous_level = root.level
     root.addHandler(writer)

@@ -19,6 +19,11 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
+def printable_lines(text: str) -> str:
+    """Escape unprintable characters except newlines."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
 def join_names(names: Collection[str]) -> str:
     """Join names with commas. A long list is cut off with "and N more"."""
     left_out = len(names) - JOINED_NAMES_MAX

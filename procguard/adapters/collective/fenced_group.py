@@ -21,6 +21,7 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, Generic, TypeVar
 
+from procguard.client.console import internal_id
 from procguard.client.step.process_group import ProcessGroup
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from procguard.wire.messages import QuorumId
@@ -46,7 +47,7 @@ class QuorumConfig:
         return len(self.handles)
 
     def __str__(self) -> str:
-        return f"quorum {QuorumId.of_packed(self.quorum_id)}"
+        return internal_id(f"quorum {QuorumId.of_packed(self.quorum_id)}", "the quorum")
 
 
 class Task:

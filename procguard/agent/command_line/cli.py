@@ -14,8 +14,12 @@ from procguard.agent.command_line.options import CommandLine, parse
 from procguard.agent.command_line.slurm_stand_in import StandIn
 from procguard.agent.failures import launcher_exit_code, root_cause
 from procguard.agent.files.error_files import propagate_error
+from procguard.agent.files.launch_directory import launch_directory
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.launch import LaunchConfig, elastic_launch
+from procguard.agent.narration.account import Account
+from procguard.agent.narration.facts import Raised
+from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.torch_compat import plugins
 from procguard.errors import (
     ChildFailedError,
@@ -26,6 +30,7 @@ from procguard.errors import (
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
 from procguard.system import ctrl_c
 from procguard.system.logs import log_output
+from procguard.system.text import printable_lines
 
 LOG_FORMAT = "procguard-run: %(message)s"
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
@@ -38,10 +43,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     # down gracefully and has time to write the workers' in-memory checkpoints to disk.
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
+    supervisor = SupervisorLink.from_environment(dict(os.environ))
+    account = Account(is_command=True, relay=supervisor.send_fact if supervisor.is_present else None)
+    level = "WARNING"
     try:
-        with ctrl_c.Interruptible():
+        with ctrl_c.Interruptible(), account.activate():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
-            with log_output(LOG_FORMAT, log_level(os.environ)):
+            with log_output(LOG_FORMAT, level := log_level(os.environ)), launch_directory():
                 program, words = command(line, os.environ)
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()
@@ -56,14 +64,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     elastic_launch(build_launch_config(line, os.environ), program)(*words)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
+        account.is_stopped = True
     except ChildFailedError as error:
-        print(error, file=sys.stderr)
         first = root_cause(list(error.failures.values()))
+        if not account.errors.has_printed(first.message):
+            print(printable_lines(str(error)), file=sys.stderr)
         propagate_error(first.error_file_data, first.exitcode)
         status = launcher_exit_code(first)
     except ProcGuardError as error:
-        print(f"procguard-run: {error}", file=sys.stderr)
+        if not (supervisor.is_present and supervisor.send_fact(Raised("", str(error)))):
+            print(f"procguard-run: {printable_lines(str(error))}", file=sys.stderr)
         status = code_for(error)
+    with log_output(LOG_FORMAT, level):
+        account.close(status)
     if stand_in is not None:
         with log_output(LOG_FORMAT, "WARNING"):
             stand_in.finish(status)

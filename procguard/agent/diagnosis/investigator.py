@@ -55,7 +55,7 @@ class Investigator:
         steps: StepWatch,
         exchange_values: ExchangeFn | None,
         host: str,
-        post: Callable[[Hang | Stall], None],
+        post: Callable[[Hang | Stall | Diagnosis], None],
         record: Callable[..., None],
     ) -> None:
         self._hook, self._steps, self._exchange_values, self._host = hook, steps, exchange_values, host
@@ -166,7 +166,7 @@ class Investigator:
         diagnosis = collector.diagnose(should_stop_waiting=lambda: self._is_closed)
         if diagnosis.summary:
             self._write(diagnosis, collector)
-            _log.warning("Cause of the restart: %s", diagnosis.summary)
+        self._post(diagnosis)
         self._had_culprit = bool(diagnosis.culprits)
 
     def _record_unless_crash(self, diagnosis: Diagnosis) -> Diagnosis:

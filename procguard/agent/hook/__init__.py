@@ -4,6 +4,7 @@
 not have ProcGuard installed. These modules therefore use only the standard library and relative imports.
 
 - ``monitor`` reports progress, and ``inspector`` reports stacks and exceptions.
+- ``tracebacks`` keeps Ctrl-C and deliberate errors from printing a traceback.
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
 - ``joining`` applies ``--auto-prepare``, and warns about a replica that trains on its own.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
@@ -43,8 +44,9 @@ def install() -> None:
         if is_replicated and os.environ.get("RANK") == "0":
             joining.warn_at_first_independent_step()
     try:
-        from . import monitor
+        from . import monitor, tracebacks
 
+        tracebacks.install(settings["prefix"])
         monitor.Monitor(settings).start()
     except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored
         print(f"procguard-run: hang diagnosis is unavailable in this worker: {error!r}", file=sys.stderr)

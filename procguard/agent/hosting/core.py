@@ -276,11 +276,11 @@ class Hosting:
         self._own_address, self._ask_at = parse_address(record.address), -inf
         if not self.is_serving:
             self.is_serving, self._needs_start, self.address = True, True, self._own_address
-            verb = "Took over the" if self.has_joined else "Started a"
-            self._logs.append(
-                f"{verb} lighthouse on this node. Inspect it with: procguard status --checkpoint-dir "
-                f"{self._directory}"
-            )
+            if self.has_joined:
+                self._logs.append(
+                    "Took over the lighthouse on this node. Inspect it with: procguard status "
+                    f"--checkpoint-dir {self._directory}"
+                )
 
     def _follow(self, record: LeaseRecord, now: float) -> None:
         address, self.is_serving = parse_address(record.address), False

@@ -101,9 +101,25 @@ class StopAgent:
     force: bool = False
 
 
+class Topic(Enum):
+    """Decides how the console presents a ``Log``."""
+
+    EVENT = auto()
+    DETAIL = auto()
+    """Another line of the console states this already."""
+    RESULT = auto()
+    """A part of the last line."""
+    AGENT_RESTART = auto()
+    ABANDONED = auto()
+    """A group has failed and is not restarted."""
+
+
 @dataclass(frozen=True, slots=True)
 class Log:
     text: str
+    topic: Topic = Topic.EVENT
+    group: str = ""
+    exit_text: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +235,11 @@ class Supervision:
         )
 
     @property
+    def outcome(self) -> OutcomeView:
+        """The last job record that the lighthouse sent."""
+        return (self._last_known.record if self._last_known else None) or OutcomeView()
+
+    @property
     def has_started(self) -> bool:
         return any(group.starts for group in self._groups.values())
 
@@ -332,14 +353,24 @@ class Supervision:
         if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
             self._set_state(group, _State.PARKED)
         elif not self._has_final_result(group) and group.budget.try_consume():
-            yield Log(f"Restarting the agent of replica {name}: {group.exit_text}")
+            yield Log(
+                f"Restarting the agent of replica {name}: {group.exit_text}",
+                Topic.AGENT_RESTART,
+                name,
+                group.exit_text,
+            )
             yield self._start(name, group)
         else:
             self._set_state(group, _State.DONE)
             departure = group.status.departure
             has_stopped = group.exit_code == STOPPED and departure is not None and departure.reason in STOPS
             how = "was stopped on request" if has_stopped else f"failed with exit code {group.exit_code}"
-            yield Log(f"Replica {name} {how}")
+            yield Log(
+                f"Replica {name} {how}",
+                Topic.DETAIL if has_stopped else Topic.ABANDONED,
+                name,
+                group.exit_text,
+            )
 
     def _has_final_result(self, group: _Group) -> bool:
         return group.status.has_final_result or group.exit_code in _FINAL_EXIT_CODES
@@ -407,31 +438,34 @@ class Supervision:
         return first.group if self._settings.has_one_writer and first and first.exit_code else ""
 
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
-        view = view or (self._last_known.record if self._last_known else None) or OutcomeView()
+        view = view or self.outcome
         if view.outcome is JobOutcome.FINISHED:
             failed = sum(group.exit_code != DONE for group in self._groups.values())
             if (writer := self._failed_writer(view)) and self._signal is None:
                 yield Log(
                     f"Training finished at step {view.step}, but replica {writer}, which saves the results, "
-                    "failed afterward. Run the command again to save them from the last checkpoint"
+                    "failed afterward. Run the command again to save them from the last checkpoint",
+                    Topic.RESULT,
                 )
             elif code != DONE and self._signal is None:
                 yield Log(
-                    f"Training finished at step {view.step}, but no replica exited successfully afterward"
+                    f"Training finished at step {view.step}, but no replica exited successfully afterward",
+                    Topic.RESULT,
                 )
             elif failed and self._signal is None:
                 yield Log(
-                    f"The job finished, but {failed} of the replicas on this node failed or were stopped"
+                    f"The job finished, but {failed} of the replicas on this node failed or were stopped",
+                    Topic.DETAIL,
                 )
         elif view.outcome is JobOutcome.RUNNING and self._signal is None:
-            yield Log(f"The job continues on other nodes, at step {view.step}")
+            yield Log(f"The job continues on other nodes, at step {view.step}", Topic.RESULT)
         elif view.outcome is JobOutcome.RUNNING and self._settings.nodes > 1:
-            yield Log(f"This node was stopped on request at step {view.step}")
+            yield Log(f"This node was stopped on request at step {view.step}", Topic.DETAIL)
         elif view.step:
             how = "was stopped on request" if code == STOPPED or self._signal else "failed"
-            yield Log(f"The job {how} at step {view.step}, before it finished")
+            yield Log(f"The job {how} at step {view.step}, before it finished", Topic.DETAIL)
         if lost := view.lost_steps - self._lost_steps_at_start:
-            yield Log(f"The job lost {lost} steps in total. The last time, it {view.last_loss}")
+            yield Log(f"The job lost {lost} steps in total", Topic.RESULT)
         yield Exit(code)
 
 

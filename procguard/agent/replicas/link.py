@@ -7,10 +7,13 @@ workers, and each start of those workers is an *attempt*.
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import MutableMapping
 from contextlib import suppress
 from pathlib import Path
+from typing import get_args
 
+from procguard.agent.narration.facts import Fact
 from procguard.agent.replicas.budget import RestartBudget
 from procguard.client.departure import INTERRUPTION_SUFFIX
 from procguard.wire.messages import LeaveReason
@@ -21,6 +24,7 @@ BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
 NODES_VARIABLE = "PROCGUARD_REPLICA_JOB_NODES"
 FINISHED_MARKER = "finished"
 """While this file exists, the job counts as ended and agents do not restart their workers."""
+_FACT_TYPES = {kind.__name__: kind for kind in get_args(Fact)}
 
 
 class SupervisorLink:
@@ -45,10 +49,6 @@ class SupervisorLink:
     @property
     def is_present(self) -> bool:
         return self._path is not None
-
-    @property
-    def limits_restarts(self) -> bool:
-        return self._budget is not None
 
     @property
     def has_job_ended(self) -> bool:
@@ -89,6 +89,27 @@ class SupervisorLink:
             with suppress(OSError):
                 path = self._path.with_suffix(INTERRUPTION_SUFFIX)
                 path.write_text("" if reason is None else reason.name, encoding="utf-8")
+
+    def send_fact(self, fact: Fact) -> bool:
+        """Pass a fact to the supervisor's console. Return False if that fails."""
+        assert self._path is not None
+        path = self._path.with_suffix(f".{time.monotonic_ns():020}.fact")
+        with suppress(OSError):
+            partial = path.with_suffix(".partial")
+            partial.write_text(json.dumps([type(fact).__name__, *fact]), encoding="utf-8")
+            partial.replace(path)
+            return True
+        return False
+
+    def take_facts(self) -> list[Fact]:
+        assert self._path is not None
+        taken = []
+        with suppress(OSError):
+            for path in sorted(self._path.parent.glob(f"{self._path.stem}.*.fact")):
+                kind, *fields = json.loads(path.read_bytes())
+                path.unlink()
+                taken.append(_FACT_TYPES[kind](*fields))
+        return taken
 
     def clear(self) -> None:
         if self._path is not None:

@@ -16,6 +16,7 @@ from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, Locked, Port
 from procguard.agent.hosting.core import DEPENDS_ON_NODE_0, LAPSED_S, RENEW_S, Settings
 from procguard.agent.hosting.identity import describe_launch, digest
 from procguard.agent.hosting.thread import POLL_S, HostingThread
+from procguard.agent.narration.account import Account
 from procguard.agent.replicas.job import Job
 from procguard.client.options import DEFAULT_JOB
 from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
@@ -62,9 +63,8 @@ def start_hosting(job: Job, line: CommandLine, environment: Mapping[str, str]) -
     if home is not None and job.node_rank == 0:
         lighthouse = _start_at_home(job, home, settings)
         settings = settings._replace(home=Address(home.host, lighthouse.ports.port), is_home=True)
-        _log.warning("Started a lighthouse. Inspect it with: procguard status --lighthouse %s", settings.home)
         if job.nodes > 1 and not directory:
-            _log.warning("%s", DEPENDS_ON_NODE_0)
+            Account.current().remark(DEPENDS_ON_NODE_0)
     local_addr, first_port = line.options["local_addr"], job.port or LIGHTHOUSE_PORT
     return HostingThread(settings, directory, lighthouse, local_addr=local_addr, first_port=first_port)
 
@@ -153,7 +153,9 @@ def wait_for_seat(
 def spare_exit_code(outcome: OutcomeView | None) -> int:
     """Return the exit code of a node that was a spare when the job ended."""
     assert outcome is not None
-    _log.warning("The job has %s at step %d", outcome.outcome.name.lower(), outcome.step)
+    account = Account.current()
+    account.open(f"The job has {outcome.outcome.name.lower()} at step {outcome.step}")
+    account.step, account.is_stopped = outcome.step, outcome.outcome is JobOutcome.STOPPED
     if outcome.outcome is JobOutcome.FINISHED:
         return DONE if any(each.exit_code in (None, DONE) for each in outcome.departures) else FAILED
     return STOPPED if outcome.outcome is JobOutcome.STOPPED else FAILED

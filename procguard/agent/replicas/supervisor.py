@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,12 +23,16 @@ from queue import Empty, Queue
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from procguard.admin.report.recorder import Recorder
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.failures import exit_code_of
 from procguard.agent.files.console import STDERR_FD, STDOUT_FD
 from procguard.agent.files.tee import Sink, Tee
-from procguard.agent.hosting.thread import HostingThread
+from procguard.agent.hosting.thread import HostingThread, recording
 from procguard.agent.launch import shutdown_timeout
+from procguard.agent.narration.account import Account
+from procguard.agent.narration.supervised import ReplicaAccount
+from procguard.agent.narration.wording import counted
 from procguard.agent.replicas import core, link
 from procguard.agent.replicas.core import AgentStatus, Supervision
 from procguard.agent.replicas.job import Job, group_command, group_environment, parse_job
@@ -44,16 +50,16 @@ from procguard.agent.replicas.seat import (
 )
 from procguard.agent.warm.spare_agent import SpareAgent
 from procguard.agent.watch.health_port import report_healthy
+from procguard.client.console import NARRATED_VARIABLE
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.env import Address, TrainerSettings
 from procguard.errors import ConfigError, LighthouseUnreachable, SignalException
-from procguard.exit_codes import DONE, SIGNAL_BASE
+from procguard.exit_codes import DONE, SIGNAL_BASE, STOPPED
 from procguard.process.events import WorkerEnded, WorkerEvent
 from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
 from procguard.process.stop_signals import stop_signals
-from procguard.system.logs import printable
 from procguard.system.proc import process_name
 from procguard.system.signals import signal_name, signal_number
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
@@ -78,9 +84,7 @@ def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
     job = parse_job(line, environment)
     with report_healthy(environment):
         if job.external_lighthouse is not None:
-            code = _supervise(job, line, job.external_lighthouse, environment, None)
-            assert code is not None
-            return code
+            return _run_with_external_lighthouse(job, line, job.external_lighthouse, environment)
         # The embedded lighthouse does not use authentication.
         environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
         while True:
@@ -90,8 +94,39 @@ def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
                 return code
             with closing(start_hosting(job, line, environment)) as hosting, suppress(_ArrivedLate):
                 code = _run_when_seated(job, line, environment, hosting)
+                Account.current().finish_report(code)
                 hosting.close(presence_after(code), LINGER_S if job.nodes > 1 else 0.0)
                 return code
+
+
+def _run_with_external_lighthouse(
+    job: Job, line: CommandLine, address: Address, environment: Mapping[str, str]
+) -> int:
+    keys = _load_auth_keys(job, environment)
+    with recording(line.options["checkpoint_dir"] or "", is_writer=lambda: job.node_rank == 0) as recorder:
+        recorder.follow(lambda: ZmqMemberTransport(address.host, address.port, keys), job.job_id)
+        _open_account(job, line, address, recorder, is_serving=False)
+        code = _supervise(job, line, address, environment, None)
+        assert code is not None
+        Account.current().finish_report(code)
+        return code
+
+
+def _open_account(
+    job: Job, line: CommandLine, address: Address, recorder: Recorder, *, is_serving: bool
+) -> None:
+    account, where = Account.current(), socket.gethostname() if job.nodes == 1 else f"{job.nodes} nodes"
+    text = f"Running {os.path.basename(line.script)} with {counted(job.replicas, 'replica')} on {where}"
+    has_address = job.host or job.external_lighthouse
+    option = (
+        ["--lighthouse", str(address)]
+        if has_address
+        else ["--checkpoint-dir", line.options["checkpoint_dir"]]
+    )
+    account.recorder = recorder
+    account.open(
+        f"{text}. Started a lighthouse" if is_serving else text, shlex.join(["procguard", "status", *option])
+    )
 
 
 class _ArrivedLate(Exception):
@@ -130,6 +165,7 @@ def _run_when_seated(
             agents: list[SpareAgent] = []
             with _interruptible(line) as pause:
                 address = hosting.wait_until_joined(pause_unless_late)
+                _open_account(job, line, address, hosting.recorder, is_serving=hosting.state.is_serving)
                 name = hosting.state.job
                 job = replace(job, job_id=job.job_id or name, launch_id=job.launch_id or name)
                 on_spare = partial(_start_spare_agents, job, line, address, environment, agents, stack)
@@ -214,9 +250,14 @@ class Supervisor:
             variables = group_environment(job, placement, lighthouse, environment)
             variables |= {link.STATUS_PATH_VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
             variables[link.NODES_VARIABLE] = str(job.nodes)
+            variables[NARRATED_VARIABLE] = "1"
             stdout, stderr = (self._open_prefixed_pipe(placement, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
             output = Output(stdout, stderr, True, forker=spare.place if spare else None)
             self._groups[str(placement.replica)] = _Group(variables, output, SupervisorLink(path), departure)
+        self._account = Account.current()
+        assert self._account.recorder is not None
+        links = {name: group.link for name, group in self._groups.items()}
+        self._narration = ReplicaAccount(self._account, self._account.recorder, links)
         self._manager = stack.enter_context(ProcessManager())
         self._manager.subscribe(self._inbox.put)
         for placement in job.placements:
@@ -260,12 +301,22 @@ class Supervisor:
                 reporter.exchange(self._core)
                 for effect in self._core.step(time.monotonic()):
                     if isinstance(effect, core.Exit):
-                        return self._exit_code(effect.code, hosting.state.outcome if hosting else None)
+                        return self._finish(
+                            self._exit_code(effect.code, hosting.state.outcome if hosting else None)
+                        )
                     self._perform(effect)
+                self._narration.poll(is_stopping=self._is_stopping or self._core.outcome.is_final)
                 self._update_no_restart_marker()
                 self._check_join_timeout(reporter)
                 with suppress(Empty):
                     self._handle_event(self._inbox.get(timeout=POLL_INTERVAL_S))
+
+    def _finish(self, code: int) -> int:
+        self._account.step = self._core.outcome.step
+        self._account.is_stopped |= code == STOPPED
+        self._account.finish_report(code)
+        self._narration.poll(is_stopping=True, is_ending=True)
+        return code
 
     def _observe(self, name: str) -> None:
         status = self._groups[name].status()
@@ -324,6 +375,7 @@ class Supervisor:
     def _handle_signal(self, number: int) -> None:
         is_second = self._is_stopping and number not in self._forwarded_signals
         if number not in self._forwarded_signals:
+            self._account.stop(number)
             self._is_stopping = True
             self._core.signaled(number)
         for name in self._groups:
@@ -334,7 +386,7 @@ class Supervisor:
 
     def _perform(self, effect: core.StartAgent | core.StopAgent | core.Log) -> None:
         if isinstance(effect, core.Log):
-            _log.warning("%s", printable(effect.text))
+            self._narration.add(effect)
         elif isinstance(effect, core.StartAgent):
             group = self._groups[effect.group]
             group.link.clear()
@@ -348,7 +400,7 @@ class Supervisor:
 
     def _update_no_restart_marker(self) -> None:
         with suppress(OSError):
-            self._directory.mkdir(mode=0o700, exist_ok=True)  # a /tmp cleaner may have removed the directory
+            self._directory.mkdir(0o700, parents=True, exist_ok=True)  # a /tmp cleaner may have removed it
             if self._core.forbids_restarts:
                 (self._directory / link.FINISHED_MARKER).touch()
             else:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from procguard.client.console import internal_id, recovery_level
 from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.step.fence import DEPARTURE_GRACE_S, Fence, Outcome
 from procguard.wire.diagnosis_messages import Abort
@@ -138,25 +139,27 @@ class FencedAbort:
             if not is_replaced:
                 self._apply(outcome, reason)
             if outcome.is_new:
-                _log.warning("%s received: %s (incarnation %s)", kind, reason, notice.incarnation)
+                suffix = internal_id(f" (incarnation {notice.incarnation})")
+                _log.log(recovery_level(), "%s received: %s%s", kind, reason, suffix)
 
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Abort this replica's quorum after the lighthouse has evicted the replica.
 
         Rejoining is left to the training loop's next step, because a hung loop may have caused the eviction.
         """
-        reason = f"this replica's incarnation {incarnation} has ended: {cause}"
+        name = internal_id(f"incarnation {incarnation}", "membership")
+        reason = f"this replica's {name} has ended: {cause}"
         self._was_left_out = True
         outcome = self._receive(
             Notice(self._replica_id, incarnation, cause, self._get_committed_step()), epoch
         )
         self._apply(outcome, reason)
         if outcome.is_new:
-            _log.warning("This replica was marked as failed: %s", cause)
+            _log.log(recovery_level(), "This replica was marked as failed: %s", cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
         """Handle a quorum that formed without this replica."""
-        _log.warning("A quorum formed without this replica, which did not request one in time")
+        _log.log(recovery_level(), "A quorum formed without this replica, which did not request one in time")
         with self._lock:
             current, self._was_left_out = self._fence.current, True
         if current is not None and current.quorum_id < quorum_id:
@@ -165,7 +168,8 @@ class FencedAbort:
     def aborted(self, abort: Abort) -> None:
         """Abort a quorum because the lighthouse has determined that its step cannot complete."""
         if not self.was_aborted(abort.quorum_id.packed):
-            _log.warning("The lighthouse aborted quorum %s: %s", abort.quorum_id, abort.reason)
+            name = internal_id(f"quorum {abort.quorum_id}", "the step")
+            _log.log(recovery_level(), "The lighthouse aborted %s: %s", name, abort.reason)
         self.abort_quorum(abort.quorum_id, abort.reason)
 
     def on_quorum_invalidated(self, regroup: Regroup) -> None:

@@ -18,6 +18,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal
 
+from procguard.client.console import recovery_level
 from procguard.client.departure import leave_reason, stop_reason
 from procguard.client.group.client import VoteWait
 from procguard.client.healing.device import QueuedWork
@@ -465,7 +466,12 @@ class StepDriver:
         self._recorder.fail(classify_error(error, from_training_loop=from_training_loop), error)
         if not current.fail(error):
             return
-        _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
+        _log.log(
+            recovery_level(error),
+            "Step %d will not commit: %s",
+            self._committed_step(),
+            str(error) or repr(error),
+        )
         if current.quorum is not None and not isinstance(error, CollectiveAborted):
             # A collective can time out while a peer is still downloading this replica's state. Keep the
             # transfer running in that case, or a slow transfer could never finish.

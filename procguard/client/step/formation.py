@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
+from procguard.client.console import recovery_level
 from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
@@ -303,7 +304,7 @@ class Formation:
         silent = [quorum.participants[rank].replica_id for rank in ranks]
         self._recorder.fail(classify_error(error, from_training_loop=False), error, silent)
         if current.fail(error):
-            _log.warning("Step %d will not commit: %s", self._state.progress.step, error)
+            _log.log(recovery_level(error), "Step %d will not commit: %s", self._state.progress.step, error)
 
     def _descriptions_match(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
         """Return whether all replicas have the same model, data and settings.

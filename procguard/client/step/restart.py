@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from procguard.client.console import recovery_level
 from procguard.errors import JobFinished
 from procguard.wire.messages import Quorum
 
@@ -22,4 +23,4 @@ def check_restart(quorum: Quorum) -> None:
             "final checkpoint. To start a new run, set PROCGUARD_LAUNCH_ID or PROCGUARD_JOB_ID to a new name"
         )
     loss = directive.loss or f"had reached step {directive.lost_step}, but training starts from step 0"
-    _log.warning("Job %r %s", quorum.job_id, loss)
+    _log.log(recovery_level() if directive.loss else logging.WARNING, "Job %r %s", quorum.job_id, loss)

@@ -25,7 +25,7 @@ from tests.agent.conftest import REPOSITORY
 
 INSPECT = """\
 import glob, json, os, stat, sys, threading, sitecustomize
-modes = [stat.S_IMODE(os.stat(os.path.dirname(p)).st_mode) for p in glob.glob("procguard_hook_*/*.sock")]
+modes = [stat.S_IMODE(os.stat(os.path.dirname(p)).st_mode) for p in glob.glob("*/procguard_hook_*/*.sock")]
 hidden = [text for text in (*sys.path, *os.environ) if "hook/startup" in text or text == "PROCGUARD_HOOK"]
 print(json.dumps([sitecustomize.MINE, os.environ["PYTHONPATH"], hidden, threading.active_count(), modes]))
 """
@@ -41,7 +41,7 @@ def test_the_hook_uses_owner_only_temporary_directories_and_leaves_the_import_se
     path = f"{tmp_path}/own:{REPOSITORY}"
     output, errors = run(INSPECT, f"--diagnosis={diagnosis_option}", PYTHONPATH=path).communicate()
     assert json.loads(output) == [7, path, [], 1, directory_modes], errors
-    assert not list(tmp_path.glob("procguard_hook_*"))
+    assert not list(tmp_path.glob("**/procguard_hook_*"))
 
 
 @pytest.mark.parametrize("setup", ["pass", "import sys; sys.excepthook = lambda *error: None"])

@@ -1,0 +1,57 @@
+"""What an agent knows about its workers. All fields are JSON values, so that a supervisor can read them."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Started(NamedTuple):
+    """The workers of an attempt are starting. ``restarts`` counts only the restarts after failures."""
+
+    attempt: int
+    restarts: int
+    max_restarts: int
+    hosts: list[str]
+
+
+class Stepped(NamedTuple):
+    step: int
+
+
+class Interrupted(NamedTuple):
+    """The attempt has ended early.
+
+    Attributes:
+        text: A clause, such as "rank 1 (node-3) was killed by SIGKILL".
+        hosts: The hosts at fault, if known.
+        is_failure: False if a node joined or left.
+        awaits_diagnosis: Whether ``Diagnosed`` may follow with a better text.
+        is_hang: If set, ``details`` has the stacks, and ``undetected_s`` how long the workers had hung.
+    """
+
+    text: str
+    step: int | None
+    hosts: list[str]
+    is_failure: bool = True
+    awaits_diagnosis: bool = False
+    is_hang: bool = False
+    details: str = ""
+    undetected_s: float = 0.0
+
+
+class Diagnosed(NamedTuple):
+    """The root cause of the last failed attempt. ``text`` is empty if the exit status is all there is."""
+
+    text: str
+
+
+class Raised(NamedTuple):
+    """ProcGuard raised an error on purpose. ``place`` is the script's line, and ``log`` has the traceback."""
+
+    kind: str
+    message: str
+    place: str = ""
+    log: str = ""
+
+
+Fact = Started | Stepped | Interrupted | Diagnosed | Raised

@@ -1,0 +1,182 @@
+"""Narrates a job with ``--replicas``. No I/O.
+
+A failure can have two witnesses. The lighthouse records an ``Incident`` for any replica that had joined the
+job. The agent of a replica on this node knows the root cause, and also sees failures before the replica
+joins. The first account waits briefly for the second, so that they become one line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from math import inf
+
+from procguard.admin.report.record import Incident
+from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started
+from procguard.agent.narration.wording import Errors, Line, counted, event_line, on_hosts, predicate
+from procguard.system.text import format_duration
+
+WITNESS_WAIT_S = 2.0
+_RESTARTING = "Restarting it"
+
+
+@dataclass
+class _Event:
+    replica: str
+    print_at: float
+    incident: Incident | None = None
+    local: Interrupted | None = None
+    root_cause: str = ""
+    sequel: str = ""
+    is_printed: bool = False
+
+    @property
+    def was_before_joining(self) -> bool:
+        return self.is_printed and self.local is not None and self.local.step is None
+
+    @property
+    def is_complete(self) -> bool:
+        return bool(self.incident and self.local and not self.local.awaits_diagnosis)
+
+
+class ReplicaNarrator:
+    """``own`` holds the replicas on this node, whose name is ``host``."""
+
+    def __init__(self, own: Collection[str], host: str, errors: Errors) -> None:
+        self._own, self._host, self._errors = own, host, errors
+        self.failures = 0
+        """The failures on this node, including those that the lighthouse has not seen."""
+        self._latest: dict[str, _Event] = {}
+        """Each replica's last event, until the replica is back."""
+        self._held: list[_Event] = []
+        self._seen: set[str] = set()
+        self._ended: set[str] = set()
+        self._raised: set[str] = set()
+        """The replicas whose current attempt has raised a deliberate error."""
+
+    def on_fact(self, replica: str, fact: Fact, now: float) -> list[Line]:
+        event = self._latest.get(replica)
+        match fact:
+            case Raised():
+                self._raised.add(replica)
+                return self._errors.add(fact)
+            case Started():
+                self._raised.discard(replica)
+                if event and event.local:
+                    event.sequel = _RESTARTING
+            case Interrupted():
+                if event is None or event.local is not None:
+                    event = self._open(replica, now + WITNESS_WAIT_S)
+                event.local = fact
+                return self._explain(event, fact.text if fact.is_hang else "")
+            case Diagnosed() if event and event.local and event.local.awaits_diagnosis:
+                event.local = event.local._replace(awaits_diagnosis=False)
+                return self._explain(event, fact.text)
+        return []
+
+    def on_abandoned(self, replica: str, exit_text: str) -> list[Line]:
+        """Record that a failed replica is not restarted."""
+        event = self._latest.get(replica)
+        if event and not event.is_printed:
+            event.sequel = "It is not restarted"
+        elif replica not in self._raised:
+            subject = on_hosts(f"replica {replica}", [self._host])
+            return [event_line(None, f"{subject} is not restarted ({exit_text})")]
+        return []
+
+    def step(self, incidents: Iterable[Incident], now: float, *, is_ending: bool = False) -> list[Line]:
+        """Return the lines that are due, given all incidents so far, oldest first."""
+        lines: list[Line] = []
+        recovered: dict[tuple[bool, str, int | None], Incident] = {}
+        for incident in incidents:
+            if incident.key not in self._seen:
+                self._seen.add(incident.key)
+                self._add(incident, now)
+            for event in self._held:
+                if event.incident and event.incident.key == incident.key:
+                    event.incident = incident
+            if incident.back_s is not None and incident.key not in self._ended:
+                self._ended.add(incident.key)
+                # A replica that failed again while it was recovering comes back only once.
+                key = incident.kind == "stall", incident.replica, incident.back_step
+                recovered.setdefault(key, incident)
+        lines += self._release(inf if is_ending or recovered else now, is_ending)
+        for incident in recovered.values():
+            lines.append(_recovery_line(incident))
+            self._errors.forget()
+            last = self._latest.get(incident.replica)
+            if last and incident.kind != "stall" and (not last.incident or last.incident.key in self._ended):
+                del self._latest[incident.replica]
+        return lines
+
+    def _open(self, replica: str, print_at: float) -> _Event:
+        event = self._latest[replica] = _Event(replica, print_at)
+        self._held.append(event)
+        return event
+
+    def _add(self, incident: Incident, now: float) -> None:
+        if incident.kind == "stall":
+            self._held.append(_Event(incident.replica, now, incident))
+            return
+        event = self._latest.get(incident.replica)
+        if event is None or event.incident is not None or event.was_before_joining:
+            event = self._open(incident.replica, now + WITNESS_WAIT_S * (incident.replica in self._own))
+        event.incident = incident
+
+    def _explain(self, event: _Event, root_cause: str) -> list[Line]:
+        event.root_cause = root_cause
+        if not (root_cause and event.is_printed):
+            return []
+        return [
+            event_line(None, f"Root cause in replica {event.replica}: {self._errors.shorten(root_cause)}")
+        ]
+
+    def _release(self, now: float, is_ending: bool) -> Iterator[Line]:
+        while self._held and (self._held[0].is_complete or now >= self._held[0].print_at):
+            event = self._held.pop(0)
+            event.is_printed = True
+            is_departure = event.incident is not None and event.incident.kind == "departure"
+            if is_ending and is_departure:
+                continue  # the last line states the stop
+            self.failures += bool(event.local and event.local.is_failure and not is_departure)
+            continues = bool(event.incident and event.incident.remaining and not is_ending)
+            # The line of an error that ends the job needs no second line per replica.
+            if continues or event.replica not in self._raised:
+                yield self._failure_line(event, is_ending)
+
+    def _failure_line(self, event: _Event, is_ending: bool) -> Line:
+        incident, name = event.incident, f"replica {event.replica}"
+        if incident is None:
+            assert event.local is not None
+            cause = self._errors.shorten(event.root_cause or event.local.text)
+            verb = "failed" if event.local.is_failure else "was interrupted"
+            return event_line(
+                event.local.step, f"{on_hosts(name, [self._host])} {verb}: {cause}", event.sequel
+            )
+        subject = on_hosts(name, incident.hosts)
+        if incident.kind == "stall":
+            culprit = f" by {subject}" if incident.replica else ""
+            return event_line(incident.step, f"training is stalled{culprit}: {incident.cause}")
+        if root_cause := event.root_cause or ("" if event.local else incident.root_cause):
+            what = f"failed: {root_cause}"
+        else:
+            what = (
+                f"was excluded: {incident.cause}"
+                if incident.kind == "exclusion"
+                else predicate(incident.cause)
+            )
+        effect = "" if is_ending else "Training waits for a replica"
+        if incident.remaining and not is_ending:
+            effect = f"Training continues on {incident.remaining} of {incident.replicas} replicas"
+        sequel = event.sequel if event.sequel != _RESTARTING else ""
+        return event_line(incident.step, f"{subject} {self._errors.shorten(what)}", sequel, effect)
+
+
+def _recovery_line(incident: Incident) -> Line:
+    after = format_duration(incident.back_s or 0.0)
+    if incident.kind == "stall":
+        return event_line(incident.back_step, f"training continues after a stall of {after}")
+    source = f", healed from replica {incident.healed_from}" if incident.healed_from else ""
+    lost = incident.steps_lost
+    cost = f"{counted(lost, 'step') if lost else 'No steps'} {'was' if lost == 1 else 'were'} lost"
+    return event_line(incident.back_step, f"replica {incident.replica} is back after {after}{source}", cost)

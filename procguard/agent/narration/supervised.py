@@ -1,0 +1,63 @@
+"""Feeds a supervisor's ``ReplicaNarrator`` with its agents' facts and the job's incidents."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+from collections.abc import Mapping
+
+from procguard.admin.report.recorder import Recorder
+from procguard.agent.narration.account import Account, log_lines
+from procguard.agent.narration.facts import Diagnosed, Interrupted
+from procguard.agent.narration.replicas import ReplicaNarrator
+from procguard.agent.narration.wording import predicate
+from procguard.agent.replicas.core import Log, Topic
+from procguard.agent.replicas.link import SupervisorLink
+from procguard.system.text import printable
+
+_log = logging.getLogger(__name__)
+
+
+class ReplicaAccount:
+    """``links`` holds the link to the agent of each replica on this node."""
+
+    def __init__(self, account: Account, recorder: Recorder, links: Mapping[str, SupervisorLink]) -> None:
+        self._account, self._recorder, self._links = account, recorder, links
+        self._narrator = ReplicaNarrator(links.keys(), socket.gethostname(), account.errors)
+        self._began_at = time.time()
+
+    def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
+        """While the job or this node stops on request, departures are left to the last line."""
+        now = time.monotonic()
+        self._read_facts(now)
+        incidents = [
+            each
+            for each in self._recorder.incidents()
+            if (each.back_s is None or each.at + each.back_s > self._began_at)
+            and not (is_stopping and each.kind == "departure")
+        ]
+        log_lines(self._narrator.step(incidents, now, is_ending=is_ending))
+        self._account.failures = self._narrator.failures
+
+    def add(self, log: Log) -> None:
+        """Narrate a decision of the supervisor."""
+        now = time.monotonic()
+        self._read_facts(now)
+        _log.log(logging.WARNING if log.topic is Topic.EVENT else logging.INFO, "%s", printable(log.text))
+        if log.topic is Topic.RESULT:
+            self._account.closing_remarks.append(log.text)
+        elif log.topic is Topic.ABANDONED:
+            log_lines(self._narrator.on_abandoned(log.group, log.exit_text))
+        elif log.topic is Topic.AGENT_RESTART:
+            fact = Interrupted(f"its agent {predicate(log.exit_text)}", self._links[log.group].read()[1], [])
+            log_lines(self._narrator.on_fact(log.group, fact, now))
+
+    def _read_facts(self, now: float) -> None:
+        for replica, link in self._links.items():
+            for fact in link.take_facts():
+                log_lines(self._narrator.on_fact(replica, fact, now))
+                if (isinstance(fact, Diagnosed) and fact.text) or (
+                    isinstance(fact, Interrupted) and fact.is_hang
+                ):
+                    self._recorder.explain(replica, fact.text)

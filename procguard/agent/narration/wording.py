@@ -1,0 +1,91 @@
+"""The sentences that both narrators use. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from procguard.agent.narration.facts import Raised
+from procguard.system.text import format_duration, join_names, printable
+
+
+class Line(NamedTuple):
+    text: str
+    is_error: bool = False
+
+
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def on_hosts(subject: str, hosts: Sequence[str]) -> str:
+    return f"{subject} ({join_names(hosts)})" if hosts else subject
+
+
+def predicate(cause: str) -> str:
+    """Turn a cause, such as "killed by SIGKILL" or "heartbeat timed out", into the rest of a sentence."""
+    cause = re.sub("^exit code", "exited with code", cause)
+    if cause.startswith(("killed ", "lost ", "ended ", "superseded ")):
+        return f"was {cause}"
+    return cause if cause.startswith(("exited ", "left", "did ", "raised ")) else f"failed: {cause}"
+
+
+def sentences(*parts: str) -> str:
+    return printable(
+        " ".join(part if part.endswith((".", "?", "!")) else f"{part}." for part in parts if part)
+    )
+
+
+def event_line(step: int | None, *parts: str, details: str = "") -> Line:
+    """Return one escaped line. ``details`` are indented below it, so that they cannot pass for an event."""
+    text = sentences(*parts) if step is None else f"step {step}: {sentences(*parts)}"
+    return Line("\n  ".join([text, *map(printable, details.splitlines())]))
+
+
+def last_line(
+    verb: str, step: int, duration_s: float, failures: int, goodput: float | None, report: str, *remarks: str
+) -> Line:
+    """``verb`` is "Finished", "Stopped" or "Failed"."""
+    where = f" at step {step}" if step else ""
+    head = f"{verb}{where} {'in' if verb == 'Finished' else 'after'} {format_duration(duration_s)}"
+    figures = [counted(failures, "failure")] if failures else [] if verb == "Failed" else ["No failures"]
+    if goodput is not None and step:
+        figures.append(f"{100 * goodput:.1f} % goodput")
+    text = sentences(head, ", ".join(figures), *remarks)
+    return Line(f"{text} Report: {printable(report)}" if report else text, verb == "Failed")
+
+
+class Errors:
+    """Prints each deliberate error once, however many ranks and attempts raise it."""
+
+    def __init__(self) -> None:
+        self._printed: set[tuple[str, str, str]] = set()
+        self._messages: set[str] = set()
+
+    def add(self, error: Raised) -> list[Line]:
+        first, _, rest = error.message.partition("\n")
+        self._messages.add(first)
+        # Ranks put their own numbers into the same message.
+        key = error.kind, error.place, re.sub(r"\d+", "", error.message)
+        if key in self._printed:
+            return []
+        self._printed.add(key)
+        where = f" at {error.place}" if error.place else ""
+        head = f"{error.kind}{where}: {first}" if error.kind else first
+        text = "\n  ".join(map(printable, [head, *rest.splitlines()]))
+        return [Line(f"{text} (traceback: {printable(error.log)})" if error.log else text, is_error=True)]
+
+    def has_printed(self, error: str) -> bool:
+        """``error`` has the form "Type: message"."""
+        return error.partition(": ")[2].partition("\n")[0] in self._messages - {""}
+
+    def forget(self) -> None:
+        """Call this after a recovery, when the same error would be a new event."""
+        self._printed.clear()
+
+    def shorten(self, text: str) -> str:
+        """Remove the messages that were already printed from ``text``."""
+        for message in sorted(filter(None, self._messages), key=len, reverse=True):
+            text = text.replace(f": {message}", "")
+        return text

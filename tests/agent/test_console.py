@@ -1,0 +1,226 @@
+"""The complete console output of real ``procguard-run`` jobs, and the temporary files that they leave.
+
+In the expected text, ``<n>`` is a number, ``<time>`` a duration, ``<host>`` this host, and ``<*>`` any text.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.agent.conftest import master_port
+from tests.guard.processes import until
+
+REPLICA = """\
+import os, time
+import numpy as np
+from procguard.adapters.collective import RingProcessGroup
+from procguard.client import Manager
+
+name, weights = os.environ["REPLICA_GROUP_ID"] + os.environ["RANK"], np.zeros(1)
+manager = Manager(RingProcessGroup(), lambda state: np.copyto(weights, state), lambda: weights, 1)
+together = 0
+while not manager.should_stop():
+    if os.path.exists(f"fault-{name}"):
+        os.rename(f"fault-{name}", "fault")
+        exec(open("fault").read())
+    manager.start_quorum()
+    time.sleep(0.05)
+    manager.allreduce(finish := np.full(1, float(os.path.exists("finish")))).wait()
+    if manager.should_commit():
+        together += manager.num_participants() == 2
+        if together == 20:
+            open(f"ready-{name}-{os.getpid()}", "w").close()
+        if finish[0] and manager.current_step() >= int(open("finish").read()):
+            break
+        if name == "00":
+            open(f"step-{manager.current_step()}", "w").close()
+manager.shutdown()
+"""
+WORKER = """\
+import os, time
+from procguard.client import report_step
+
+name = os.environ["RANK"]
+is_first = not os.path.exists("fault")
+report_step(7 if is_first else 8)
+open(f"ready-{name}-{os.getpid()}", "w").close()
+while not os.path.exists("finish"):
+    if os.path.exists(f"fault-{name}"):
+        os.rename(f"fault-{name}", "fault")
+        exec(open("fault").read())
+    time.sleep(0.02)
+"""
+PLACEHOLDERS = {
+    "<n>": r"[\d.]+",
+    "<time>": r"(\d+ min )?[\d.]+ m?s",
+    "<host>": re.escape(socket.gethostname()),
+    "<*>": ".*",
+}
+REPLICAS = ("--replicas=2", "--nproc-per-node=2", "--checkpoint-dir=out")
+FIRST = (
+    "Running train.py with 2 replicas on <host>. Started a lighthouse. "
+    "Inspect the job with: procguard status --lighthouse 127.0.0.1:<n>"
+)
+FIRST_OF_WORKERS = "Running train.py with 2 workers on <host>."
+CONTINUES = "Training continues on 1 of 2 replicas."
+BACK = "step <n>: replica 1 is back after <time>, healed from replica 0. No steps were lost."
+REPORT = "<n> % goodput. Report: <*>out/report.html"
+KILL = "os.kill(os.getpid(), 9)"
+
+
+class Job:
+    def __init__(self, launcher, directory):
+        self.launcher, self.directory, self.console = launcher, directory, ""
+
+    def wait_until_ready(self, count):
+        until(lambda: len(list(self.directory.glob("ready-*"))) >= count, "all ranks train")
+        return self
+
+    def write(self, name, text):
+        (self.directory / "partial").write_text(text)
+        (self.directory / "partial").rename(self.directory / name)
+
+    def read_until(self, text):
+        while text not in self.console:
+            chunk = os.read(self.launcher.stderr.fileno(), 1 << 16)
+            assert chunk, self.console
+            self.console += chunk.decode()
+
+    def finish(self):
+        self.write("finish", str(len(list(self.directory.glob("step-*"))) + 10))
+
+    def expect(self, exit_code, *expected):
+        self.console += self.launcher.communicate()[1]
+        print(self.console)
+        lines = [line for line in self.console.splitlines() if not line.startswith("  ")]
+        assert (self.launcher.returncode, len(lines)) == (exit_code, len(expected))
+        for line, text in zip(lines, expected, strict=True):
+            parts = re.split("(<n>|<time>|<host>|<[*]>)", f"procguard-run: {text}")
+            assert re.fullmatch("".join(PLACEHOLDERS.get(part) or re.escape(part) for part in parts), line)
+
+
+@pytest.fixture
+def start(run, tmp_path):
+    port = f"--master-port={master_port()}"
+    return lambda script, *options, **variables: Job(run(script, port, *options, **variables), tmp_path)
+
+
+def kill_node(job):
+    processes = [launcher := psutil.Process(job.launcher.pid), *launcher.children(recursive=True)]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+
+
+def test_a_clean_run_of_replicas_prints_two_lines_and_leaves_no_temporary_files(start, tmp_path):
+    job = start(REPLICA, *REPLICAS).wait_until_ready(4)
+    job.finish()
+    job.expect(0, FIRST, f"Finished at step <n> in <time>. No failures, {REPORT}")
+    assert not list(tmp_path.glob("procguard*"))
+
+
+@pytest.mark.parametrize(
+    ("fault", "options", "what"),
+    [
+        (KILL, (), "was killed by SIGKILL"),
+        (
+            "time.sleep(1000)",
+            ("--progress-timeout=5", "--workers-stop-timeout=1"),
+            "failed: the workers hung: <*>train.py:12<*>",
+        ),
+    ],
+    ids=["crash", "hang"],
+)
+def test_a_replicas_failure_and_its_recovery_take_one_line_each(start, fault, options, what):
+    job = start(REPLICA, *REPLICAS, *options).wait_until_ready(4)
+    job.write("fault-11", fault)
+    job.read_until("is back")
+    job.finish()
+    last = f"Finished at step <n> in <time>. 1 failure, {REPORT}"
+    job.expect(0, FIRST, f"step <n>: replica 1 (<host>) {what}. {CONTINUES}", BACK, last)
+
+
+@pytest.mark.parametrize("is_preempted", [False, True], ids=["lost", "preempted"])
+def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
+    options = (*REPLICAS, "--nnodes=2", "--master-addr=127.0.0.1")
+    job, other = (start(REPLICA, *options, f"--node-rank={rank}") for rank in range(2))
+    job.wait_until_ready(4)
+    if is_preempted:
+        other.launcher.terminate()
+        other.expect(
+            143,
+            "Running train.py with 2 replicas on 2 nodes. Inspect the job with: <*>",
+            "Stopped at step <n> after <time>. No failures, <n> % goodput. Received SIGTERM on <host>.<*>",
+        )
+    else:
+        kill_node(other)
+    job.read_until(CONTINUES)
+    job.finish()
+    what, failures = (
+        ("left<*>", "No failures") if is_preempted else ("failed: connection lost<*>", "1 failure")
+    )
+    job.expect(
+        0,
+        FIRST.replace("<host>", "2 nodes"),
+        f"step <n>: replica 1 (<host>) {what}. {CONTINUES}",
+        f"Finished at step <n> in <time>. {failures}, {REPORT}",
+    )
+
+
+def test_a_clean_run_of_workers_prints_two_lines(start):
+    start("", "--nproc-per-node=2").expect(0, FIRST_OF_WORKERS, "Finished in <time>. No failures.")
+
+
+@pytest.mark.parametrize(
+    ("fault", "options", "lines"),
+    [
+        (KILL, (), ["step 7: rank 1 (<host>) was killed by SIGKILL. Starting restart 1 of 1."]),
+        (
+            "time.sleep(1000)",
+            ("--progress-timeout=3",),
+            ["step 7: the workers hung: no step for <*>stacks.txt).", "Starting restart 1 of 1."],
+        ),
+    ],
+    ids=["crash", "hang"],
+)
+def test_a_workers_failure_is_told_with_the_time_that_it_cost(start, fault, options, lines):
+    job = start(WORKER, "--nproc-per-node=2", "--max-restarts=1", *options).wait_until_ready(2)
+    job.write("fault-1", fault)
+    job.read_until("caught up")
+    job.finish()
+    last = "Finished at step 8 in <time>. 1 failure<*>"
+    job.expect(0, FIRST_OF_WORKERS, *lines, "step 8: training has caught up after <time>.", last)
+
+
+@pytest.mark.parametrize("options", [REPLICAS, ("--nproc-per-node=2",)], ids=["replicas", "workers"])
+class TestBothKindsOfJob:
+    def test_a_deliberate_error_appears_once_and_its_traceback_is_kept(self, start, options):
+        job = start(
+            "from procguard.errors import UsageError\nraise UsageError('\\x1b[2J is bad. Use 1')", *options
+        )
+        error = r"UsageError at train.py:2: \x1b[2J is bad. Use 1 (traceback: <*>)"
+        job.expect(1, "Running <*>", error, "Failed after <time>.<*> Exit code 1.<*>")
+        assert 'train.py", line 2' in Path(re.search(r"traceback: (.*)\)", job.console)[1]).read_text()
+
+    def test_ctrl_c_prints_no_traceback(self, start, options):
+        job = start(WORKER, *options).wait_until_ready(4 if options is REPLICAS else 2)
+        job.launcher.send_signal(signal.SIGINT)
+        job.expect(
+            130, "Running <*>", "Stopped <*>after <time>. No failures<*>. Received SIGINT on <host>.<*>"
+        )
+
+    def test_the_one_temporary_directory_is_removed_after_sigkill(self, start, options, tmp_path):
+        (temporary := tmp_path / "tmp").mkdir()
+        job = start(WORKER, *options, TMPDIR=str(temporary)).wait_until_ready(2)
+        assert len(list(temporary.iterdir())) == 1
+        job.launcher.kill()
+        until(lambda: not list(temporary.iterdir()), "the directory is removed")

@@ -1,0 +1,79 @@
+"""The console's narrators, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from procguard.admin.report.record import Incident
+from procguard.agent.narration.facts import Diagnosed, Interrupted, Raised, Started
+from procguard.agent.narration.replicas import ReplicaNarrator
+from procguard.agent.narration.wording import Errors
+from procguard.agent.narration.workers import WorkerNarrator
+
+KILLED = Incident(
+    key="a",
+    kind="failure",
+    at=0.0,
+    step=257,
+    replica="1",
+    hosts=("node-3",),
+    cause="killed by SIGKILL",
+    remaining=1,
+    replicas=2,
+)
+EXITED = Interrupted("rank 0 (node-3) exited with code 1", 257, ["node-3"], awaits_diagnosis=True)
+
+
+def texts(lines):
+    return [line.text for line in lines]
+
+
+def test_an_incident_on_another_node_is_printed_once_and_escaped():
+    narrator, incident = ReplicaNarrator(["0"], "node-0", Errors()), replace(KILLED, hosts=("a\n\x1b[2J",))
+    assert texts(narrator.step([incident], 0) + narrator.step([incident], 9)) == [
+        r"step 257: replica 1 (a\n\x1b[2J) was killed by SIGKILL. Training continues on 1 of 2 replicas."
+    ]
+    back = replace(incident, back_s=3.1, back_step=412, healed_from="0")
+    assert texts(narrator.step([back], 10) + narrator.step([back], 11)) == [
+        "step 412: replica 1 is back after 3.1 s, healed from replica 0. No steps were lost."
+    ]
+
+
+@pytest.mark.parametrize("earlier", [[], [KILLED]], ids=["agent first", "lighthouse first"])
+def test_the_agents_root_cause_and_the_incident_become_one_line(earlier):
+    narrator = ReplicaNarrator(["1"], "node-3", Errors())
+    lines = narrator.step(earlier, 0) + narrator.on_fact("1", EXITED, 0.1)
+    lines += narrator.on_fact("1", Diagnosed("rank 0 raised KeyError"), 0.2) + narrator.step([KILLED], 0.3)
+    assert texts(lines) == [
+        "step 257: replica 1 (node-3) failed: rank 0 raised KeyError. Training continues on 1 of 2 replicas."
+    ]
+    assert not narrator.step([KILLED], 60)
+
+
+def test_a_failure_before_joining_does_not_hide_the_next_one():
+    narrator = ReplicaNarrator(["1"], "node-3", Errors())
+    narrator.on_fact("1", EXITED._replace(step=None), 0)
+    assert texts(narrator.step([], 5)) == [f"replica 1 (node-3) failed: {EXITED.text}."]
+    (line,) = narrator.step([KILLED], 10) + narrator.step([KILLED], 15)
+    assert "was killed by SIGKILL" in line.text
+
+
+def test_a_lost_host_is_named_even_if_the_local_workers_failed_first():
+    narrator = WorkerNarrator(Errors())
+    facts = [Started(0, 0, 3, ["node-3", "node-4"]), EXITED, Started(1, 1, 3, ["node-3"]), Diagnosed("")]
+    assert texts(line for fact in facts for line in narrator.step(fact, 0)) == [
+        f"step 257: {EXITED.text}. Starting restart 1 of 3 without node-4."
+    ]
+
+
+def test_a_failure_is_printed_even_if_no_restart_follows_soon():
+    narrator = WorkerNarrator(Errors())
+    assert not narrator.step(EXITED, 0)
+    assert texts(narrator.step(None, 5)) == [f"step 257: {EXITED.text}."]
+
+
+def test_errors_that_differ_only_in_numbers_are_printed_once():
+    errors = Errors()
+    messages = ["rank 0 has no data", "rank 1 has no data", "the disk is full"]
+    assert texts(line for each in messages for line in errors.add(Raised("", each))) == messages[::2]
