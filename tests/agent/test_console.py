@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import signal
 import socket
 from contextlib import suppress
@@ -90,6 +91,7 @@ class Job:
 
     def read_until(self, text):
         while text not in self.console:
+            assert select.select([self.launcher.stderr], [], [], 60)[0], self.console
             chunk = os.read(self.launcher.stderr.fileno(), 1 << 16)
             assert chunk, self.console
             self.console += chunk.decode()
@@ -98,7 +100,7 @@ class Job:
         self.write("finish", str(len(list(self.directory.glob("step-*"))) + 10))
 
     def expect(self, exit_code, *expected):
-        self.console += self.launcher.communicate()[1]
+        self.console += self.launcher.communicate(timeout=60)[1]
         print(self.console)
         lines = [line for line in self.console.splitlines() if not line.startswith("  ")]
         assert (self.launcher.returncode, len(lines)) == (exit_code, len(expected))
@@ -131,7 +133,7 @@ def test_a_clean_run_of_replicas_prints_two_lines_and_leaves_no_temporary_files(
 @pytest.mark.parametrize(
     ("fault", "options", "what"),
     [
-        (KILL, (), "was killed by SIGKILL"),
+        (KILL, (), "was killed by SIGKILL (rank 1)"),
         (
             "time.sleep(1000)",
             ("--progress-timeout=5", "--workers-stop-timeout=1"),
@@ -166,7 +168,7 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
     job.read_until(CONTINUES)
     job.finish()
     what, failures = (
-        ("left<*>", "No failures") if is_preempted else ("failed: connection lost<*>", "1 failure")
+        ("left after receiving SIGTERM (rank <n>)", "No failures") if is_preempted else ("failed: connection lost (rank <n>)", "1 failure")
     )
     job.expect(
         0,

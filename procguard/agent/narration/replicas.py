@@ -136,9 +136,11 @@ class ReplicaNarrator:
             event = self._held.pop(0)
             event.is_printed = True
             is_departure = event.incident is not None and event.incident.kind == "departure"
-            if is_ending and is_departure:
+            # The lighthouse sees a departure when an agent terminates its hung workers.
+            has_failed = event.local is not None and event.local.is_failure
+            if is_ending and is_departure and not has_failed:
                 continue  # the last line states the stop
-            self.failures += bool(event.local and event.local.is_failure and not is_departure)
+            self.failures += has_failed
             continues = bool(event.incident and event.incident.remaining and not is_ending)
             # The line of an error that ends the job needs no second line per replica.
             if continues or event.replica not in self._raised:
