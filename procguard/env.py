@@ -222,6 +222,11 @@ MIRRORS = Variable("PROCGUARD_MIRRORS", parse_flag)
 """Whether a job that is sharded across nodes copies each node's snapshots to another node."""
 DIRECTORY_REPORT = Variable("PROCGUARD_DIRECTORY_REPORT", parse_path)
 """The file to which a launcher writes the checkpoint directory that its trainers use."""
+CHECKPOINT_DIR = Variable("PROCGUARD_CHECKPOINT_DIR", str)
+LAUNCH_DIRECTORY = Variable("PROCGUARD_LAUNCH_DIRECTORY", str)
+"""The temporary directory of the ``procguard-run`` command that started this process."""
+NARRATED = Variable("PROCGUARD_NARRATED", parse_flag)
+"""Whether the launcher prints the failures and recoveries of all replicas."""
 
 
 def guard_folders(environ: Mapping[str, str] = os.environ, uid: int | None = None) -> tuple[Path, ...]:
@@ -280,7 +285,7 @@ class TrainerSettings:
     """Identifies one run of the job. It stays the same when replicas restart after a failure."""
     departure_file: Path | None = _variable("PROCGUARD_DEPARTURE_FILE", parse_path)
     """The file through which the trainer tells its launcher why it left the job."""
-    checkpoint_dir: str | None = _variable("PROCGUARD_CHECKPOINT_DIR", str)
+    checkpoint_dir: str | None = _variable(CHECKPOINT_DIR.name, str)
     """The default of the ``checkpoint_dir`` argument."""
     lighthouse_file: Path | None = _variable("PROCGUARD_LIGHTHOUSE_FILE", parse_path)
     """A node-local file with the current address of a lighthouse that can move to another node."""

@@ -63,6 +63,7 @@ from procguard.agent.workers import local_rank_of
 from procguard.aliases import keep_old_names
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
+from procguard.env import CHECKPOINT_DIR
 from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
 from procguard.exit_codes import DONE, FAILED
 from procguard.process.events import WorkerEnded, WorkerStarted
@@ -257,7 +258,7 @@ class LocalElasticAgent:
         if not self._supervisor.is_present:
             self._account.recorder = stack.enter_context(
                 recording(
-                    os.environ.get("PROCGUARD_CHECKPOINT_DIR", ""),
+                    str(CHECKPOINT_DIR.read(os.environ) or ""),
                     is_writer=lambda: state.round.number > 0 and state.round.group_rank == 0,
                 )
             )

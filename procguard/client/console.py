@@ -5,12 +5,8 @@ from __future__ import annotations
 import logging
 import os
 
+from procguard.env import LAUNCH_DIRECTORY, NARRATED, Variable
 from procguard.errors import CollectiveAborted, CollectiveError, ReplicaGroupLost
-
-LAUNCH_DIRECTORY_VARIABLE = "PROCGUARD_LAUNCH_DIRECTORY"
-"""Set for every process that ``procguard-run`` starts."""
-NARRATED_VARIABLE = "PROCGUARD_NARRATED"
-"""Set if the launcher prints the failures and recoveries of all replicas."""
 
 
 def recovery_level(error: Exception | None = None) -> int:
@@ -19,13 +15,13 @@ def recovery_level(error: Exception | None = None) -> int:
     A step that fails with another kind of ``error``, such as a timeout or a mismatch, remains a warning.
     """
     is_routine = error is None or type(error) in (CollectiveError, CollectiveAborted, ReplicaGroupLost)
-    return logging.DEBUG if is_routine and _is_quiet(NARRATED_VARIABLE) else logging.WARNING
+    return logging.DEBUG if is_routine and _is_quiet(NARRATED) else logging.WARNING
 
 
 def internal_id(text: str, otherwise: str = "") -> str:
     """Return ``text``, which has an incarnation or quorum ID, unless the launcher's console would show it."""
-    return otherwise if _is_quiet(LAUNCH_DIRECTORY_VARIABLE) else text
+    return otherwise if _is_quiet(LAUNCH_DIRECTORY) else text
 
 
-def _is_quiet(variable: str) -> bool:
-    return bool(os.environ.get(variable)) and os.environ.get("LOGLEVEL", "").upper() != "DEBUG"
+def _is_quiet(variable: Variable) -> bool:
+    return bool(variable.read(os.environ)) and os.environ.get("LOGLEVEL", "").upper() != "DEBUG"

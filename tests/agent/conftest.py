@@ -22,6 +22,11 @@ Run = Callable[..., "subprocess.Popen[str]"]
 REPOSITORY = Path(__file__).parents[2]
 
 
+def first_words(console: str) -> list[str]:
+    """Return how each of the launcher's lines begins."""
+    return [line.removeprefix("procguard-run: ").split()[0] for line in console.splitlines()]
+
+
 def master_port() -> int:
     """Return a master port P. The lighthouse ports derived from both P and P + 1 are free."""
     for _ in range(100):

@@ -168,7 +168,9 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
     job.read_until(CONTINUES)
     job.finish()
     what, failures = (
-        ("left after receiving SIGTERM (rank <n>)", "No failures") if is_preempted else ("failed: connection lost (rank <n>)", "1 failure")
+        ("left after receiving SIGTERM (rank <n>)", "No failures")
+        if is_preempted
+        else ("failed: connection lost (rank <n>)", "1 failure")
     )
     job.expect(
         0,

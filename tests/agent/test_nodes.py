@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent.conftest import Run, master_port
+from tests.agent.conftest import Run, first_words, master_port
 from tests.guard.processes import until
 from tests.lighthouse.running import Lighthouse, free_ports
 
@@ -165,7 +165,9 @@ def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_no
     assert "exit code 94 (cannot run on this node)" in errors
     for spare in spares.values():
         _, errors = spare.communicate()
-        assert (spare.returncode, errors) == (0, ""), "an unused spare also succeeds"
+        assert (spare.returncode, first_words(errors)) == (0, ["Running", "Finished"]), (
+            "an unused spare also succeeds"
+        )
 
 
 def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_lighthouse(
@@ -178,8 +180,9 @@ def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_l
     for name in "01":
         job.wait_for_starts(name, f"{name} 2 0")
     job.touch("end")
-    of_node_1, (of_node_0,) = (agent.communicate()[1].splitlines() for agent in agents)
-    assert of_node_1 == [] and of_node_0.startswith("procguard-run: The job depends on this node")
+    of_node_1, of_node_0 = (agent.communicate()[1] for agent in agents)
+    assert first_words(of_node_0) == first_words(of_node_1) == ["Running", "Finished"]
+    assert "The job depends on this node" in of_node_0
     assert [agent.returncode for agent in agents] == [0, 0]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.agent.conftest import Run
+from tests.agent.conftest import Run, first_words
 from tests.guard.processes import lives, pids_in, until
 
 PRINT_RANKS = """\
@@ -55,7 +55,7 @@ def test_workers_get_their_ranks_and_the_script_arguments(run: Run, tmp_path: Pa
     assert sorted(map(json.loads, output.splitlines())) == [
         [str(rank), "2", ["--tee", "-h", f"$HOME {rank}"]] for rank in range(2)
     ]
-    assert (running.returncode, errors) == (0, "")
+    assert (running.returncode, first_words(errors)) == (0, ["Running", "Finished"])
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "a successful run leaves no files"
 
 
@@ -97,7 +97,7 @@ def test_a_failed_run_reports_the_failed_rank_and_its_traceback_and_exits_with_1
 
 def test_a_failed_run_names_the_stderr_file_of_the_failed_worker(run: Run, tmp_path: Path) -> None:
     _, errors = run("no python", "--redirects=3").communicate()
-    (path,) = tmp_path.glob("*/attempt_0/0/stderr.log")
+    (path,) = tmp_path.glob("*/*/attempt_0/0/stderr.log")
     assert f"stderr:     {path}\n" in errors
     assert "SyntaxError" in path.read_text()
 
@@ -117,6 +117,7 @@ os._exit(3)
 """
     running = run(program, "--nproc-per-node=2", "--shutdown-timeout=60")
     assert running.stderr is not None
+    assert "Running" in running.stderr.readline()
     line = running.stderr.readline()
     assert "Still waiting for local rank 0 to exit (local rank 1: exit code 3); sending SIGKILL in 5" in line
     assert "or immediately if you press Ctrl-C twice" in line
@@ -144,7 +145,7 @@ def test_sigterm_stops_all_workers_and_their_children_gracefully(run: Run, tmp_p
     _, errors = running.communicate()
     assert running.returncode == 128 + signal.SIGTERM
     assert not any(map(lives, pids))
-    assert errors == ""
+    assert first_words(errors) == ["Running", "Stopped"]
 
 
 def test_all_workers_and_their_children_exit_when_the_agent_is_killed_with_sigkill(
@@ -166,9 +167,10 @@ def test_a_new_agent_adopts_the_workers_of_a_killed_agent(run: Run, tmp_path: Pa
     second = run(WAIT_WITH_CHILD, *options)
     assert second.stderr is not None
     assert "Adopted 2 workers" in second.stderr.readline()
+    assert "Running" in second.stderr.readline()
     (tmp_path / "go").touch()
     output, errors = second.communicate()
-    assert (second.returncode, errors) == (0, "")
+    assert (second.returncode, first_words(errors)) == (0, ["Finished"])
     assert output.count("finished") == 2
     assert pids_in(tmp_path / "pids", 4) == pids, "no worker was restarted"
     assert not list(tmp_path.glob("logs/*/agent*")), "the run record was removed"

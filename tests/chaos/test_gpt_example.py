@@ -139,7 +139,7 @@ def test_replicas_heal_and_finish_with_identical_weights_when_each_rank_is_kille
         assert launcher.process.wait(DEADLINE_S) == 0
         first, second = launcher.find(r"step 40: finished, weights (\w+)")
         assert first == second
-        assert len(launcher.find("Starting restart")) == 4
+        assert len(launcher.find("was killed by SIGKILL")) == 4
         assert len(launcher.find("not committed")) <= 8, "at most one step per replica and kill"
     finally:
         launcher.kill()

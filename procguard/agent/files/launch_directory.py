@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from procguard.agent.files import cleanup_program
-from procguard.client.console import LAUNCH_DIRECTORY_VARIABLE
+from procguard.env import LAUNCH_DIRECTORY
 
 
 @contextmanager
@@ -23,7 +23,7 @@ def launch_directory() -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
         with suppress(OSError):  # each user of temporary files reports what is unavailable without them
-            inherited = os.environ.get(LAUNCH_DIRECTORY_VARIABLE, "")
+            inherited = str(LAUNCH_DIRECTORY.read(os.environ) or "")
             tempfile.tempdir = inherited if os.path.isdir(inherited) else _create(stack)
         yield
 
@@ -42,6 +42,6 @@ def _create(stack: ExitStack) -> str:
         start_new_session=True,
     )
     stack.callback(stack.enter_context(cleaner).kill)
-    os.environ[LAUNCH_DIRECTORY_VARIABLE] = path
-    stack.callback(os.environ.pop, LAUNCH_DIRECTORY_VARIABLE, None)
+    os.environ[LAUNCH_DIRECTORY.name] = path
+    stack.callback(os.environ.pop, LAUNCH_DIRECTORY.name, None)
     return path

@@ -74,14 +74,14 @@ class ReplicaNarrator:
                 return self._explain(event, fact.text)
         return []
 
-    def on_abandoned(self, replica: str, exit_text: str) -> list[Line]:
-        """Record that a failed replica is not restarted."""
+    def on_abandoned(self, replica: str, how: str) -> list[Line]:
+        """Record that a replica is not restarted. ``how`` is, for example, "was stopped on request"."""
         event = self._latest.get(replica)
         if event and not event.is_printed:
             event.sequel = "It is not restarted"
         elif replica not in self._raised:
             subject = on_hosts(f"replica {replica}", [self._host])
-            return [event_line(None, f"{subject} is not restarted ({exit_text})")]
+            return [event_line(None, f"{subject} {how} and is not restarted")]
         return []
 
     def step(self, incidents: Iterable[Incident], now: float, *, is_ending: bool = False) -> list[Line]:

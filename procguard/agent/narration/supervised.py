@@ -57,7 +57,7 @@ class ReplicaAccount:
         for replica, link in self._links.items():
             for fact in link.take_facts():
                 log_lines(self._narrator.on_fact(replica, fact, now))
-                if (isinstance(fact, Diagnosed) and fact.text) or (
-                    isinstance(fact, Interrupted) and fact.is_hang
-                ):
+                if isinstance(fact, Diagnosed) and fact.text:
                     self._recorder.explain(replica, fact.text)
+                elif isinstance(fact, Interrupted) and fact.is_hang:
+                    self._recorder.explain(replica, fact.text, undetected_s=fact.undetected_s)

@@ -111,7 +111,7 @@ class Topic(Enum):
     """A part of the last line."""
     AGENT_RESTART = auto()
     ABANDONED = auto()
-    """A group has failed and is not restarted."""
+    """A group has exited early and is not restarted."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,10 +50,9 @@ from procguard.agent.replicas.seat import (
 )
 from procguard.agent.warm.spare_agent import SpareAgent
 from procguard.agent.watch.health_port import report_healthy
-from procguard.client.console import NARRATED_VARIABLE
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
-from procguard.env import Address, TrainerSettings
+from procguard.env import NARRATED, Address, TrainerSettings
 from procguard.errors import ConfigError, LighthouseUnreachable, SignalException
 from procguard.exit_codes import DONE, SIGNAL_BASE, STOPPED
 from procguard.process.events import WorkerEnded, WorkerEvent
@@ -250,7 +249,7 @@ class Supervisor:
             variables = group_environment(job, placement, lighthouse, environment)
             variables |= {link.STATUS_PATH_VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
             variables[link.NODES_VARIABLE] = str(job.nodes)
-            variables[NARRATED_VARIABLE] = "1"
+            variables[NARRATED.name] = "1"
             stdout, stderr = (self._open_prefixed_pipe(placement, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
             output = Output(stdout, stderr, True, forker=spare.place if spare else None)
             self._groups[str(placement.replica)] = _Group(variables, output, SupervisorLink(path), departure)

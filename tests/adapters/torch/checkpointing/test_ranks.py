@@ -279,7 +279,7 @@ from procguard.adapters.torch import prepare
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 manager, model, optimizer, _ = prepare(model, optimizer, None, checkpoint_dir="checkpoints")
-while "of replica 1" not in (log := pathlib.Path("log").read_text()) and "Replica 1 was" not in log:
+while "is back" not in (log := pathlib.Path("log").read_text()) and "is not restarted" not in log:
     optimizer.zero_grad()
     model(torch.ones(1)).sum().backward()
     if optimizer.step() and manager.num_participants() == 2 and os.environ["REPLICA_GROUP_ID"] == "1":
@@ -296,7 +296,7 @@ def test_procguard_run_does_not_restart_a_replica_that_called_request_stop(tmp_p
         ran = subprocess.run(command, cwd=tmp_path, stdout=log, stderr=log, timeout=DEADLINE_S, check=False)
     output = (tmp_path / "log").read_text()
     assert ran.returncode == 0, output
-    assert "Replica 1 was stopped on request" in output and "Restarting" not in output
+    assert "is not restarted" in output and "No failures" in output and "is back" not in output
 
 
 def test_procguard_run_resumes_from_a_snapshot_after_a_kill_and_saves_a_checkpoint_on_sigterm(runs):
