@@ -165,9 +165,8 @@ def test_a_spare_replaces_a_node_that_is_killed_or_whose_worker_reports_a_bad_no
     assert "exit code 94 (cannot run on this node)" in errors
     for spare in spares.values():
         _, errors = spare.communicate()
-        assert (spare.returncode, first_words(errors)) == (0, ["Running", "Finished"]), (
-            "an unused spare also succeeds"
-        )
+        assert spare.returncode == 0, "an unused spare also succeeds"
+        assert first_words(errors) in ([], ["Running", "Finished"])
 
 
 def test_a_job_with_torchrun_static_rendezvous_options_runs_without_a_separate_lighthouse(

@@ -365,12 +365,7 @@ class Supervision:
             departure = group.status.departure
             has_stopped = group.exit_code == STOPPED and departure is not None and departure.reason in STOPS
             how = "was stopped on request" if has_stopped else f"failed with exit code {group.exit_code}"
-            yield Log(
-                f"Replica {name} {how}",
-                Topic.DETAIL if has_stopped else Topic.ABANDONED,
-                name,
-                group.exit_text,
-            )
+            yield Log(f"Replica {name} {how}", Topic.ABANDONED, name, how)
 
     def _has_final_result(self, group: _Group) -> bool:
         return group.status.has_final_result or group.exit_code in _FINAL_EXIT_CODES

@@ -466,8 +466,9 @@ class StepDriver:
         self._recorder.fail(classify_error(error, from_training_loop=from_training_loop), error)
         if not current.fail(error):
             return
+        is_trial = current.quorum and current.quorum.directive and current.quorum.directive.quarantine
         _log.log(
-            recovery_level(error),
+            recovery_level(None if is_trial else error),
             "Step %d will not commit: %s",
             self._committed_step(),
             str(error) or repr(error),

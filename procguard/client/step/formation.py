@@ -207,9 +207,13 @@ class Formation:
                 f"{reason}. Check this node, and restart the replica on another one"
             )
         if reason and not self._quarantine_reason:
-            _log.warning("This replica is quarantined: %s. Its steps do not commit until it recovers", reason)
+            _log.log(
+                recovery_level(),
+                "This replica is quarantined: %s. Its steps do not commit until it recovers",
+                reason,
+            )
         elif self._quarantine_reason and not reason:
-            _log.warning("This replica was readmitted")
+            _log.log(recovery_level(), "This replica was readmitted")
             self._recorder.nonfinite_steps = 0
             self._membership.update_vitals(self._recorder.compute_us, 0)
         self._quarantine_reason = reason

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from procguard.adapters.torch.gradients.norms import GradientNorms, norm_of
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import contribution_of, loop_of
+from procguard.client.console import recovery_level
 from procguard.errors import CollectiveError
 
 OVERFLOWS_MAX = 5
@@ -113,7 +114,12 @@ class FiniteCheck:
             return False
         manager.report_nonfinite()
         if self._is_excluded:
-            _log.warning("%s; they are excluded from the average", self._error_message())
+            is_repeat = self._follows_overflow and not loop_of(manager).has_scaler
+            _log.log(
+                recovery_level() if is_repeat else logging.WARNING,
+                "%s; they are excluded from the average",
+                self._error_message(),
+            )
         else:
             manager.report_error(FloatingPointError(self._error_message()))
         return self._is_excluded
