@@ -26,7 +26,8 @@ class Witness:
     def __init__(self, account: Account, state: RoundState, steps: StepWatch, hook: WorkerHook) -> None:
         self._account, self._state, self._steps, self._hook = account, state, steps, hook
         self._is_interrupted = False
-        self._failed_rank: int | None = None
+        self._exit_summary = ""
+        """The diagnosis that would add nothing to the last failure's exit status."""
 
     def poll(self) -> None:
         for fields in self._hook.take_errors():
@@ -75,11 +76,11 @@ class Witness:
         what = f"raised {first.message.splitlines()[0]}" if first.message else predicate(first.text)
         text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
         self._interrupt(Interrupted(text, None, [first.hostname], awaits_diagnosis=True))
-        self._failed_rank = first.rank
+        self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
 
     def diagnosed(self, diagnosis: Diagnosis, *, is_final: bool = False) -> None:
         if is_final or not self._is_interrupted:  # otherwise, the next attempt has failed in the meantime
-            is_known = diagnosis.culprits == (self._failed_rank,) and not diagnosis.details
+            is_known = diagnosis.summary == self._exit_summary
             self._account.add(Diagnosed("" if is_known else diagnosis.summary))
 
     def end(self, *, has_error_report: bool) -> None:
@@ -91,7 +92,7 @@ class Witness:
     def _interrupt(self, fact: Interrupted) -> None:
         if not self._is_interrupted:
             self.poll()
-            self._is_interrupted, self._failed_rank = True, None
+            self._is_interrupted, self._exit_summary = True, ""
             self._account.add(fact._replace(step=self._steps.last_step))
 
     def _hosts(self) -> dict[str, str]:

@@ -103,4 +103,4 @@ if os.environ["RANK"] == "1":
     )
     for agent in [run(program, *options, f"--node-rank={node}") for node in range(2)]:
         _, errors = agent.communicate()
-        assert len(re.findall(r"(restart|cause): rank 1 .*\(train.py:4\)", errors)) == 2, errors
+        assert len(re.findall(r"(procguard-run|cause): rank 1 .*\(train.py:4\)", errors)) == 2, errors
