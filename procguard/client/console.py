@@ -6,15 +6,17 @@ import logging
 import os
 
 from procguard.env import LAUNCH_DIRECTORY, NARRATED, Variable
-from procguard.errors import CollectiveAborted, CollectiveError, ReplicaGroupLost
+from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, ReplicaGroupLost
+
+_CAUSED_BY_PEERS = (CollectiveError, CollectiveAborted, CollectiveTimeout, ReplicaGroupLost)
 
 
 def recovery_level(error: Exception | None = None) -> int:
     """Return the log level for a routine consequence of a replica's failure or departure.
 
-    A step that fails with another kind of ``error``, such as a timeout or a mismatch, remains a warning.
+    A step that fails with another kind of ``error``, such as a mismatch, remains a warning.
     """
-    is_routine = error is None or type(error) in (CollectiveError, CollectiveAborted, ReplicaGroupLost)
+    is_routine = error is None or type(error) in _CAUSED_BY_PEERS
     return logging.DEBUG if is_routine and _is_quiet(NARRATED) else logging.WARNING
 
 

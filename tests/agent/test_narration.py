@@ -77,3 +77,11 @@ def test_errors_that_differ_only_in_numbers_are_printed_once():
     errors = Errors()
     messages = ["rank 0 has no data", "rank 1 has no data", "the disk is full"]
     assert texts(line for each in messages for line in errors.add(Raised("", each))) == messages[::2]
+
+
+def test_a_deliberate_error_is_not_repeated_by_a_restart_or_a_late_diagnosis():
+    narrator = ReplicaNarrator(["1"], "node-3", Errors())
+    facts = [Raised("UsageError", "bad"), EXITED, Started(1, 1, 3, ["node-3"])]
+    lines = [line for fact in facts for line in narrator.on_fact("1", fact, 0)] + narrator.step([], 5)
+    lines += narrator.on_fact("1", Diagnosed("rank 0 raised UsageError: bad"), 6)
+    assert texts(lines) == ["UsageError: bad"]

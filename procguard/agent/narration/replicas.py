@@ -29,6 +29,7 @@ class _Event:
     root_cause: str = ""
     sequel: str = ""
     is_printed: bool = False
+    has_error_line: bool = False
 
     @property
     def was_before_joining(self) -> bool:
@@ -67,7 +68,7 @@ class ReplicaNarrator:
             case Interrupted():
                 if event is None or event.local is not None:
                     event = self._open(replica, now + WITNESS_WAIT_S)
-                event.local = fact
+                event.local, event.has_error_line = fact, replica in self._raised
                 return self._explain(event, fact.text if fact.is_hang else "")
             case Diagnosed() if event and event.local and event.local.awaits_diagnosis:
                 event.local = event.local._replace(awaits_diagnosis=False)
@@ -125,7 +126,7 @@ class ReplicaNarrator:
 
     def _explain(self, event: _Event, root_cause: str) -> list[Line]:
         event.root_cause = root_cause
-        if not (root_cause and event.is_printed):
+        if event.has_error_line or not (root_cause and event.is_printed):
             return []
         return [
             event_line(None, f"Root cause in replica {event.replica}: {self._errors.shorten(root_cause)}")
@@ -143,7 +144,7 @@ class ReplicaNarrator:
             self.failures += has_failed
             continues = bool(event.incident and event.incident.remaining and not is_ending)
             # The line of an error that ends the job needs no second line per replica.
-            if continues or event.replica not in self._raised:
+            if continues or not (event.has_error_line or event.replica in self._raised):
                 yield self._failure_line(event, is_ending)
 
     def _failure_line(self, event: _Event, is_ending: bool) -> Line:

@@ -459,7 +459,9 @@ class StepDriver:
         current = self._round
         return current is not None and current.replace_quorum(self._request)
 
-    def _fail(self, current: Round, error: Exception, *, from_training_loop: bool = False) -> None:
+    def _fail(
+        self, current: Round, error: Exception, *, from_training_loop: bool = False, is_routine: bool = False
+    ) -> None:
         """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
         if self._in_forked_child() or current.concluded:
             return
@@ -468,7 +470,7 @@ class StepDriver:
             return
         is_trial = current.quorum and current.quorum.directive and current.quorum.directive.quarantine
         _log.log(
-            recovery_level(None if is_trial else error),
+            recovery_level(None if is_trial or is_routine else error),
             "Step %d will not commit: %s",
             self._committed_step(),
             str(error) or repr(error),

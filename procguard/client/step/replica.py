@@ -158,7 +158,7 @@ class Replica(StepDriver):
 
         Does not count toward quarantine.
         """
-        self._fail(self._current_round("heal_again"), ProcGuardError(reason))
+        self._fail(self._current_round("heal_again"), ProcGuardError(reason), is_routine=True)
         self.distrust_state()
 
     def distrust_state(self) -> None:

@@ -27,6 +27,7 @@ from procguard.adapters.torch.repeats import rules
 from procguard.adapters.torch.repeats.norm_history import NormHistory, Norms, Outlier, RepeatBudget, distance
 from procguard.adapters.torch.repeats.recording import Buffers, Recorder, Recording, restore_buffers
 from procguard.adapters.torch.repeats.rules import Action, Decision, Result
+from procguard.client.console import recovery_level
 from procguard.client.healing.shards import local
 from procguard.client.step.description import Description, wants_repeat
 from procguard.client.step.machine import Round
@@ -217,6 +218,8 @@ class GradientChecker:
             step.outlier, self.wants_repeat = outlier, True
             # This class of error blames neither the replica nor the batch.
             reason = f"the gradient norm is {outlier.factor:.3g} times the usual one, so the step is repeated"
+            if recovery_level() < logging.WARNING:  # the Manager then takes the error for a peer's failure
+                _log.warning("Step %d will not commit: %s", self._number, reason)
             manager.report_error(CollectiveError(reason, manager.quorum_id()))
 
     def _obstacle(self, outlier: Outlier) -> str:
