@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import groupby, pairwise
 from statistics import mean, median
 
 from nemesis.record import Event
@@ -13,15 +13,14 @@ TOLERANCE = 0.1
 
 def measure(commits: Sequence[Event]) -> float:
     """Return the time from the first commit to the last, minus the usual time of the steps in between."""
-    by_process: dict[tuple[str, int], list[Event]] = {}
-    for commit in commits:
-        by_process.setdefault((commit.host, commit.pid), []).append(commit)
-    gaps = [b.time - a.time for own in by_process.values() for a, b in pairwise(own) if b.step == a.step + 1]
+    # Each step counts once, because the step time depends on the number of replicas.
+    firsts = [next(group) for _, group in groupby(commits, key=lambda commit: commit.step)]
+    gaps = [b.time - a.time for a, b in pairwise(firsts) if b.step == a.step + 1]
     if not gaps:
         return 0.0
     limit_s = 2 * median(gaps)
     step_s = mean(gap for gap in gaps if gap <= limit_s)
-    first, last = commits[0], commits[-1]
+    first, last = firsts[0], firsts[-1]
     return last.time - first.time - (last.step - first.step) * step_s
 
 

@@ -104,9 +104,7 @@ def test_a_hang_counts_from_the_last_commit_and_never_blames_the_survivor():
     report = job.report()
     assert lost(report) == {"detection": 20}
     assert job.job().incidents[0].seconds_lost == pytest.approx(20)
-    assert [(each.hosts, each.line) for each in report.causes] == [
-        (["node-b"], STACK.split("\n", maxsplit=1)[0].strip())
-    ]
+    assert [(each.hosts, each.line) for each in report.causes] == [(["node-b"], "train.py:7 in main")]
 
 
 def test_a_survivor_that_then_hangs_itself_is_blamed():
@@ -232,6 +230,13 @@ def test_without_replicas_a_spare_continues_the_record_of_the_node_that_it_repla
     assert spare.merge(first.record)
     report = build_report("", [spare.record])
     assert (report.step, report.host_failures, report.steps_lost, report.lost_s) == (19, [("a", 1)], 2, 22)
+
+
+def test_only_one_step_of_the_time_before_a_failure_is_reported_counts_as_repeated():
+    journal = attempt(Journal("1"), 0, range(1, 11), 100)
+    journal.add(described(EventKind.FAILURE, "", ["a"], "heartbeat timed out"), 125)
+    report = build_report("", [attempt(journal, 1, [11], 130).record])
+    assert (lost(report), report.incidents[0].back_s) == ({"repeated": 1, "detection": 14, "restart": 5}, 20)
 
 
 def test_the_record_stops_growing_but_its_totals_stay_complete(monkeypatch):

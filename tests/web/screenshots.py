@@ -55,16 +55,16 @@ def is_due(host, at):
 
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-manager, model, optimizer, loader = prepare(model, optimizer, DataLoader(torch.ones(9000, 8), batch_size=2))
+manager, model, optimizer, loader = prepare(model, optimizer, DataLoader(torch.ones(5400, 8), batch_size=2))
 for batch in loader:
     step = manager.current_step()
     optimizer.zero_grad()
     time.sleep(0.1)
     if is_due("node-3", 150):
         raise OSError("cannot read shard 17")
-    if is_due("node-2", 550):
-        time.sleep(3600)
-    if is_due("node-3", 1200):
+    if is_due("node-2", 450):
+        time.sleep(22)
+    if is_due("node-3", 700):
         os.kill(os.getpid(), 9)
     model(batch).square().mean().backward()
     optimizer.step()
@@ -209,7 +209,10 @@ def take_report(directory: Path, browser: Any) -> None:
         while not report.exists() and time.monotonic() < deadline:
             time.sleep(1)
     with browsers.page(browser, viewport={"width": 1200, "height": 960}, device_scale_factor=1.5) as page:
+        command_line = (sys.executable, "-m", "procguard.main", "report", report.parent.name, "--html")
+        report.write_bytes(subprocess.check_output(command_line, cwd=directory))  # for a relative path
         page.goto(report.as_uri())
+        page.set_viewport_size({"width": 1200, "height": page.evaluate("document.body.scrollHeight")})
         take(page, "report")
 
 

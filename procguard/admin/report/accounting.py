@@ -242,12 +242,18 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     elif member is not None and member.feed != record.feeds[-1] and record.pause is not None:
         began_at = record.pause.marked_at  # no lighthouse was there to notice
     began_at = min(at, max(began_at, record.accounted_at or record.began_at))
+    # Once the next commit was overdue, the job was no longer computing but waiting for the detection.
+    due_at = record.accounted_at + record.step_s if record.accounted_at and record.timed_steps else at
+    if not name and event.kind is EventKind.FAILURE and record.pause is None:
+        began_at = min(began_at, due_at)
     was_training = _remove(record, name, began_at)
     key = _add_incident(record, event, began_at)
     if was_training:
         pause = _pause(record, at)
-        is_discarded = event.kind is not EventKind.DEPARTURE and not (pause.seconds or stall)
-        _mark(pause, "repeated" if is_discarded else pause.category, began_at)
+        if event.kind is EventKind.DEPARTURE or pause.seconds or stall:
+            _mark(pause, pause.category, began_at)
+        else:
+            _mark(pause, "repeated", min(began_at, due_at))
         _mark(pause, "detection", at)
         pause.category, pause.needs_quorum = "restart", True
         pause.keys = {each.key for each in record.incidents if each.key in pause.keys} | {key}

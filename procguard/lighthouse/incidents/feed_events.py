@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 from procguard.lighthouse.members import Job, Member, Slot
 from procguard.wire.feed_messages import EventKind, FeedEvent
 from procguard.wire.messages import CauseKind, LeaveReason, Notice, Quorum
 
 HOSTS_MAX = 64
+_FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
 
 
 def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
@@ -66,9 +69,9 @@ def _event(kind: EventKind, job: Job, member: Member | None, text: str, seconds:
 
 def _own_frame(stack: str) -> str:
     """Return the innermost frame of a formatted stack, preferably one outside the libraries."""
-    frames = [line.strip() for line in stack.splitlines() if line.startswith('  File "')]
-    own = [frame for frame in frames if "/lib/python" not in frame]
-    return "".join((own or frames)[-1:])
+    frames = _FRAME.findall(stack)
+    own = [frame for frame in frames if "/lib/python" not in frame[0]]
+    return "".join(f"{path.rpartition('/')[2]}:{line} in {name}" for path, line, name in (own or frames)[-1:])
 
 
 def _heal_sources(quorum: Quorum) -> dict[str, str]:

@@ -73,7 +73,7 @@ function Report({ report, labels }) {
     "Time observed": duration(report.observed_s),
     "Time lost": duration(report.lost_s),
     Failures: count(report.failures),
-    "Steps repeated": count(report.steps_lost),
+    "Steps rolled back": count(report.steps_lost),
   };
   return html`<header class="top"><span class="brand">ProcGuard</span><span class="place">${clean(report.directory)}</span></header>
   <main class="report">
