@@ -65,3 +65,8 @@ def test_english_and_chinese_readmes_have_the_same_sections_and_links():
 @pytest.mark.parametrize("language", ["python", "text"])
 def test_the_quickstart_has_the_script_and_the_output_of_the_readme(language):
     assert code_blocks("docs/getting-started/quickstart.md", language) == code_blocks("README.md", language)
+
+
+def test_the_manual_has_fewer_than_35000_words():
+    pages = (REPOSITORY / "docs").rglob("*.md")
+    assert 0 < sum(len(page.read_text("utf-8").split()) for page in pages) < 35_000
