@@ -363,14 +363,15 @@ class Accelerator(accelerate.Accelerator):
     def _check_step(self) -> None:
         if self.manager.errored() is not None:
             return
+        models = loop_of(self.manager).models
+        models.before_update()
         if not self._reducer.has_reduced():
             raise UsageError(
                 "optimizer.step() was called without a backward pass on the step's last batch; call "
                 "accelerator.backward(loss) for every batch, with 0 * loss to skip one"
             )
-        for each in self._parameters():
-            if each.grad is not None and each.requires_grad and not self._reducer.averages(each):
-                raise unknown_parameter_error(each)
+        for each in models.not_averaged(self._parameters()):
+            raise unknown_parameter_error(each)
         is_scheduled = any(
             "initial_lr" in group for each in self._prepared_optimizers for group in each.param_groups
         )

@@ -33,7 +33,7 @@ from procguard.adapters.collective.fenced_group import (
 )
 from procguard.adapters.collective.io_thread import IoThread, RingQuorum
 from procguard.adapters.collective.links import RingConfig, prepare_socket, split_handle
-from procguard.adapters.collective.ring import Announcement, Payload, new_pool
+from procguard.adapters.collective.ring import Announcement, Direct, Payload, new_pool
 from procguard.errors import CollectiveAborted, UsageError
 from procguard.system.network.peer_ports import bind_address, listen
 
@@ -120,11 +120,11 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         return self._submit(Task(Payload(buffers, op, self._pool, step)), quorum_id)
 
     def announce(
-        self, announcement: Announcement, quorum_id: int, checked: Callable[[Future[Any]], None]
+        self, announcement: Announcement | Direct, quorum_id: int, checked: Callable[[Future[Any]], None]
     ) -> None:
         """Check that this rank and its predecessor in the ring are about to run the same collective.
 
-        The collective itself runs on another backend, such as NCCL.
+        The collective itself runs on another backend, such as NCCL, unless it is ``Direct``.
 
         Args:
             announcement: describes the collective.

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from procguard.adapters.collective.fenced_group import GroupQuorum, Task, without_traceback
 from procguard.adapters.collective.links import RingConfig
 from procguard.adapters.collective.rendezvous import Rendezvous
-from procguard.adapters.collective.ring import Announcement, Payload, Ring
+from procguard.adapters.collective.ring import Collective, Ring
 from procguard.errors import CollectiveError, without_frames
 from procguard.system.wakeup import Wakeup
 
@@ -126,7 +126,7 @@ class IoThread:
             quorum.connect_task.future.set_result(None)
         return True
 
-    def _reduce(self, quorum: RingQuorum, task: Task, payload: Payload | Announcement) -> None:
+    def _reduce(self, quorum: RingQuorum, task: Task, payload: Collective) -> None:
         self._sequence += 1
         if self._ring is not None:
             self._ring.allreduce(payload, self._sequence, quorum.timeout_s)

@@ -106,6 +106,25 @@ class Announcement(NamedTuple):
         """Do nothing, because there is no result to copy."""
 
 
+class Direct(NamedTuple):
+    """A small all-reduce that needs few ring steps. It overwrites the flat ``parts`` even if it fails.
+
+    Each rank's whole array travels around the ring, which takes half as many steps as passing segments.
+    ``op`` cannot be "avg". Without elements, this is a barrier.
+    """
+
+    step: int
+    op: str
+    digest: int
+    parts: Sequence[NDArray[Any]]
+
+    def deliver(self) -> None:
+        """Do nothing, because the result is already in place."""
+
+
+Collective = Payload | Announcement | Direct
+
+
 def _validate(buffers: Sequence[NDArray[Any]], op: str) -> None:
     if op not in OPS:
         raise UsageError(f"allreduce op {op!r} is unknown; use one of {', '.join(OPS)}")
@@ -134,13 +153,13 @@ class Ring:
         self._frame = b""
         self._received = memoryview(bytearray(_FRAME.size))
         self._scratch = np.empty(0, np.uint8)
-        self._sequence = self._step = 0
+        self._sequence = self._step = self._steps = 0
         self._deadline = math.inf
         self._is_last_step = False
 
-    def allreduce(self, payload: Payload | Announcement, sequence: int, timeout_s: float) -> None:
+    def allreduce(self, payload: Collective, sequence: int, timeout_s: float) -> None:
         """Reduce ``payload`` in place. After a ``CollectiveError``, the ring is unusable."""
-        self._sequence = sequence
+        self._sequence, self._steps = sequence, 2 * (self._config.world_size - 1)
         self._deadline = time.monotonic() + timeout_s
         if payload.step is not None:
             sequence = (
@@ -154,7 +173,21 @@ class Ring:
             return
         with np.errstate(all="ignore"):  # do not warn about NaN or inf gradients
             for index, flat in enumerate(payload.parts):
-                self._reduce(payload, sequence, index, flat)
+                if isinstance(payload, Direct):
+                    self._gather_and_reduce(payload, sequence, index, flat)
+                else:
+                    self._reduce(payload, sequence, index, flat)
+
+    def _gather_and_reduce(self, payload: Direct, sequence: int, part: int, flat: NDArray[Any]) -> None:
+        rank, ranks = self._config.rank, self._config.world_size
+        rows = [flat if each == rank else np.empty_like(flat) for each in range(ranks)]
+        code, dtype, self._steps = OPS.index(payload.op), DTYPES.index(flat.dtype), ranks - 1
+        for step in range(ranks - 1):
+            self._step, self._is_last_step = step, step == ranks - 2 and part == len(payload.parts) - 1
+            self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
+            self._exchange(rows[(rank - step) % ranks], rows[(rank - step - 1) % ranks])
+        for row in rows[1:] if flat.size else ():  # in rank order, so that all ranks round identically
+            _UFUNCS[payload.op](rows[0], row, out=flat if row is rows[-1] else rows[0])
 
     def _reduce(self, payload: Payload, sequence: int, part: int, flat: NDArray[Any]) -> None:
         rank, ranks = self._config.rank, self._config.world_size
@@ -250,8 +283,8 @@ class Ring:
         if self._outgoing:
             ranks.append(config.successor)
             reasons.append(f"{config.name(config.successor)} to receive")
-        steps = 2 * (config.world_size - 1)
-        return f"{' and '.join(reasons) or 'this rank'} in step {self._step + 1} of {steps}", tuple(ranks)
+        where = f"in step {self._step + 1} of {self._steps}"
+        return f"{' and '.join(reasons) or 'this rank'} {where}", tuple(ranks)
 
     def close(self) -> None:
         close_link(self._predecessor)

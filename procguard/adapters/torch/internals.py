@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
-from itertools import dropwhile, filterfalse
+from itertools import dropwhile, filterfalse, repeat
 from operator import attrgetter
 from types import FrameType
 from typing import Any, TypeVar
@@ -38,6 +38,9 @@ NormBase = _NormBase
 tree_leaves = _pytree.tree_leaves
 pin_memory = _utils.pin_memory.pin_memory
 copy_all = torch._foreach_copy_
+scale_all = torch._foreach_mul_
+zero_all = torch._foreach_zero_
+norms_of_all = torch._foreach_norm
 referrers = gc.get_referrers
 current_backward = torch._C._current_graph_task_id
 """Returns the ID of the innermost running backward pass, or -1."""
@@ -45,6 +48,26 @@ current_autograd_node = torch._C._current_autograd_node
 queue_backward_callback = torch.autograd.Variable._execution_engine.queue_callback
 version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
 """Returns a counter that in-place operations on a tensor increment."""
+buffers_of: Callable[[Any], dict[str, Any]] = attrgetter("_buffers")
+"""Returns a module's own buffers by name, without the cost of ``Module.__getattr__``."""
+
+
+def stream_ids(device: torch.device) -> Iterator[int]:
+    """Return an iterator whose next item identifies the current stream. It runs no Python code."""
+    if device.type != "cuda":
+        return repeat(-1)
+    return map(torch._C._cuda_getCurrentRawStream, repeat(device.index))
+
+
+def parameter_ids(module: Any) -> set[int]:
+    """Return the IDs of a model's parameters, and possibly that of None, without a Python call for each."""
+    modules, seen = [module], {id(module), id(None)}
+    for parent in modules:
+        for child in parent._modules.values():
+            if id(child) not in seen:
+                seen.add(id(child))
+                modules.append(child)
+    return {id(parameter) for each in modules for parameter in each._parameters.values()}
 
 
 def shard_and_spec(dtensor: Any) -> tuple[torch.Tensor, Any]:

@@ -71,9 +71,11 @@ class LoneMembership:
         self._quorum_number += request.commit_failures > 0
         stops = request.stops if self.group_world_size == 1 else self._agreed_stop
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
-        return Quorum(
+        quorum = Quorum(
             QuorumId(0, self._quorum_number), self._job_id, (member,), directive=self._review(request)
         )
+        is_reusable = self.group_world_size == 1 and not (stops or request.commit_failures)
+        return quorum._replace(formation=request.round) if is_reusable else quorum
 
     def _review(self, request: Participant) -> Directive | None:
         """Report a batch that keeps failing. All ranks reach the same conclusion, as with a lighthouse."""
@@ -105,7 +107,7 @@ class LoneMembership:
         timer.start()
 
     def is_lease_valid(self) -> bool:
-        return False
+        return not self._requested_stop
 
     def _ignore(self, *arguments: object, **keywords: object) -> None:
         """Do nothing. There is no lighthouse to receive status updates or health metrics (vitals)."""

@@ -10,8 +10,9 @@ Gradients are identified by ``data_ptr``, because user code may replace ``parame
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
+from itertools import accumulate
 
 import torch
 
@@ -21,6 +22,8 @@ from procguard.errors import UsageError
 
 LARGEST_BLOCK_BYTES = (32 << 20) - 8192
 """Just under 32 MiB, to leave room for malloc's overhead. See ``keep_freed_memory``."""
+LARGE_BYTES = 1 << 18
+"""On a CPU, a gradient of this size is copied as soon as it arrives, while it is still in the cache."""
 ALIGNMENT = 8
 """Per-rank chunks are padded to a multiple of this many elements. Kernels favor 16-byte alignment."""
 
@@ -41,11 +44,19 @@ class Bucket:
         self.size = self._extras_end = self._extras_offset + num_extras
         """The number of elements in ``flat``. Increase it before the first use to add padding."""
         self._is_sharded = any(map(is_dtensor, parameters))
+        self.large = {
+            i for i, each in enumerate(parameters) if each.is_cpu and local(each).nbytes >= LARGE_BYTES
+        }
+        self.last = {len(parameters) - 1}
+        """The parameter whose gradient arrived last in the previous pass, and one that got no gradient."""
         self._unused: list[int] = []
         self._version: int | None = None
         """Version counter of ``flat`` when its reduction started."""
         self.flat: torch.Tensor | None = None
         self._views: list[torch.Tensor] = []
+        self._addresses: list[int] = []
+        # Optimizers are fastest if the gradient has the parameter's strides (e.g. channels last).
+        self._templates = [torch.empty_like(local(each), device="meta") for each in parameters]
         self._assigned_grads: dict[int, weakref.ref[torch.Tensor]] = {}
         """The views that were assigned to ``parameter.grad``, by parameter index."""
 
@@ -57,36 +68,66 @@ class Bucket:
                 self.flat = None
                 return
 
-    def copy_gradient(self, index: int, scale: float, *, include_frozen: bool = False) -> None:
-        """Copy a parameter's gradient, times ``scale``, into the bucket and make ``grad`` a view of it.
+    def gradients(self, indices: Iterable[int]) -> dict[int, torch.Tensor]:
+        """Return the local gradients of those of the given parameters that have one."""
+        parameters = self.parameters
+        found = {index: gradient for index in indices if (gradient := parameters[index].grad) is not None}
+        require_dense({each.layout for each in found.values()})
+        if not self._is_sharded:
+            return found
+        for index, gradient in found.items():
+            if is_dtensor(gradient) and gradient.placements != (placements := parameters[index].placements):
+                # With sequence parallelism, each rank holds only a partial sum of the gradient.
+                parameters[index].grad = gradient.redistribute(placements=placements)
+        return {index: local(parameters[index].grad) for index in found}
+
+    def fill(
+        self,
+        indices: Sequence[int],
+        gradients: Mapping[int, torch.Tensor],
+        scale: float,
+        *,
+        include_frozen: bool = False,
+    ) -> None:
+        """Copy some parameters' gradients, times ``scale``, into the bucket, and make ``grad`` a view of it.
 
         A missing gradient counts as zeros. A frozen parameter keeps ``grad=None`` so that optimizers skip it,
         unless ``include_frozen`` is set.
         """
-        parameter = self.parameters[index]
-        gradient = parameter.grad
-        if gradient is not None and gradient.layout is not torch.strided:
-            raise UsageError(
-                f"a gradient has layout {gradient.layout}; only dense ones can be reduced "
-                "(nn.Embedding makes them with sparse=False)"
-            )
         if self.flat is None:
             self._allocate()
-        if is_dtensor(gradient) and gradient.placements != parameter.placements:
-            # With sequence parallelism, each rank holds only a partial sum of the gradient.
-            parameter.grad = gradient = gradient.redistribute(placements=parameter.placements)
-        part, gradient = self._views[index], local(gradient)
-        is_in_place = gradient is not None and gradient.data_ptr() == part.data_ptr()
+        parameters, views = self.parameters, self._views
+        moved = [index for index, each in gradients.items() if each.data_ptr() != self._addresses[index]]
+        absent = [index for index in indices if index not in gradients]
         with torch.no_grad():
-            # If ``scale`` is 0, zero the gradient rather than multiplying it, because NaN * 0 is NaN.
-            if gradient is None or scale == 0:
-                part.zero_()
-                self._unused.append(index)
-            elif not is_in_place or scale != 1:
-                torch.mul(gradient, scale, out=part)
-        if not is_in_place and (gradient is not None or parameter.requires_grad or include_frozen):
-            parameter.grad = given = distributed_like(parameter, part.detach())
+            # If ``scale`` is 0, zero the gradients rather than multiplying them, because NaN * 0 is NaN.
+            if unused := absent if scale else indices:
+                internals.zero_all([views[index] for index in unused])
+                self._unused += unused
+            if scale and gradients:
+                self._copy(gradients, moved, scale, is_whole=len(indices) == len(parameters))
+        for index in moved + [each for each in absent if include_frozen or parameters[each].requires_grad]:
+            given = views[index].detach()
+            if self._is_sharded:
+                given = distributed_like(parameters[index], given)
+            parameters[index].grad = given
             self._assigned_grads[index] = weakref.ref(given)
+
+    def _copy(
+        self, gradients: Mapping[int, torch.Tensor], moved: list[int], scale: float, *, is_whole: bool
+    ) -> None:
+        assert self.flat is not None
+        views = self._views
+        if scale != 1 and self.flat.is_cpu and (self.large or not is_whole):
+            for index, gradient in gradients.items():  # one pass over the memory instead of two
+                torch.mul(gradient, scale, out=views[index])
+            return
+        if moved:
+            internals.copy_all([views[index] for index in moved], [gradients[index] for index in moved])
+        if scale != 1 and is_whole:
+            self.flat[: self._use_counts_offset].mul_(scale)
+        elif scale != 1:
+            internals.scale_all([views[index] for index in gradients], scale)
 
     def tensor_to_reduce(self, extras: Mapping[int, float]) -> torch.Tensor:
         """Return ``flat``, once all gradients are copied in. The extras that ``extras`` omits are zero."""
@@ -116,11 +157,10 @@ class Bucket:
         """Return whether other code changed or replaced a gradient after the reduction started."""
         if self._version is None or self.flat is None:
             return False
-        return internals.version_of(self.flat) != self._version or any(
-            parameter.grad is not None and local(parameter.grad).data_ptr() != part.data_ptr()
-            for parameter, part in zip(self.parameters, self._views, strict=True)
-            if part.numel()
-        )
+        gradients = [each.grad for each in self.parameters]
+        pairs = zip(map(local, gradients) if self._is_sharded else gradients, self._addresses, strict=True)
+        moved = [each for each, address in pairs if each is not None and each.data_ptr() != address]
+        return internals.version_of(self.flat) != self._version or any(each.numel() for each in moved)
 
     def may_have_unused(self, *, contributed: bool) -> bool:
         """Return whether ``use_counts`` must be read to find parameters that no rank used."""
@@ -144,22 +184,29 @@ class Bucket:
         for index, parameter in enumerate(self.parameters):
             if parameter.grad is not None and local(parameter.grad).untyped_storage().data_ptr() == lost:
                 parameter.grad = None
-                self.copy_gradient(index, 1)
+                self.fill([index], {}, 1)
 
     def _allocate(self) -> None:
-        shards = [local(parameter) for parameter in self.parameters]
-        first = shards[0]
+        first = local(self.parameters[0])
         if first.device.type == "cpu":
             keep_freed_memory()
-        sizes = [*(shard.numel() for shard in shards), self.size - self._use_counts_offset]
+        offsets = accumulate([each.numel() for each in self._templates], initial=0)
         with torch.inference_mode(False):  # the tensor is reused later, outside inference mode
-            self.flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
+            flat = self.flat = torch.empty(self.size, dtype=first.dtype, device=first.device)
             self._views = [
-                # Optimizers are fastest if the gradient has the parameter's strides (e.g. channels last).
-                part.as_strided(parameter.size(), torch.empty_like(parameter, device="meta").stride())
-                for parameter, part in zip(shards, self.flat.split(sizes)[:-1], strict=True)
+                flat.as_strided(each.size(), each.stride(), offset)
+                for each, offset in zip(self._templates, offsets, strict=False)
             ]
+        self._addresses = [each.data_ptr() for each in self._views]
         self._assigned_grads = {}
+
+
+def require_dense(layouts: set[torch.layout]) -> None:
+    for layout in layouts - {torch.strided}:
+        raise UsageError(
+            f"a gradient has layout {layout}; only dense ones can be reduced "
+            "(nn.Embedding makes them with sparse=False)"
+        )
 
 
 @cache

@@ -11,23 +11,26 @@ A peer's failure never raises inside autograd. Instead, the affected gradients a
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import nn
-from torch.utils.weak import WeakTensorKeyDictionary
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.gradients.arrivals import Arrivals
+from procguard.adapters.torch.gradients.averaged import AveragedParameters
 from procguard.adapters.torch.gradients.backward_end import NO_BACKWARD, after_backward
 from procguard.adapters.torch.gradients.bucket import Bucket, buckets_of, layout_of, pad
 from procguard.adapters.torch.gradients.launch_order import LaunchOrder
+from procguard.adapters.torch.gradients.local_pass import LocalPass
 from procguard.adapters.torch.gradients.nonfinite import FiniteCheck
 from procguard.adapters.torch.gradients.norms import GradientNorms
 from procguard.adapters.torch.gradients.reduction import Reduction, num_extras_needed
 from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
+from procguard.adapters.torch.gradients.stale import StaleGradients
 from procguard.adapters.torch.loop.state import (
     backward_must_start_step,
     begin_step_after_backward,
@@ -42,7 +45,7 @@ from procguard.adapters.torch.model.parallelism import (
     ranks_share_gradients,
 )
 from procguard.aliases import keep_old_names
-from procguard.client.healing.shards import local
+from procguard.client.healing.shards import is_dtensor, local
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 
@@ -52,8 +55,6 @@ BUCKET_CAP_MB = 25.0
 TARGET_BUCKET_COUNT, SMALL_BUCKET_MB = 8, 4.0
 """``prepare``'s bucket count and minimum size. Keeps the last bucket, which overlaps with nothing, small."""
 MEBIBYTE = 1 << 20
-_owners: Any = WeakTensorKeyDictionary()
-"""Maps each parameter to its wrapper. Not a parameter attribute, which would get pickled with it."""
 
 
 class WholeReplicaOptions(NamedTuple):
@@ -110,16 +111,8 @@ class DistributedDataParallel(nn.Module):
         self._spans_replica = whole_replica is not None
         self._local_group: Any = whole_replica.local_group if whole_replica else None
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
-        parameters = list(module.parameters())
-        self._all_parameters = [weakref.ref(parameter) for parameter in parameters]
-        self._initially_frozen = [
-            weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad
-        ]
-        """The references are weak, so that a parameter is freed if the model drops it."""
-        self._averaged = [parameter for parameter in parameters if parameter.requires_grad]
-        """Trainable at construction or now. A restarted replica cannot know what was trained in between."""
-        self._register_as_owner()
-        loop_of(manager).device = compute_device(self._averaged[0])
+        self._averaged = AveragedParameters(self, module)
+        loop_of(manager).device = compute_device(self._averaged.tensors[0])
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
         self._bucket_slots: dict[int, tuple[int, int]] = {}
@@ -127,11 +120,11 @@ class DistributedDataParallel(nn.Module):
         self._units = fsdp_units(module)
         self._order = LaunchOrder() if self._spans_replica else None
         self._reduction: Reduction | None = None
-        self._finished_reduction: Reduction | None = None
+        self._finished_reduction: Reduction | LocalPass | None = None
         """Kept until the commit, because a reduction may defer checks that need a GPU sync."""
         self._backward_id = NO_BACKWARD
         self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired in this step
-        self._stale = _StaleGradients()
+        self._stale = StaleGradients()
         self._torch_wrappers = ddp_modules(module)
         # An inner torch DDP overwrites the gradients at the end of the backward pass.
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
@@ -148,10 +141,19 @@ class DistributedDataParallel(nn.Module):
             self._finite = FiniteCheck(manager, self._norms, ranks_finish_together=self._spans_replica)
             description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
         weakref.finalize(self, manager.require_alike(description)).atexit = False
-        ready = weakref.WeakMethod(self._on_gradient)  # the hooks must not keep this wrapper alive
-        for parameter in parameters:
-            _register_grad_hook(parameter, partial(_call_if_alive, ready))
+        self._install_hooks()
         loop_of(manager).models.add(manager, self, self._norms)
+
+    def _install_hooks(self) -> None:
+        parameters, trained = self._averaged.including_frozen(), self._averaged.tensors
+        is_one_rank = self._spans_replica and not (dist.is_initialized() and dist.get_world_size() > 1)
+        is_plain = not (self._torch_wrappers or any(map(is_dtensor, parameters)))
+        self._is_alone = is_one_rank and is_plain and not getattr(self._manager, "has_peers", True)
+        self._may_miss_backward = self._is_alone and self._overlaps
+        """Whether only two parameters have hooks, which suffices to check gradients before any clipping."""
+        self._overlaps &= not self._is_alone
+        self._arrivals, self._muted_accumulate = Arrivals(self._on_arrival), False
+        self._arrivals.hook([trained[0], trained[-1]] if self._may_miss_backward else parameters)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped module."""
@@ -201,6 +203,10 @@ class DistributedDataParallel(nn.Module):
 
     def check_before_commit(self) -> None:
         """Run the reduction's deferred checks. Raises ``UsageError`` if a gradient was not averaged."""
+        self._finish_missed_backward()
+        finished = self._finished_reduction
+        if self._may_miss_backward and isinstance(finished, LocalPass) and finished.may_be_outdated():
+            self._finish_late()
         self._run_deferred_checks()
         self._check_parameters()
         self._check_ranks()
@@ -211,9 +217,9 @@ class DistributedDataParallel(nn.Module):
             self._statistics.apply()
             if self._order is not None:
                 self._order.commit()
-                self._stale.on_commit(self._averaged)
+                self._stale.on_commit(self._averaged.tensors)
         if self._gave_gradients_to_frozen:
-            for parameter in self._averaged:
+            for parameter in self._averaged.tensors:
                 if not parameter.requires_grad:
                     parameter.grad = None
 
@@ -223,19 +229,14 @@ class DistributedDataParallel(nn.Module):
 
     def requires_grad_flags(self) -> bytes:
         """Return which parameters are being trained, as one ``requires_grad`` flag per byte."""
-        known = [reference() for reference in self._all_parameters]
-        return bytes(parameter is not None and parameter.requires_grad for parameter in known)
+        return self._averaged.flags()
 
     def set_requires_grad_flags(self, trained: bytes) -> None:
         """Apply a peer's ``requires_grad`` flags, and clear the gradients of frozen parameters."""
-        for reference, is_trained in zip(self._all_parameters, trained, strict=True):
-            if (parameter := reference()) is not None:
-                parameter.requires_grad_(bool(is_trained))
-                if not is_trained:
-                    parameter.grad = None
+        self._averaged.set_flags(trained)
 
     def averages(self, parameter: torch.Tensor) -> bool:
-        return id(parameter) in self._bucket_slots
+        return id(parameter) in self._averaged.ids
 
     @property
     def _is_retired(self) -> bool:
@@ -248,30 +249,71 @@ class DistributedDataParallel(nn.Module):
     def _is_accumulating(self) -> bool:
         return not self._is_synchronizing
 
+    def _on_arrival(self, key: int) -> None:
+        if (parameter := self._averaged.find(key)) is not None and not self._is_retired:
+            self._record_muted()
+            self._on_gradient(parameter)
+
     def _on_gradient(self, parameter: torch.Tensor) -> None:
-        self._stale.on_gradient(parameter)
-        if self._is_accumulating():
-            return
-        if id(parameter) not in self._bucket_slots and wrapper_of(parameter) not in (None, self):
-            return  # another wrapper averages this parameter
-        self._arrived.add(id(parameter))
-        if self._backward_id != internals.current_backward():
+        key = id(parameter)
+        self._muted_accumulate = self._is_accumulating()
+        if not self._muted_accumulate and self._backward_id != internals.current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
                 # ``forward`` normally abandons an earlier step's reduction, but not under ``torch.compile``.
                 self._abandon_reduction()
             self._backward_id = internals.current_backward()
             after_backward(self._backward_ended)
-        if not self._overlaps or (self._reduction is None and backward_must_start_step(self._manager)):
+        overlaps = self._overlaps and not self._muted_accumulate
+        if self._reduction is None:
+            if overlaps and not backward_must_start_step(self._manager):
+                self._reduction = self._new_reduction()
+            self._arrivals.select(self._averaged.ids, self._reduction.watched() if self._reduction else ())
+        if (reduction := self._reduction if overlaps else None) is not None:
+            reduction.use_current_stream(parameter)
+        self._record([key])
+        if reduction is not None and self._overlaps:
+            self._arrivals.deselect(reduction.ready(*self._bucket_slots[key]))
+        self._arrivals.mute(parameter)
+
+    def _record_muted(self) -> None:
+        if keys := self._arrivals.take():
+            self._record(keys)
+
+    def _record(self, keys: list[int]) -> None:
+        self._stale.on_gradients(keys)
+        if self._muted_accumulate:
             return
-        reduction = self._reduction = self._reduction or self._new_reduction()
-        if reduction.is_gradient_pending(*self._bucket_slots[id(parameter)]):
-            reduction.ready(*self._bucket_slots[id(parameter)])
-        else:
+        self._arrived.update(keys)
+        reduction = self._reduction if self._overlaps else None
+        if reduction is not None and not reduction.record(map(self._bucket_slots.__getitem__, keys)):
             self._overlaps = False
             reduction.retry(
                 "a parameter received two gradients in one backward pass, as a shared layer does with "
                 "use_reentrant=True; later steps will average gradients after backward instead"
             )
+
+    def _finish_missed_backward(self) -> None:
+        """Before an update, check the gradients of a backward pass that has reached no hook."""
+        if not self._may_miss_backward:
+            return
+        if self._manager.is_in_step():
+            is_due = not self.has_reduced()
+        else:
+            is_due = loop_of(self._manager).models.may_have_run_forward()
+        if is_due and any(each.grad is not None for each in self.module.parameters()):
+            self._finish_late()
+
+    def _finish_late(self) -> None:
+        if not (self._is_accumulating() or (self._manager.is_in_step() and self._manager.errored())):
+            self._may_miss_backward = False
+            self._arrivals.hook(self._averaged.including_frozen())
+            self._finish()
+            self._norms.clear()  # the script may have clipped or unscaled the gradients
+
+    def _on_discard(self) -> None:
+        if self._is_alone:
+            self._record_muted()
+            self._arrivals.hook(self._stale.mark(self._averaged.tensors))
 
     def _new_reduction(self) -> Reduction:
         self._run_deferred_checks()
@@ -287,20 +329,9 @@ class DistributedDataParallel(nn.Module):
             finished.sync_before_commit()
 
     def _check_parameters(self) -> None:
-        """Raise if a parameter was replaced after wrapping, because its gradient would not be averaged."""
         arrived, self._arrived = self._arrived, set()
-        if len(arrived) >= len(self._averaged):
-            return
-        present = dict(self.module.named_parameters())
-        if {id(each) for each in self._averaged} <= {id(each) for each in present.values()}:
-            return
-        for name, parameter in present.items():
-            if parameter.grad is not None and wrapper_of(parameter) is None:
-                raise UsageError(
-                    f"parameter {name!r} was replaced after the model was wrapped, so its gradient is not "
-                    "averaged; apply fully_shard and similar changes first, then call "
-                    "procguard.adapters.torch.prepare()"
-                )
+        if len(arrived) < len(self._averaged.ids) and not (self._may_miss_backward and arrived):
+            self._averaged.check_not_replaced(self.module)
 
     def _check_ranks(self) -> None:
         ranks = loop_of(self._manager).data_ranks
@@ -316,46 +347,12 @@ class DistributedDataParallel(nn.Module):
                 "group_rank=0 and group_world_size=1 to the loader"
             )
 
-    def _register_as_owner(self) -> None:
-        if not self._averaged:
-            raise UsageError(f"{type(self.module).__name__} has no parameter that requires a gradient")
-        if any(wrapper_of(parameter) is not None for parameter in self._averaged):
-            raise UsageError(
-                f"a parameter of this {type(self.module).__name__} is in another "
-                "DistributedDataParallel, and would be averaged twice; wrap one module that contains "
-                "both, or delete the other wrapper first"
-            )
-        for parameter in self._averaged:
-            _owners[parameter] = weakref.ref(self)
-
-    def _track_unfrozen_parameters(self) -> None:
-        """``_averaged`` must keep the model's order, because gradients arrive in the reverse of it."""
-        frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
-        changed = [each for each in frozen if each.requires_grad is not (id(each) in self._bucket_slots)]
-        changed = [each for each in changed if wrapper_of(each) in (None, self)]
-        if not changed:
-            return
-        if self._manager.use_async_quorum:
-            raise UsageError(
-                "a layer that was frozen when the model was wrapped now requires gradients, which a "
-                "healing replica must know before its backward pass; create the Manager with "
-                "use_async_quorum=False"
-            )
-        for parameter in changed:
-            if parameter.requires_grad:
-                _owners[parameter] = weakref.ref(self)
-            else:
-                del _owners[parameter]
-        known = [parameter for reference in self._all_parameters if (parameter := reference()) is not None]
-        self._averaged = [parameter for parameter in known if wrapper_of(parameter) is self]
-        self._layout = []
-
     def _prepare_buckets(self) -> None:
-        self._track_unfrozen_parameters()
-        layout = layout_of(self._averaged)
-        if layout != self._layout:
+        has_changed = self._averaged.update(self._manager)
+        layout = layout_of(self._averaged.tensors)
+        if has_changed or layout != self._layout:
             self._layout = layout
-            loop_of(self._manager).device = compute_device(self._averaged[0])
+            loop_of(self._manager).device = compute_device(self._averaged.tensors[0])
             self._buckets = self._new_buckets()
             self._bucket_slots = {
                 id(parameter): (number, index)
@@ -366,7 +363,7 @@ class DistributedDataParallel(nn.Module):
             bucket.begin()
 
     def _new_buckets(self) -> list[Bucket]:
-        parameters = sorted(self._averaged, key=lambda each: self._units.get(id(each), -1))
+        parameters = sorted(self._averaged.tensors, key=lambda each: self._units.get(id(each), -1))
         ranks = 1 if self._local_group is None else self._local_group.size()
         cap_bytes = self._bucket_cap_bytes
         if self._spans_replica:
@@ -383,6 +380,7 @@ class DistributedDataParallel(nn.Module):
     def _abandon_reduction(self) -> None:
         self._backward_id = NO_BACKWARD
         reduction, self._reduction = self._reduction, None
+        self._record_muted()
         if reduction is not None:
             reduction.abort()
 
@@ -393,65 +391,25 @@ class DistributedDataParallel(nn.Module):
             self._finish()
 
     def _finish(self) -> None:
+        self._record_muted()
         if backward_must_start_step(self._manager):
             begin_step_after_backward(self._manager)
-        reduction, self._reduction = self._reduction or self._new_reduction(), None
+        reduction: Reduction | LocalPass
+        if self._is_alone:
+            self._run_deferred_checks()
+            self._averaged.update(self._manager)
+            reduction = LocalPass(self._manager, self._averaged.tensors, self._statistics, self._finite)
+        else:
+            reduction, self._reduction = self._reduction or self._new_reduction(), None
         if not self.has_reduced():
-            self._stale.drop(self._averaged)
+            self._stale.drop()
         reduction.finish()
         # Tracking stale gradients relies on hooks, which PyTorch's DDP does not fire when it sets gradients.
-        if self._spans_replica and not self._torch_wrappers:
-            self._stale.on_reduction(self._averaged)
+        if self._spans_replica and not (self._torch_wrappers or self._is_alone):
+            self._stale.mark(self._averaged.tensors)
         self._finished_reduction = reduction
         self._gave_gradients_to_frozen = reduction.is_non_participant
         self._reduction_finished_step = self._manager.steps_begun()
-
-
-class _StaleGradients:
-    """Removes the gradients that a discarded step left behind.
-
-    A discarded step may give ``grad`` to a parameter that had none, and ``zero_grad(set_to_none=False)`` only
-    zeroes that gradient. Weight decay and momentum would then change the parameter even if no step used it.
-    """
-
-    def __init__(self) -> None:
-        self._committed: set[int] = set()
-        self._uncommitted: set[int] = set()
-
-    def on_gradient(self, parameter: torch.Tensor) -> None:
-        self._uncommitted.discard(id(parameter))
-
-    def on_reduction(self, parameters: Sequence[torch.Tensor]) -> None:
-        self._uncommitted = set(map(id, parameters)) - self._committed
-
-    def on_commit(self, parameters: Sequence[torch.Tensor]) -> None:
-        self._committed, self._uncommitted = {id(each) for each in parameters if each.grad is not None}, set()
-
-    def drop(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Reset the stale gradients. Call this before the step's first reduction finishes."""
-        for parameter in parameters if self._uncommitted else ():
-            if id(parameter) in self._uncommitted:
-                parameter.grad = None
-
-
-def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
-    found = _owners.get(parameter)
-    wrapper: DistributedDataParallel | None = found and found()
-    return None if wrapper is None or wrapper._is_retired else wrapper
-
-
-def _register_grad_hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
-    """A frozen parameter may be unfrozen later. PyTorch rejects a hook on it, so unfreeze it briefly."""
-    may_be_trained = parameter.is_floating_point() or parameter.is_complex()  # skip quantized weights
-    if may_be_trained and not parameter.is_inference():
-        is_trained = parameter.requires_grad
-        parameter.requires_grad_().register_post_accumulate_grad_hook(hook)
-        parameter.requires_grad_(is_trained)
-
-
-def _call_if_alive(ready: weakref.WeakMethod[Any], parameter: torch.Tensor) -> None:
-    if (present := ready()) is not None and not present.__self__._is_retired:
-        present(parameter)
 
 
 keep_old_names(__name__)

@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from math import isfinite
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from procguard.adapters.torch.gradients.norms import GradientNorms, norm_of
+from procguard.adapters.torch.gradients.norms import GradientNorms, summarize
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import contribution_of, loop_of
 from procguard.client.console import recovery_level
@@ -57,7 +58,8 @@ class FiniteCheck:
         self.expects_exclusion = False
         """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
         self._step = -2
-        self._summaries: dict[int, torch.Tensor] = {}
+        self._indices: list[int] = []
+        self._summaries: list[torch.Tensor] = []
         self._is_excluded = self._saw_exclusion = False
         self._was_finite: bool | None = None
         """The result of the last check, or None if this replica had no samples in that step."""
@@ -70,29 +72,33 @@ class FiniteCheck:
         self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
         self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
         self._finite_before = self._was_finite is True
-        self._step, self._summaries, self._is_excluded = step, {}, False
+        self._step, self._indices, self._summaries, self._is_excluded = step, [], [], False
         self.takes_norms = loop_of(self._manager).recorder is not None
 
-    def add(self, index: int, gradients: torch.Tensor) -> None:
-        """Keep only a parameter's norm or sum of gradients, since a NaN or infinity propagates to it."""
-        if self.takes_norms and gradients.layout is torch.strided:
-            self._summaries[index] = norm_of(gradients)
-        else:
-            is_narrow = gradients.dtype == torch.float16
-            self._summaries[index] = gradients.sum(dtype=torch.float32 if is_narrow else None)
+    def add(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> None:
+        """Keep one number for each of these parameters' gradients. A NaN or infinity propagates to it."""
+        if gradients:
+            order, pieces = summarize(gradients, as_norms=self.takes_norms)
+            self._indices += [indices[position] for position in order]
+            self._summaries += pieces
 
     def results(self, parameters: int, *, contributes: bool) -> dict[str, torch.Tensor]:
-        """End the pass. Return "finite" and any "norms", or nothing if this replica has no samples."""
+        """End the pass. Return the tensors for ``on_read``, or nothing if this replica has no samples."""
         if not contributes:
             return {}
         if not self._summaries:
-            return {"finite": torch.tensor(True, device="cpu")}
-        summaries = torch.stack(list(self._summaries.values()))
-        results = {"finite": summaries.isfinite().all()}
+            return {"summaries": torch.empty(0, device=loop_of(self._manager).device)}
+        summaries = torch.cat(self._summaries)
         if self.takes_norms:
-            self.norms.add(list(self._summaries), summaries, parameters)
-            results["norms"] = summaries
-        return results
+            self.norms.add(self._indices, summaries, parameters)
+        return {"summaries": summaries}
+
+    def on_read(self, values: Mapping[Any, Sequence[float]]) -> bool:
+        """Apply ``decide_exclusion`` to a host copy of the ``results``."""
+        summaries = values.get("summaries")
+        if summaries and self.takes_norms:
+            self.norms.on_read(summaries)
+        return self.decide_exclusion(None if summaries is None else all(map(isfinite, summaries)))
 
     def decide_exclusion(self, are_finite: bool | None) -> bool:
         """Return whether this replica must send zeros. If it should but cannot, the step fails instead."""
@@ -148,11 +154,15 @@ class FiniteCheck:
         total = torch.full((1,), loss_fraction, dtype=torch.float64, device=loop_of(manager).device)
         manager.allreduce(total, "sum").wait()
         included: float = total.item()
-        if not included and manager.errored() is None:
-            manager.report_error(
+        if not included:
+            self.on_all_excluded()
+        return 1 / included if included else 1.0
+
+    def on_all_excluded(self) -> None:
+        if self._manager.errored() is None:
+            self._manager.report_error(
                 FloatingPointError(f"all replicas have non-finite gradients in step {self._step}")
             )
-        return 1 / included if included else 1.0
 
     def _error_message(self) -> str:
         return f"Replica {self._manager.replica_id()} has non-finite gradients in step {self._step}"

@@ -8,7 +8,8 @@ from typing import Any, Protocol
 import torch
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, wrapper_of
+from procguard.adapters.torch.gradients.averaged import wrapper_of
+from procguard.adapters.torch.gradients.ddp import DistributedDataParallel
 from procguard.adapters.torch.loop.state import begin_step, loop_of
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.client.healing.shards import local
@@ -89,6 +90,7 @@ class Optimizer(torch.optim.Optimizer):
             self._is_initializing = True
             self.optim.step()
             return False
+        loop_of(self.manager).models.before_update()
         if not self.manager.is_in_step():
             raise UsageError(self._no_step_message())
         if (problem := self._misuse_message()) and self.manager.errored() is None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
-from itertools import accumulate, islice
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from procguard.adapters.torch.gradients.bucket import Bucket
 from procguard.adapters.torch.gradients.launch_order import LaunchOrder
 from procguard.adapters.torch.gradients.nonfinite import LAST_CHECK_FINITE, FiniteCheck
 from procguard.adapters.torch.gradients.rank_exchange import RankExchange
+from procguard.adapters.torch.gradients.readback import Readback
 from procguard.adapters.torch.gradients.running_statistics import RunningStatistics
 from procguard.adapters.torch.loop.state import contribution_of
 from procguard.client.healing.shards import local
@@ -25,27 +26,6 @@ POSITION, FLAGS = 0, 1
 
 ``POSITION`` is how late the bucket became ready, for ``LaunchOrder``. The flags are those of ``FiniteCheck``.
 """
-
-
-class _Readback:
-    """Copies small tensors to the host asynchronously. ``values`` waits for all with one synchronization."""
-
-    def __init__(self, tensors: Mapping[Hashable, torch.Tensor]) -> None:
-        self._sizes = {key: tensor.numel() for key, tensor in tensors.items()}
-        device = next(iter(tensors.values())).device
-        # The tensors may have a complex dtype
-        parts = [tensor.real.reshape(-1) for tensor in tensors.values()]
-        self._host = torch.cat([part.to(device, torch.float32) for part in parts])
-        self._copied = None
-        if device.type == "cuda":
-            self._host = self._host.to("cpu", non_blocking=True)  # into pinned memory
-            self._copied = torch.cuda.current_stream(device).record_event()
-
-    def values(self) -> dict[Hashable, list[float]]:
-        if self._copied is not None:
-            self._copied.synchronize()
-        elements = iter(self._host.tolist())
-        return {key: list(islice(elements, size)) for key, size in self._sizes.items()}
 
 
 class Reduction:
@@ -68,6 +48,10 @@ class Reduction:
         device = local(buckets[0].parameters[0]).device
         self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
         self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
+        self._uncopied: list[list[int]] = [[] for _ in buckets]
+        self._watched = [bucket.last | bucket.large for bucket in buckets]
+        """Includes a missing gradient of each incomplete bucket, so none can become complete unnoticed."""
+        self._last_arrived: dict[int, int] = {}
         self._first_indices = list(accumulate(map(len, self._missing), initial=0))
         self._positions: dict[int, int] = {}
         """Maps a bucket's index to the number of buckets that became ready before it."""
@@ -92,21 +76,52 @@ class Reduction:
         self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         """The GPU-to-host sync may reveal an error, so it can wait only if a barrier precedes each commit."""
         self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
-        self._pending_readback: _Readback | None = None
+        self._pending_readback: Readback | None = None
         if not self._waits_for_backward:
             self._reduce_statistics()
 
-    def is_gradient_pending(self, bucket: int, index: int) -> bool:
-        return index in self._missing[bucket]
+    def watched(self) -> list[int]:
+        """Return the IDs of the parameters that need a call of ``ready``. Others can be recorded later."""
+        pairs = zip(self._buckets, self._watched, strict=True)
+        return [id(bucket.parameters[index]) for bucket, indices in pairs for index in indices]
 
-    def ready(self, bucket: int, index: int) -> None:
-        self._copy_to_bucket(bucket, index)
+    def record(self, slots: Iterable[tuple[int, int]]) -> bool:
+        """Accept gradients, as ``(bucket, index)``. Return False if one of them has arrived before."""
+        for number, index in slots:
+            if index not in (missing := self._missing[number]):
+                return False
+            missing.remove(index)
+            self._uncopied[number].append(index)
+            self._last_arrived[number] = index
+        return True
+
+    def use_current_stream(self, parameter: torch.Tensor) -> None:
+        """Call before recording a gradient that may be on another stream, as those of FSDP are."""
+        if not parameter.is_cuda:
+            return
+        stream = torch.cuda.current_stream(parameter.device)
+        if self._stream is not None and self._stream != stream:
+            with torch.cuda.stream(self._stream):
+                for number in [number for number, indices in enumerate(self._uncopied) if indices]:
+                    self._copy_to_bucket(number)
+            stream.wait_stream(self._stream)
+        self._stream = stream
+
+    def ready(self, number: int, index: int) -> list[int]:
+        """Act on a recorded gradient. Returns the IDs of further parameters to watch."""
+        missing, watched = self._missing[number], self._watched[number]
+        if index in watched:
+            self._copy_to_bucket(number)
         if self._exchange is not None:
             self._exchange.poll()
         while not self._waits_for_backward and self._started < len(self._bucket_order):
             if self._missing[self._bucket_order[self._started]]:
                 break
             self._start_next()
+        if not watched.isdisjoint(missing):
+            return []
+        watched |= missing  # the order has changed, so any of them may be the last
+        return [id(self._buckets[number].parameters[each]) for each in missing]
 
     def finish(self) -> None:
         """Reduce the remaining buckets, and make subsequent computation wait for all reductions."""
@@ -118,9 +133,13 @@ class Reduction:
             )
             self.fail(UsageError(str(error)))
             raise error
-        for number, missing in enumerate(self._missing):
-            for index in sorted(missing):
-                self._copy_to_bucket(number, index)
+        for number, (bucket, missing) in enumerate(zip(self._buckets, self._missing, strict=True)):
+            bucket.last = {self._last_arrived.get(number, 0), *sorted(missing)[:1]}
+            if missing or self._uncopied[number]:
+                self.use_current_stream(bucket.parameters[0])
+                self._uncopied[number] += missing
+                missing.clear()
+                self._copy_to_bucket(number)
         if self._waits_for_backward:
             self._handle_nonfinite()
             self._reduce_statistics()
@@ -172,20 +191,15 @@ class Reduction:
             self.fail(error)
             return 1.0
 
-    def _copy_to_bucket(self, number: int, index: int) -> None:
-        bucket, missing = self._buckets[number], self._missing[number]
-        missing.remove(index)
-        if not missing:
-            self._positions[number] = len(self._positions)
-        if bucket.parameters[index].is_cuda:  # FSDP delivers gradients on its own streams
-            stream = torch.cuda.current_stream(bucket.parameters[index].device)
-            if self._stream is not None and self._stream != stream:
-                stream.wait_stream(self._stream)
-            self._stream = stream
-        if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
-            # Check a gradient for non-finite values before copying it, so that the copy hits the cache.
-            self._check.add(self._first_indices[number] + index, local(gradient).detach())
-        bucket.copy_gradient(index, self._scale, include_frozen=self.is_non_participant)
+    def _copy_to_bucket(self, number: int) -> None:
+        bucket, indices, self._uncopied[number] = self._buckets[number], sorted(self._uncopied[number]), []
+        if not self._missing[number]:
+            self._positions.setdefault(number, len(self._positions))
+        gradients = bucket.gradients(indices)
+        if self._check is not None:
+            first = self._first_indices[number]
+            self._check.add([first + index for index in gradients], list(gradients.values()))
+        bucket.fill(indices, gradients, self._scale, include_frozen=self.is_non_participant)
 
     def _results(self, check: FiniteCheck) -> dict[str, torch.Tensor]:
         contributes = bool(self._scale) and not self.is_non_participant
@@ -194,12 +208,11 @@ class Reduction:
     def _handle_nonfinite(self) -> None:
         if self._check is None:
             return
-        are_finite = self._results(self._check).get("finite")
-        if self._check.decide_exclusion(None if are_finite is None else bool(are_finite)):
+        if self._check.on_read({key: each.tolist() for key, each in self._results(self._check).items()}):
             self._scale = 0.0
             for bucket in self._buckets:
-                for index in range(len(bucket.parameters)):
-                    bucket.copy_gradient(index, 0.0)
+                indices = range(len(bucket.parameters))
+                bucket.fill(indices, bucket.gradients(indices), 0.0)
 
     def _reduce_statistics(self) -> None:
         excludes = self._check is not None and self._check.exclusion_enabled
@@ -261,15 +274,13 @@ class Reduction:
             check.decide_exclusion(None)
         wanted.update(results.items())
         if wanted and is_urgent:
-            self._apply_extras(_Readback(wanted).values(), is_late=False)
+            self._apply_extras(Readback(wanted).values(), is_late=False)
         elif wanted:
-            self._pending_readback = _Readback(wanted)
+            self._pending_readback = Readback(wanted)
 
     def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
-        if self._check is not None and "norms" in extras:
-            self._check.norms.on_read(extras["norms"])
-        if self._check is not None and "finite" in extras:
-            self._check.decide_exclusion(bool(extras["finite"][0]))
+        if self._check is not None and "summaries" in extras:
+            self._check.on_read(extras)
         if self._has_failed or self._manager.errored() is not None:
             return  # the step has failed, so the extras were not reduced
         if self._order is not None and "positions" in extras:

@@ -33,7 +33,7 @@ class RunningStatistics:
             self._averages.mul_(factor)
 
     def _flat(self) -> torch.Tensor | None:
-        parts = [part for norm in self._norms for part in _statistics(norm)]
+        parts = [part for part, _ in self._parts()]
         return torch.cat(parts) if parts else None
 
     def apply(self) -> None:
@@ -41,12 +41,15 @@ class RunningStatistics:
         averages, self._averages = self._averages, None
         if averages is None:
             return
-        parts = [(part, norm.training) for norm in self._norms for part in _statistics(norm)]
-        sizes = [len(part) for part, _ in parts]
-        for (part, learns), average in zip(parts, averages.split(sizes), strict=True):
-            if learns:
-                part.copy_(average)
+        parts = self._parts()
+        pairs = zip(parts, averages.split([part.numel() for part, _ in parts]), strict=True)
+        if copies := [(part, average) for (part, learns), average in pairs if learns]:
+            internals.copy_all(*zip(*copies, strict=True))
 
-
-def _statistics(norm: internals.NormBase) -> list[torch.Tensor]:
-    return [part for part in (norm.running_mean, norm.running_var) if part is not None]
+    def _parts(self) -> list[tuple[torch.Tensor, bool]]:
+        return [
+            (part, norm.training)
+            for norm in self._norms
+            for part in map(internals.buffers_of(norm).get, ("running_mean", "running_var"))
+            if part is not None
+        ]

@@ -18,6 +18,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -31,7 +32,7 @@ from procguard.adapters.collective.fenced_group import (
 )
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
-from procguard.adapters.collective.ring import Announcement
+from procguard.adapters.collective.ring import Announcement, Direct
 from procguard.adapters.torch.groups.backends import GlooBackend, check_gloo_interfaces
 from procguard.adapters.torch.groups.completion import Waiting, interpreter_exit, poll_until
 from procguard.adapters.torch.groups.futures import torch_future
@@ -43,6 +44,9 @@ from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
 """A connection error fails the step, so it waits this long for a failure notification that would save it."""
+RING_BYTES_MAX = 1 << 21
+"""A CPU all-reduce in which each rank receives at most this much runs on the ring, as its announcement."""
+RING_DTYPES = (torch.float32, torch.float64, torch.int32, torch.int64)
 
 
 class TorchWork(GroupWork[TorchQuorum]):
@@ -164,7 +168,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     def confirm(self, step: int) -> GroupWork[Any]:
         """Start a barrier that succeeds only if all ranks completed the same collectives in ``step``."""
-        return self._ring.allreduce([], step=step)
+        return self._confirm_and_sum(step, np.empty(0))
+
+    def _confirm_and_sum(self, step: int, totals: Any) -> GroupWork[Any]:
+        return self._ring._submit(Task(Direct(step, "sum", 0, [totals])), None)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
         return torch_future(future, value)
@@ -175,11 +182,23 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         Checking one neighbor is enough, because the all-reduce cannot complete until every rank launches it.
         The check must precede the launch, because Gloo terminates the process if tensor sizes differ.
         """
+        flats, (step, op, digest, _) = task.payload.flats, announcement
         quorum.register(task)
-        self._announce(quorum, announcement, partial(quorum.launch, task))
+        received = (quorum.config.world_size - 1) * sum([each.nbytes for each in flats])
+        if (
+            0 < received <= RING_BYTES_MAX
+            and op != "avg"
+            and all(each.dtype in RING_DTYPES for each in flats)
+        ):
+            direct = Direct(step, op, digest, [each.numpy() for each in flats])
+            self._announce(quorum, direct, partial(quorum.finish, task))
+        else:
+            self._announce(quorum, announcement, partial(quorum.launch, task))
         return WaitHandles()
 
-    def _announce(self, quorum: TorchQuorum, announcement: Announcement, then: Callable[[], object]) -> None:
+    def _announce(
+        self, quorum: TorchQuorum, announcement: Announcement | Direct, then: Callable[[], object]
+    ) -> None:
         def checked(future: Future[Any]) -> None:
             error = future.exception()
             if isinstance(error, CollectiveError):

@@ -36,6 +36,20 @@ class Models:
         for model in self._wrappers.values():
             model.on_commit()
 
+    def on_discard(self) -> None:
+        for model in self._wrappers.values():
+            model._on_discard()
+
+    def before_update(self) -> None:
+        for model in self._wrappers.values():
+            model._finish_missed_backward()
+
+    def not_averaged(self, parameters: list[Any]) -> list[Any]:
+        """Return the trained parameters that have a gradient, but belong to no wrapper."""
+        for model in self._wrappers.values():
+            parameters = model._averaged.others(parameters)
+        return [each for each in parameters if each.grad is not None and each.requires_grad]
+
     def may_have_run_forward(self) -> bool:
         """Return whether autograd has recorded anything since the last step, through any method or hook."""
         before = getattr(self._after_step, "nodes", 0)

@@ -357,6 +357,8 @@ class TrainingManager(Manager):
     ) -> None:
         """See ``Manager.start_quorum``. With ``checkpoint_dir``, a requested stop exits the process here."""
         self._check_owner()
+        if self.is_in_step():
+            loop_of(self).models.on_discard()
         self._driver.before_step()
         if self._saving:
             self._saving.before_step()
@@ -375,6 +377,8 @@ class TrainingManager(Manager):
         commits = super().should_commit(timeout)
         if commits:
             self._last_committed = self._round
+        else:
+            loop_of(self).models.on_discard()
         if self._checker is not None:
             self._checker.on_step_ended(committed=commits)
             self._wants_repeat = self._checker.wants_repeat

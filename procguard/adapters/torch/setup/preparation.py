@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.user_values import with_plain_values
-from procguard.adapters.torch.gradients.ddp import wrapper_of
+from procguard.adapters.torch.gradients.averaged import wrapper_of
 from procguard.adapters.torch.gradients.optimizer import Optimizer, SchedulerLike, required_arguments
 from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager

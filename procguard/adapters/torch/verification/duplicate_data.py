@@ -32,10 +32,11 @@ class DuplicateData:
         if self._is_check_step():
             self._inputs += [_fingerprint(each) for each in internals.tree_leaves(inputs) if _is_dense(each)]
 
-    def record_gradient(self, gradient: torch.Tensor | None) -> None:
-        """Record a local gradient, before it is averaged across replicas."""
-        if self._is_check_step() and _is_dense(gradient):
+    def record_gradient(self, gradient: torch.Tensor | None) -> bool:
+        """Record a local gradient, before it is averaged. Returns whether this step needs the others too."""
+        if (is_due := self._is_check_step()) and _is_dense(gradient):
             self._gradients.append(_fingerprint(gradient))
+        return is_due
 
     def compare(self) -> None:
         """Compare the fingerprints across replicas. This is a collective; call it before every commit."""

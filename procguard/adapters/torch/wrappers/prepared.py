@@ -11,7 +11,7 @@ from torch.amp.grad_scaler import GradScaler
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.data.batch_schedule import BatchSchedule
-from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, WholeReplicaOptions, wrapper_of
+from procguard.adapters.torch.gradients.ddp import DistributedDataParallel, WholeReplicaOptions
 from procguard.adapters.torch.gradients.optimizer import Optimizer, SchedulerLike
 from procguard.adapters.torch.loop.state import begin_step, loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager
@@ -65,21 +65,27 @@ class PreparedModel(DistributedDataParallel):
         different meshes that tensor parallelism produces.
         """
         by_layout: dict[Any, list[torch.Tensor]] = {}
+        plain: dict[torch.dtype, list[torch.Tensor]] = {}
+        gradients = []
         with torch.no_grad():
-            for each in self._averaged:
-                layout = (each.device_mesh, each.placements) if is_dtensor(each) else None
-                gradient = torch.zeros_like(each) if each.grad is None else each.grad
-                dtype = torch.promote_types(gradient.dtype, torch.float32)
-                by_layout.setdefault(layout, []).append(
-                    torch.linalg.vector_norm(gradient, norm_type, dtype=dtype)
-                )
-            stacks = [torch.stack(norms) for norms in by_layout.values()]
-            norms = torch.cat([each.full_tensor() if is_dtensor(each) else each for each in stacks])
-            total = torch.linalg.vector_norm(norms, norm_type)
-            factor = (max_norm / (total + 1e-6)).clamp(max=1.0)
-            for each in self._averaged:
-                if each.grad is not None:
-                    local(each.grad).mul_(factor)
+            for each in self._averaged.tensors:
+                if type(each) is not nn.Parameter and is_dtensor(each):
+                    gradient = torch.zeros_like(each) if each.grad is None else each.grad
+                    gradients += [] if each.grad is None else [local(gradient)]
+                    by_layout.setdefault((each.device_mesh, each.placements), []).append(
+                        torch.linalg.vector_norm(gradient, norm_type, dtype=_wide(gradient.dtype))
+                    )
+                elif (gradient := each.grad) is not None:
+                    gradients.append(gradient)
+                    plain.setdefault(gradient.dtype, []).append(gradient)
+            if not (plain or by_layout):
+                return torch.zeros((), device=self._averaged.tensors[0].device)
+            norms = [torch.stack(each).full_tensor() for each in by_layout.values()]
+            for dtype, group in plain.items():
+                norms.append(torch.stack(internals.norms_of_all(group, norm_type, dtype=_wide(dtype))))
+            total = torch.linalg.vector_norm(torch.cat(norms), norm_type)
+            if gradients:
+                internals.scale_all(gradients, (max_norm / (total + 1e-6)).clamp(max=1.0))
         return total
 
     def __getattr__(self, name: str) -> Any:
@@ -89,9 +95,10 @@ class PreparedModel(DistributedDataParallel):
         return ModelCopy, (self.module,)
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
-        if self._duplicates is not None:
-            self._duplicates.record_gradient(parameter.grad)
+        wants_all = self._duplicates is not None and self._duplicates.record_gradient(parameter.grad)
         super()._on_gradient(parameter)
+        if wants_all:
+            self._arrivals.take()
 
     def _before_forward(self) -> None:
         # A step may exit or save, so a forward pass that only logs must not start one in mid-iteration.
@@ -117,6 +124,10 @@ class ModelCopy(nn.Module):
 
     def __getattr__(self, name: str) -> Any:
         return _getattr_or_forward(self, name)
+
+
+def _wide(dtype: torch.dtype) -> torch.dtype:
+    return torch.promote_types(dtype, torch.float32)
 
 
 def _getattr_or_forward(wrapper: nn.Module, name: str) -> Any:
@@ -205,13 +216,11 @@ class PreparedOptimizer(Optimizer):
                 "batches; call it once after each loop over loader.micro_batches()"
             )
         if len(models) > 1:  # a step need not use every model
-            used = {wrapper_of(each) for each in self._parameters_with_grad()}
-            models = [each for each in models if each in used and each.has_reduced()]
+            used = self._parameters_with_grad()
+            models = [each for each in models if len(each._averaged.others(used)) < len(used)]
         if any(model.has_reduced() for model in models):
-            for each in self._parameters_with_grad():
-                if not any(model.averages(each) for model in self._prepared_step.models):
-                    return str(unknown_parameter_error(each))
-            return None
+            unknown = loop_of(self.manager).models.not_averaged(parameters_of(self))
+            return str(unknown_parameter_error(unknown[0])) if unknown else None
         return super()._misuse_message()
 
     def _parameters_with_grad(self) -> list[torch.Tensor]:

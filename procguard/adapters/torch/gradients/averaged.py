@@ -1,0 +1,112 @@
+"""Tracks which parameters of a model one DDP wrapper averages, as layers are frozen and unfrozen."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from procguard.adapters.torch import internals
+from procguard.errors import UsageError
+
+_owners: Any = WeakTensorKeyDictionary()
+"""Maps each parameter to its wrapper. Not a parameter attribute, which would get pickled with it."""
+
+
+class AveragedParameters:
+    """The parameters that were trainable at construction, or are now.
+
+    A restarted replica cannot know what was trained in between. The references to the other parameters are
+    weak, so that one is freed if the model drops it.
+
+    Attributes:
+        tensors: in the model's order, because gradients arrive in the reverse of it.
+    """
+
+    def __init__(self, wrapper: nn.Module, module: nn.Module) -> None:
+        parameters = list(module.parameters())
+        self._wrapper = weakref.ref(wrapper)
+        self._all = {id(each): weakref.ref(each) for each in parameters}
+        self._initially_frozen = [weakref.ref(each) for each in parameters if not each.requires_grad]
+        self.tensors = [each for each in parameters if each.requires_grad]
+        self.ids = set(map(id, self.tensors))
+        if not self.tensors:
+            raise UsageError(f"{type(module).__name__} has no parameter that requires a gradient")
+        if any(wrapper_of(each) is not None for each in self.tensors):
+            raise UsageError(
+                f"a parameter of this {type(module).__name__} is in another "
+                "DistributedDataParallel, and would be averaged twice; wrap one module that contains "
+                "both, or delete the other wrapper first"
+            )
+        for parameter in self.tensors:
+            _owners[parameter] = self._wrapper
+
+    def find(self, key: int) -> torch.Tensor | None:
+        """Return the parameter with this ``id``, unless another wrapper averages it."""
+        parameter = self._all[key]()
+        if parameter is None or key in self.ids or wrapper_of(parameter) in (None, self._wrapper()):
+            return parameter
+        return None
+
+    def including_frozen(self) -> list[torch.Tensor]:
+        return [each for reference in self._all.values() if (each := reference()) is not None]
+
+    def others(self, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+        ids = self.ids
+        return [each for each in parameters if id(each) not in ids]
+
+    def flags(self) -> bytes:
+        known = [reference() for reference in self._all.values()]
+        return bytes([parameter is not None and parameter.requires_grad for parameter in known])
+
+    def set_flags(self, trained: bytes) -> None:
+        for reference, is_trained in zip(self._all.values(), trained, strict=True):
+            if (parameter := reference()) is not None:
+                parameter.requires_grad_(bool(is_trained))
+                if not is_trained:
+                    parameter.grad = None
+
+    def update(self, manager: Any) -> bool:
+        """Follow the layers that were initially frozen. Return whether ``tensors`` has changed."""
+        frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
+        changed = [each for each in frozen if each.requires_grad is not (id(each) in self.ids)]
+        changed = [each for each in changed if self.find(id(each)) is not None]
+        if not changed:
+            return False
+        if manager.use_async_quorum:
+            raise UsageError(
+                "a layer that was frozen when the model was wrapped now requires gradients, which a "
+                "healing replica must know before its backward pass; create the Manager with "
+                "use_async_quorum=False"
+            )
+        for parameter in changed:
+            if parameter.requires_grad:
+                _owners[parameter] = self._wrapper
+            else:
+                del _owners[parameter]
+        self.tensors = [each for each in self.including_frozen() if wrapper_of(each) is self._wrapper()]
+        self.ids = set(map(id, self.tensors))
+        return True
+
+    def check_not_replaced(self, module: nn.Module) -> None:
+        """Raise if a parameter was replaced after wrapping, because its gradient would not be averaged."""
+        if self.ids <= internals.parameter_ids(module) or self.ids <= set(map(id, module.parameters())):
+            return
+        for name, parameter in module.named_parameters():
+            if parameter.grad is not None and wrapper_of(parameter) is None:
+                raise UsageError(
+                    f"parameter {name!r} was replaced after the model was wrapped, so its gradient is not "
+                    "averaged; apply fully_shard and similar changes first, then call "
+                    "procguard.adapters.torch.prepare()"
+                )
+
+
+def wrapper_of(parameter: torch.Tensor) -> Any:
+    """Return the ``DistributedDataParallel`` that averages a parameter, or None."""
+    found = _owners.get(parameter)
+    wrapper = found and found()
+    return None if wrapper is None or wrapper._is_retired else wrapper

@@ -1,0 +1,41 @@
+"""Removes the gradients that a discarded step left behind.
+
+A discarded step may give ``grad`` to a parameter that had none, and ``zero_grad(set_to_none=False)`` only
+zeroes that gradient. Weight decay and momentum would then change the parameter even if no step used it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+
+
+class StaleGradients:
+    def __init__(self) -> None:
+        self._absent: Sequence[torch.Tensor] = ()
+        self._known: Sequence[torch.Tensor] = ()
+        """The parameters at the last commit. Those that had no gradient then are ``_absent``."""
+        self._stale: dict[int, torch.Tensor] = {}
+
+    def mark(self, parameters: Sequence[torch.Tensor]) -> Iterable[torch.Tensor]:
+        """Treat new gradients as stale until a commit or a later pass confirms them. Returns their owners."""
+        suspects = self._absent
+        if parameters is not self._known:
+            committed = set(map(id, self._known)).difference(map(id, self._absent))
+            suspects = [each for each in parameters if id(each) not in committed]
+        self._stale = {id(each): each for each in suspects if each.grad is not None}
+        return self._stale.values()
+
+    def on_gradients(self, keys: Iterable[int]) -> None:
+        for key in keys if self._stale else ():
+            self._stale.pop(key, None)
+
+    def on_commit(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._known, self._stale = parameters, {}
+        self._absent = [each for each in parameters if each.grad is None]
+
+    def drop(self) -> None:
+        """Reset the stale gradients. Call this before the step's first reduction finishes."""
+        for parameter in self._stale.values():
+            parameter.grad = None
