@@ -155,7 +155,7 @@ def range_with_set_epoch(body):
         one_epoch(body, epoch)
 
 
-@loop(Promise.AMBIGUOUS)
+@loop(Promise.RIGHT)
 def range_after_logging_the_step(body):
     print("starting at", body.manager.current_step())
     for epoch in range(EPOCHS):

@@ -209,7 +209,8 @@ def surplus_passes():
     model = Net()
     sgd = torch.optim.SGD(model.parameters(), 0.01)
     manager, model, optimizer, loader = prepare(model, sgd, data(True), min_replica_size=2)
-    print("starting at step", manager.current_step())
+    first = manager.current_step()
+    print("starting at step", first)
     for _ in range(EPOCHS):
         for batch in loader:
             die_once(manager.current_step() == 9)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from itertools import count, cycle, islice
 from types import SimpleNamespace
@@ -151,7 +152,14 @@ def restarts_its_iterator(manager, loader, train):
         own["step"] += 1
 
 
+def stores_before_range(manager, loader, train):
+    print(_step := manager.current_step())
+    logs_inside_range(manager, loader, train)
+
+
 def logs_before_range(manager, loader, train):
+    log = logging.getLogger(__name__)
+    log.info("epoch %d", loader.epoch)
     print(manager.current_step())
     logs_inside_range(manager, loader, train)
 
@@ -196,7 +204,7 @@ def warnings(caplog):
     ("loop", "num_warnings"),
     [
         *[(each, 0) for each in (logs_inside_range, next_with_default, next_with_except, peeks)],
-        *[(each, 0) for each in (checks_epoch_first, peeks_until_a_step)],
+        *[(each, 0) for each in (checks_epoch_first, peeks_until_a_step, logs_before_range)],
         *[(each, 1) for each in (checks_epoch_last, checks_step_last, checks_own_epoch_last)],
         *[(each, 1) for each in (starts_at_the_step, registers_its_epoch, restarts_its_iterator)],
     ],
@@ -210,7 +218,7 @@ def test_a_resumed_loop_ends_with_the_weights_of_plain_pytorch(loop, num_warning
 @pytest.mark.parametrize(
     "loop",
     [
-        logs_before_range,
+        stores_before_range,
         leaves_epochs_early,
         counts_its_batches,
         counts_its_steps,

@@ -29,6 +29,8 @@ ASSUMPTIONS = {
 HAS_COUNTER = "The registered state contains an integer that may be the script's epoch"
 NAN_FUNCTIONS = {"nan_to_num", "nan_to_num_", "isnan", "isinf", "isfinite"}
 FRAMEWORKS = {"torch", "lightning", "transformers", "procguard"}
+LOGGED_READS_MAX = 20
+"""Bounds the inspections of a script that logs its position in every step."""
 EXPLICIT_FORMS = "To make this explicit, count with loader.epochs(n) or manager.steps(n)"
 
 _log = logging.getLogger(__name__)
@@ -39,12 +41,16 @@ class Guesses:
 
     def __init__(self) -> None:
         self.reads: set[str] = set()
+        self._logged_reads = 0
         self._has_warned = self._has_checked_wrappers = False
 
     def on_read(self, getter: str) -> None:
         """Nothing else distinguishes ``range(loader.epoch, n)`` from ``range(n)``."""
         if getter not in self.reads and internals.is_called_by_script(getter):
-            self.reads.add(getter)
+            if self._logged_reads < LOGGED_READS_MAX and _only_logs(getter):
+                self._logged_reads += 1
+            else:
+                self.reads.add(getter)
 
     def on_load(self) -> None:
         self.reads.add("load_state_dict")
@@ -163,6 +169,25 @@ class Guesses:
 
     def _assume(self, reason: str, assumption: str) -> None:
         self.warn(f"{reason}. After a restart, ProcGuard assumes that {assumption}. {EXPLICIT_FORMS}")
+
+
+def _only_logs(getter: str) -> bool:
+    """Return whether the running statement just passes the value of ``getter`` to ``print`` or a logger."""
+    statements, names = next(internals.script_statements(), ([], dict[str, Any]()))
+    match statements:
+        case [ast.Expr(ast.Call(ast.Name("print")) as call), *_] if "print" not in names:
+            pass
+        case [ast.Expr(ast.Call(ast.Attribute(ast.Name(owner))) as call), *_]:
+            if names.get(owner) is not logging and not isinstance(names.get(owner), logging.Logger):
+                return False
+        case _:
+            return False
+    nodes = [*ast.walk(call)][1:]
+    may_store = any(
+        isinstance(each, ast.NamedExpr) or (isinstance(each, ast.Call) and each.args + each.keywords)
+        for each in nodes
+    )
+    return not may_store and any(isinstance(each, ast.Attribute) and each.attr == getter for each in nodes)
 
 
 def may_be_epoch_counter(state: Any, epoch: int) -> bool:
