@@ -120,8 +120,11 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         return self._submit(Task(Payload(buffers, op, self._pool, step)), quorum_id)
 
     def announce(
-        self, announcement: Announcement | Direct, quorum_id: int, checked: Callable[[Future[Any]], None]
-    ) -> None:
+        self,
+        announcement: Announcement | Direct,
+        quorum_id: int | None,
+        checked: Callable[[Future[Any]], None] | None,
+    ) -> RingWork:
         """Check that this rank and its predecessor in the ring are about to run the same collective.
 
         The collective itself runs on another backend, such as NCCL, unless it is ``Direct``.
@@ -132,8 +135,9 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
                 pass, it runs on the I/O thread, in the order of the ``announce`` calls.
         """
         task = Task(announcement)
-        task.future.add_done_callback(checked)
-        self._submit(task, quorum_id)
+        if checked is not None:
+            task.future.add_done_callback(checked)
+        return self._submit(task, quorum_id)
 
     def _submit(self, task: Task, quorum_id: int | None) -> RingWork:
         quorum = self._quorum

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
-from itertools import dropwhile, filterfalse, repeat
+from itertools import filterfalse, repeat
 from operator import attrgetter
 from types import FrameType
 from typing import Any, TypeVar
@@ -172,8 +172,12 @@ def autograd_nodes_created() -> int:
 
 def is_called_by_script(function: str) -> bool:
     """Return whether code outside ProcGuard called the running ``function``, or a namesake that did."""
-    frames = dropwhile(lambda each: each.f_code.co_name != function, _frames())
-    return not _is_own(next(dropwhile(lambda each: each.f_code.co_name == function, frames), None))
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_name != function:
+        frame = frame.f_back
+    while frame is not None and frame.f_code.co_name == function:
+        frame = frame.f_back
+    return not _is_own(frame)
 
 
 def script_statements() -> Iterator[tuple[list[ast.stmt], Mapping[str, Any]]]:

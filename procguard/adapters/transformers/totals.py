@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
-
 
 class JobTotals:
     """Accumulates the tokens and FLOPs of all replicas, excluding steps discarded after a failure.
@@ -17,7 +15,7 @@ class JobTotals:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._step_counts: torch.Tensor | None = None
+        self._step_counts: Any = None
         self.flops = 0.0
         self._missed_loss_totals = 0.0, 0
         """``(loss sum, step count)`` for the steps that the job ran without this process."""
@@ -43,16 +41,12 @@ class JobTotals:
         return float(state["loss"] / max(1, state["steps"]))
 
     def begin_step(self, batches: list[Any], *, contributes: bool) -> None:
-        """Start an async all-reduce of the step's token and FLOP counts.
-
-        ``Manager.should_commit`` waits for the result. If ``contributes`` is false, this replica adds zeros.
-        """
+        """Have the commit sum the step's token and FLOP counts. Unless it ``contributes``, add zeros."""
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
         flops = sum(float(trainer.floating_point_ops(each)) for each in batches)
         own = [tokens, flops] if contributes else [0, 0]
-        self._step_counts = torch.tensor(own, dtype=torch.float64, device=trainer.args.device)
-        trainer.manager.allreduce(self._step_counts, "sum")
+        self._step_counts = trainer.manager._sum_at_commit(own)
 
     def commit_step(self) -> None:
         assert self._step_counts is not None

@@ -32,7 +32,7 @@ from procguard.client.step.formation import Formation
 from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.client.step.machine import QuorumTerms, Round, StepMachine, StepOptions
-from procguard.client.step.process_group import ProcessGroup, as_process_group
+from procguard.client.step.process_group import ProcessGroup, Work, as_process_group
 from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
@@ -373,7 +373,7 @@ class StepDriver:
         On a replica that is behind, the result jumps to the peers' step count once ``wait_quorum`` or a
         collective has obtained the step's quorum.
         """
-        current = self._round
+        current = self._machine.round
         if current is not None and current.behind and current.has_awaited_quorum and not current.concluded:
             return self._plan().step
         return self._committed_step()
@@ -517,10 +517,13 @@ class StepDriver:
         if self._plan().replica_world_size > 1 and current.error is None:
             try:
                 with self._phases.during(Phase.COLLECTIVE):
-                    if (barrier := self._pg.confirm(self.current_step())) is not None:
+                    if (barrier := self._start_barrier(current)) is not None:
                         barrier.wait(self._options.timeout)
             except CollectiveError as error:
                 self._fail(current, without_frames(error))
+
+    def _start_barrier(self, current: Round) -> Work | None:
+        return self._pg.confirm(self.current_step())
 
     def _load(self, current: Round) -> None:
         """Load the fetched state, if any. If that fails, the replica stays behind and its peers continue."""
@@ -636,7 +639,7 @@ class StepDriver:
         return os.getpid() != self._pid
 
     def _check_owner(self) -> None:
-        if self._in_forked_child():
+        if os.getpid() != self._pid:
             raise UsageError(
                 f"this Manager belongs to process {self._pid}; a forked child, such as a data loader, "
                 "cannot use it"

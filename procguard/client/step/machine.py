@@ -134,6 +134,8 @@ class Round:
     """Whether the training loop has finished waiting for the quorum."""
     contributors: tuple[int, ...] | None = None
     pending: list[AwaitedFuture] = field(default_factory=list)
+    totals: Any = None
+    """An array that the commit barrier sums over the replicas."""
     has_reduced: bool = False
     has_healed: bool = False
     has_committed: bool = False

@@ -242,8 +242,7 @@ class Replica(StepDriver):
             suspected: also include batches that keep failing while the whole job makes no progress. In that
                 case the data may not be at fault.
         """
-        self.wait_quorum()
-        quorum = self._last_round("bad_batches").quorum
+        quorum = self._formed_round().quorum
         bad = quorum.directive.bad_batches if quorum and quorum.directive else ()
         first = self.batches_committed()
         return {
@@ -297,16 +296,12 @@ class Replica(StepDriver):
         for a replica that heals during the step. A replica that was assigned an index keeps it even if
         healing fails, so use ``is_participating`` to check whether this replica's gradients count.
         """
-        self.wait_quorum()
-        index = self._machine.batch_index(self._last_round("batch_number"))
+        index = self._machine.batch_index(self._formed_round())
         return None if index is None else self.batches_committed() + index
 
     def num_participants(self) -> int:
         """Return the number of participating replicas, or 0 before the first step. Waits for the quorum."""
-        if self._round is None:
-            return 0
-        self.wait_quorum()
-        return len(self._contributors())
+        return 0 if self._machine.round is None else len(self._machine.contributors(self._formed_round()))
 
     def participating_rank(self) -> int | None:
         """Return this replica's rank among the participants, or None. Waits for the quorum."""
@@ -338,8 +333,7 @@ class Replica(StepDriver):
 
         The ID changes when the quorum's membership changes, and after any member has failed to commit a step.
         """
-        self.wait_quorum()
-        quorum = self._last_round("quorum_id").quorum
+        quorum = self._formed_round().quorum
         assert quorum is not None
         return quorum.quorum_id.packed
 
@@ -379,7 +373,7 @@ class Replica(StepDriver):
 
     def errored(self) -> Exception | None:
         """Return the first error of this step, or None."""
-        return self._round.error if self._round else None
+        return current.error if (current := self._machine.round) else None
 
     def failures(self) -> list[Notice]:
         """Return the notifications of peer failures and departures, oldest first."""
@@ -499,6 +493,11 @@ class Replica(StepDriver):
     def confirms_steps(self) -> bool:
         """Whether ``should_commit`` waits at a barrier for all replicas, instead of deciding on its own."""
         return self._pg.confirms_steps and self._formation.checks_steps
+
+    def _formed_round(self) -> Round:
+        if not (current := self._last_round("wait_quorum")).has_awaited_quorum:
+            self.wait_quorum()
+        return current
 
     def _contributors(self) -> tuple[int, ...]:
         assert self._machine.round is not None

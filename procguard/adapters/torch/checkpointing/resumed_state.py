@@ -25,6 +25,7 @@ from procguard.client.healing.shards import is_dtensor, local
 from procguard.client.healing.state_tree import transform
 from procguard.client.step.train_state import StateFns
 
+_SCALARS = frozenset({type(None), bool, int, float, str})
 FINGERPRINT_NUMEL = 8
 
 _log = logging.getLogger(__name__)
@@ -124,11 +125,20 @@ class ResumedState:
 
 
 def clone_state(state: Any) -> Any:
+    if type(state) in _SCALARS:
+        return state
+    if type(state) in (list, tuple) and _SCALARS.issuperset(map(type, state)):
+        return state[:]
     return transform(state, lambda path, value: value.clone() if isinstance(value, torch.Tensor) else value)
 
 
+def clone_values(values: dict[str, Any]) -> dict[str, Any]:
+    """Like ``clone_state``, but fast for the mostly flat dicts that are copied in every step."""
+    return {key: each if type(each) in _SCALARS else clone_state(each) for key, each in values.items()}
+
+
 def copy_hyperparameters(group: dict[str, Any]) -> dict[str, Any]:
-    return {key: clone_state(value) for key, value in group.items() if key not in ("params", "param_names")}
+    return clone_values({key: value for key, value in group.items() if key not in ("params", "param_names")})
 
 
 def restore_hyperparameters(group: dict[str, Any], values: dict[str, Any]) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Sequence
+from operator import is_
 from typing import Any
 
 import torch
@@ -55,9 +56,10 @@ class AveragedParameters:
     def including_frozen(self) -> list[torch.Tensor]:
         return [each for reference in self._all.values() if (each := reference()) is not None]
 
-    def others(self, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-        ids = self.ids
-        return [each for each in parameters if id(each) not in ids]
+    def others(self, parameters: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        if len(parameters) <= len(self.tensors) and all(map(is_, parameters, self.tensors)):
+            return []
+        return [each for each in parameters if id(each) not in self.ids]
 
     def flags(self) -> bytes:
         known = [reference() for reference in self._all.values()]
@@ -72,6 +74,8 @@ class AveragedParameters:
 
     def update(self, manager: Any) -> bool:
         """Follow the layers that were initially frozen. Return whether ``tensors`` has changed."""
+        if not self._initially_frozen:
+            return False
         frozen = [parameter for reference in self._initially_frozen if (parameter := reference()) is not None]
         changed = [each for each in frozen if each.requires_grad is not (id(each) in self.ids)]
         changed = [each for each in changed if self.find(id(each)) is not None]

@@ -31,7 +31,7 @@ class LocalPass:
         self._statistics, self._check = statistics, check
         self.step = manager.steps_begun()
         self._readback: Readback | None = None
-        self._indices: list[int] = []
+        self._indices: Sequence[int] = ()
         self._versions: list[int] = []
 
     def finish(self) -> None:
@@ -60,10 +60,13 @@ class LocalPass:
     def may_be_outdated(self) -> bool:
         """Return whether only some gradients have changed since ``finish``. Clipping changes all of them."""
         indices, gradients = self._gradients()
-        changes = set(map(sub, map(internals.version_of, gradients), self._versions))
-        return indices != self._indices or len(changes) > 1
+        if indices != self._indices:
+            return True
+        versions = list(map(internals.version_of, gradients))
+        return versions != self._versions and len(set(map(sub, versions, self._versions))) > 1
 
-    def _gradients(self) -> tuple[list[int], list[torch.Tensor]]:
-        gradients = [each.grad for each in self._parameters]
-        indices = [index for index, each in enumerate(gradients) if each is not None]
-        return indices, gradients if len(indices) == len(gradients) else [gradients[i] for i in indices]
+    def _gradients(self) -> tuple[Sequence[int], list[torch.Tensor]]:
+        gradients = [gradient for each in self._parameters if (gradient := each.grad) is not None]
+        if len(gradients) == len(self._parameters):
+            return range(len(gradients)), gradients
+        return [index for index, each in enumerate(self._parameters) if each.grad is not None], gradients

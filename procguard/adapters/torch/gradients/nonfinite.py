@@ -22,7 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from procguard.adapters.torch.gradients.norms import GradientNorms, summarize
+from procguard.adapters.torch.gradients.norms import GradientNorms, Summarizer
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.state import contribution_of, loop_of
 from procguard.client.console import recovery_level
@@ -58,6 +58,7 @@ class FiniteCheck:
         self.expects_exclusion = False
         """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
         self._step = -2
+        self._summarizer = Summarizer()
         self._indices: list[int] = []
         self._summaries: list[torch.Tensor] = []
         self._is_excluded = self._saw_exclusion = False
@@ -77,10 +78,10 @@ class FiniteCheck:
 
     def add(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> None:
         """Keep one number for each of these parameters' gradients. A NaN or infinity propagates to it."""
-        if gradients:
-            order, pieces = summarize(gradients, as_norms=self.takes_norms)
-            self._indices += [indices[position] for position in order]
-            self._summaries += pieces
+        with torch.no_grad():
+            for order, piece in self._summarizer.summarize(indices, gradients, as_norms=self.takes_norms):
+                self._indices += order
+                self._summaries.append(piece)
 
     def results(self, parameters: int, *, contributes: bool) -> dict[str, torch.Tensor]:
         """End the pass. Return the tensors for ``on_read``, or nothing if this replica has no samples."""
@@ -98,7 +99,7 @@ class FiniteCheck:
         summaries = values.get("summaries")
         if summaries and self.takes_norms:
             self.norms.on_read(summaries)
-        return self.decide_exclusion(None if summaries is None else all(map(isfinite, summaries)))
+        return self.decide_exclusion(None if summaries is None else isfinite(sum(summaries)))
 
     def decide_exclusion(self, are_finite: bool | None) -> bool:
         """Return whether this replica must send zeros. If it should but cannot, the step fails instead."""

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 from math import hypot
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -15,46 +13,61 @@ from procguard.adapters.torch.gradients.bucket import require_dense
 
 JOINED_ELEMENTS_MAX = 1 << 13
 """On a CPU, copying a tensor of this size costs less than an operator call of its own."""
-_kind = attrgetter("shape", "dtype", "layout")
+PLANS_MAX = 1024
+"""Bounds the memory for a model that uses different parameters in every step."""
 
 
 class _Group(NamedTuple):
     positions: list[int]
-    dtype: torch.dtype
+    indices: list[int]
     is_joined: bool
 
 
-def summarize(gradients: Sequence[torch.Tensor], *, as_norms: bool) -> tuple[list[int], list[torch.Tensor]]:
-    """Reduce each gradient on one device to its norm, or to any number that shows a NaN or an infinity.
+class Summarizer:
+    """Reduces each gradient to its norm, or to any number that shows a NaN or an infinity."""
 
-    Returns the gradients' positions in the order of the results, and the results in pieces.
-    """
-    is_cpu, order, pieces = gradients[0].is_cpu, [], []
-    with torch.no_grad():
-        for positions, dtype, is_joined in _groups(tuple(map(_kind, gradients)), is_cpu):
-            group = [gradients[position] for position in positions]
-            is_narrow = dtype == torch.float16 or (as_norms and dtype == torch.bfloat16)
-            wide, power = torch.float32 if is_narrow else None, 2 if as_norms else 1
-            if is_joined:
-                rows = torch.cat(group).reshape(len(group), -1)
-                pieces.append(torch.linalg.vector_norm(rows, power, 1, dtype=wide))
-            elif is_cpu and not (as_norms or dtype.is_complex):
-                pieces.append(torch.stack([each.sum(dtype=wide) for each in group]))
-            else:
-                pieces.append(torch.stack(internals.norms_of_all(group, power, dtype=wide)))
-            order += positions
-    return order, pieces
+    def __init__(self) -> None:
+        self._plans: dict[tuple[int, ...], list[_Group]] = {}
+
+    def summarize(
+        self, indices: Sequence[int], gradients: Sequence[torch.Tensor], *, as_norms: bool
+    ) -> list[tuple[list[int], torch.Tensor]]:
+        """Return groups of parameter indices, with their results. The gradients must be on one device."""
+        key = tuple(indices)
+        if plan := self._plans.get(key):
+            try:
+                return [(each.indices, _summarize(each, gradients, as_norms)) for each in plan]
+            except RuntimeError:  # a shape, dtype or layout has changed. Any other error recurs below
+                pass
+        if len(self._plans) >= PLANS_MAX:
+            self._plans.clear()
+        plan = self._plans[key] = _plan(indices, gradients)
+        return [(each.indices, _summarize(each, gradients, as_norms)) for each in plan]
 
 
-@lru_cache(maxsize=256)
-def _groups(kinds: tuple[Any, ...], is_cpu: bool) -> list[_Group]:
+def _plan(indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> list[_Group]:
     """PyTorch's ``foreach`` operators are loops on a CPU, so small tensors of one shape are joined there."""
-    require_dense({layout for _, _, layout in kinds})
+    require_dense({each.layout for each in gradients})
     groups: dict[Any, list[int]] = {}
-    for position, (shape, dtype, _) in enumerate(kinds):
-        is_joined = is_cpu and shape and 0 < shape.numel() <= JOINED_ELEMENTS_MAX
-        groups.setdefault((shape if is_joined else None, dtype), []).append(position)
-    return [_Group(positions, dtype, shape is not None) for (shape, dtype), positions in groups.items()]
+    for position, each in enumerate(gradients):
+        is_joined = each.is_cpu and 0 < each.numel() <= JOINED_ELEMENTS_MAX
+        groups.setdefault((each.shape if is_joined else None, each.dtype), []).append(position)
+    return [
+        _Group(found, [indices[i] for i in found], shape is not None) for (shape, _), found in groups.items()
+    ]
+
+
+def _summarize(group: _Group, gradients: Sequence[torch.Tensor], as_norms: bool) -> torch.Tensor:
+    tensors = list(map(gradients.__getitem__, group.positions))
+    dtype, power = tensors[0].dtype, 2 if as_norms else 1
+    wide = torch.float32 if dtype == torch.float16 or (as_norms and dtype == torch.bfloat16) else None
+    uses_sums = not (as_norms or dtype.is_complex) and tensors[0].is_cpu
+    if group.is_joined:
+        rows = torch.stack(tensors).reshape(len(tensors), -1)
+        return rows.sum(1, dtype=wide) if uses_sums else torch.linalg.vector_norm(rows, power, 1, dtype=wide)
+    if uses_sums:
+        return torch.stack([each.sum(dtype=wide) for each in tensors])
+    return torch.stack(internals.norms_of_all(tensors, power, dtype=wide))
 
 
 class GradientNorms:

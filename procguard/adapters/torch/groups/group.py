@@ -171,7 +171,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         return self._confirm_and_sum(step, np.empty(0))
 
     def _confirm_and_sum(self, step: int, totals: Any) -> GroupWork[Any]:
-        return self._ring._submit(Task(Direct(step, "sum", 0, [totals])), None)
+        return self._ring.announce(Direct(step, "sum", 0, [totals]), None, None)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
         return torch_future(future, value)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
+from itertools import chain
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from procguard.adapters.torch import internals
 
@@ -13,8 +14,8 @@ class Models:
     """Forwards the step's events to each live wrapper, in order of creation."""
 
     def __init__(self) -> None:
-        self._wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self._norms: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._wrappers: list[ref[Any]] = []
+        self._norms: list[ref[Any]] = []
         self._is_registered = self.last_step_committed = False
         self._after_step = threading.local()  # like autograd's counter
 
@@ -25,7 +26,8 @@ class Models:
             manager.register_state_dict_fn("trained parameters", self._load_flags, self._flags)
             if hasattr(manager, "check_before_commit"):
                 manager.check_before_commit(self._check)
-        self._wrappers[id(model)], self._norms[id(model)] = model, norms
+        self._wrappers = [*map(ref, _alive(self._wrappers)), ref(model)]
+        self._norms = [*map(ref, _alive(self._norms)), ref(norms)]
         self.on_step_ended()
 
     def on_step_ended(self) -> None:
@@ -33,50 +35,54 @@ class Models:
 
     def on_commit(self) -> None:
         self.last_step_committed = True
-        for model in self._wrappers.values():
+        for model in _alive(self._wrappers):
             model.on_commit()
 
     def on_discard(self) -> None:
-        for model in self._wrappers.values():
+        for model in _alive(self._wrappers):
             model._on_discard()
 
     def before_update(self) -> None:
-        for model in self._wrappers.values():
+        for model in _alive(self._wrappers):
             model._finish_missed_backward()
 
     def not_averaged(self, parameters: list[Any]) -> list[Any]:
         """Return the trained parameters that have a gradient, but belong to no wrapper."""
-        for model in self._wrappers.values():
+        for model in _alive(self._wrappers):
             parameters = model._averaged.others(parameters)
         return [each for each in parameters if each.grad is not None and each.requires_grad]
 
     def may_have_run_forward(self) -> bool:
         """Return whether autograd has recorded anything since the last step, through any method or hook."""
         before = getattr(self._after_step, "nodes", 0)
-        return bool(self._wrappers) and internals.autograd_nodes_created() != before
+        return bool(_alive(self._wrappers)) and internals.autograd_nodes_created() != before
 
     def are_saved_for_backward(self) -> bool:
-        parameters = (each for model in self._wrappers.values() for each in model.parameters())
+        parameters = (each for model in _alive(self._wrappers) for each in model.parameters())
         return any(map(internals.is_saved_for_backward, parameters))
 
     def norms(self) -> list[float]:
         """Return this rank's own gradient norms, by parameter. Empty if it has contributed no gradients."""
-        found = list(self._norms.values())
+        found = _alive(self._norms)
         if not any(each.has_values for each in found):
             return []
-        return [norm for each in found for norm in each.values()]
+        return list(chain.from_iterable([each.values() for each in found]))
 
     def forget_norms(self) -> None:
-        for each in self._norms.values():
+        for each in _alive(self._norms):
             each.clear()
 
     def _check(self) -> None:
-        for model in self._wrappers.values():
+        for model in _alive(self._wrappers):
             model.check_before_commit()
 
     def _flags(self) -> list[bytes]:
-        return [model.requires_grad_flags() for model in self._wrappers.values()]
+        return [model.requires_grad_flags() for model in _alive(self._wrappers)]
 
     def _load_flags(self, flags_per_model: list[bytes]) -> None:
-        for model, flags in zip(self._wrappers.values(), flags_per_model, strict=False):
+        for model, flags in zip(_alive(self._wrappers), flags_per_model, strict=False):
             model.set_requires_grad_flags(flags)
+
+
+def _alive(references: list[ref[Any]]) -> list[Any]:
+    return [each for reference in references if (each := reference()) is not None]

@@ -15,6 +15,7 @@ from functools import partial
 from statistics import fmean
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -23,6 +24,7 @@ from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.checkpointing.user_values import with_plain_values
+from procguard.adapters.torch.groups.group import TorchProcessGroup
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.loop.driver import LoopDriver, LoopState
@@ -208,6 +210,25 @@ class TrainingManager(Manager):
         if self._pg.device_type != "cpu":
             values = values.to(loop_of(self).device)
         return values.cpu() if self.reduce_between_steps(values, op, timeout) else None
+
+    def _sum_at_commit(self, values: Sequence[float]) -> Any:
+        """Return an array that holds the sums over all replicas once this step has committed.
+
+        The commit barrier carries them, which spares a collective and a GPU sync. Call it once per step.
+        """
+        current = self._formed_round()
+        if current.is_trial or not (isinstance(self._pg, TorchProcessGroup) and self.confirms_steps):
+            tensor = torch.tensor(values, dtype=torch.float64, device=loop_of(self).device)
+            self.allreduce(tensor, "sum")
+            return tensor
+        current.totals = np.array(values, np.float64) * self.is_participating()
+        current.has_reduced = True
+        return current.totals
+
+    def _start_barrier(self, current: Round) -> Any:
+        if current.totals is None:
+            return super()._start_barrier(current)
+        return cast(TorchProcessGroup, self._pg)._confirm_and_sum(self.current_step(), current.totals)
 
     def verify_heals(
         self,

@@ -9,7 +9,11 @@ import torch
 
 
 def parameters_of(*optimizers: Any) -> list[torch.Tensor]:
-    return [each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]]
+    parameters: list[torch.Tensor] = []
+    for optimizer in optimizers:
+        for group in optimizer.param_groups:
+            parameters += group["params"]
+    return parameters
 
 
 def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:

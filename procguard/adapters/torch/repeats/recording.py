@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.checkpointing.generators import generator_state, restore_generators
+from procguard.adapters.torch.checkpointing.generators import FrequentReader, generator_state
 from procguard.adapters.torch.checkpointing.user_values import from_plain, to_plain
 from procguard.adapters.torch.data.batch_order import BatchPosition
 from procguard.client.healing.stream import Encoded, decode, encode
@@ -80,7 +80,7 @@ class Recorder:
     """Records or replays the current attempt. ``ElasticLoader`` passes each batch through it."""
 
     def __init__(self, model: nn.Module) -> None:
-        self.current = Recording()
+        self.current, self._generators = Recording(), FrequentReader()
         self._is_replaying = self._copies_large = False
         self._loaders: dict[int, int] = {}
         self._deliveries = 0
@@ -93,17 +93,32 @@ class Recorder:
 
     def record(self) -> None:
         self._copies_large = self._copies_large or self.current.is_modified
-        self.current, self._is_replaying, self._loaders, self._deliveries = Recording(), False, {}, 0
+        self.current = Recording([self._generators.read()])
+        self._is_replaying, self._loaders, self._deliveries = False, {}, 0
         self._first_buffers = self.buffers()
 
     def buffers(self) -> Buffers:
         """Copy the model's buffers that a forward pass may change, such as those of batch norm."""
-        return [
-            (module, name, buffer, buffer.detach().clone())
-            for module, name, initial in self._initial_buffers
-            if (identity := _identity(buffer := getattr(module, name, None))) is not None
-            if buffer is not None and (buffer.numel() <= SMALL_ELEMENTS or identity != initial)
-        ]
+        found: Buffers = []
+        copies: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+        for module, name, initial in self._initial_buffers:
+            own = internals.buffers_of(module)
+            buffer: Any = own[name] if name in own else None  # noqa: SIM401  # a ScriptModule's is no dict
+            is_plain = type(buffer) is torch.Tensor and buffer.layout is torch.strided
+            if (
+                is_plain
+                and buffer.numel() <= SMALL_ELEMENTS
+                and not (buffer.is_inference() or buffer.is_quantized)
+            ):
+                found.append((module, name, buffer, content := torch.empty_like(buffer)))
+                copies.setdefault(buffer.dtype, []).append((content, buffer.detach()))
+            elif (identity := _identity(buffer)) and (
+                buffer.numel() <= SMALL_ELEMENTS or identity != initial
+            ):
+                found.append((module, name, buffer, buffer.detach().clone()))
+        for pairs in copies.values():
+            internals.copy_all(*zip(*pairs, strict=True))
+        return found
 
     def replay(self, recording: Recording) -> None:
         self.current, self._is_replaying, self._deliveries = recording, True, 0
@@ -111,7 +126,7 @@ class Recorder:
 
     def rewind(self, recording: Recording) -> None:
         """Undo an attempt's changes to the random state and to the model's buffers."""
-        restore_generators(recording.generators[0], 0)
+        self._generators.restore(recording.generators[0])
         restore_buffers(self._first_buffers)
 
     def read(self, source: Any, position: BatchPosition, *, is_stream: bool) -> Any:
@@ -133,9 +148,9 @@ class Recorder:
         """A replay does not load the batch, which may have drawn random numbers."""
         self._deliveries += 1
         if self._deliveries < len(self.current.generators):
-            restore_generators(self.current.generators[self._deliveries], 0)
+            self._generators.restore(self.current.generators[self._deliveries])
         else:
-            self.current.generators.append(generator_state())
+            self.current.generators.append(self._generators.read())
 
     def _keep(self, tensor: torch.Tensor) -> torch.Tensor:
         self.current.is_on_host &= tensor.is_cpu

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -75,10 +76,11 @@ class FinalWeights:
     def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
         """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
         parameters = parameters_of(*self._optimizers)
-        trained = [each for each in parameters if each.requires_grad]
-        ends = [local(each).detach() for each in (*trained[:1], *trained[-1:])]
+        is_trained = attrgetter("requires_grad")
+        found = [next(filter(is_trained, each), None) for each in (parameters, reversed(parameters))]
+        ends = [local(each).detach() for each in found if each is not None]
         values = [each.as_strided((min(SNAPSHOT_NUMEL, each.numel()),), (1,)).clone() for each in ends]
-        return sum(internals.version_of(each) for each in parameters), values
+        return sum(map(internals.version_of, parameters)), values
 
     def _record(self, *arguments: object) -> None:
         self._last_snapshot = None if torch.compiler.is_compiling() else self._snapshot()

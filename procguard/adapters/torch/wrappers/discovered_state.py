@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.resumed_state import (
     clone_state,
+    clone_values,
     copy_hyperparameters,
     restore_hyperparameters,
 )
@@ -128,7 +129,7 @@ class DiscoveredState:
 
     def sync_plateau_schedulers(self) -> None:
         """Keep learning rates equal by broadcasting the first replica's ``ReduceLROnPlateau`` state."""
-        for name, each in sorted(self._schedulers.items()):
+        for name, each in sorted(self._live_schedulers()):
             synced = self._synced_last_epochs.get(name, 0)
             if not isinstance(each, ReduceLROnPlateau) or synced == each.last_epoch:
                 continue
@@ -145,6 +146,9 @@ class DiscoveredState:
             for group, rate in zip(groups, rates, strict=True):
                 restore_hyperparameters(group, {"lr": rate})
             internals.set_last_lr(each, [clone_state(group["lr"]) for group in groups])
+
+    def _live_schedulers(self) -> list[tuple[str, Any]]:
+        return list(self._schedulers.items()) if self._schedulers else []  # iterating is slow even if empty
 
     def _objects(self) -> dict[str, Any]:
         return dict(self._schedulers) | {f"scaler {i}": each for i, each in enumerate(self._scalers, 1)}
@@ -181,7 +185,7 @@ class DiscoveredState:
             copy_hyperparameters(group) if keeps_all else {"lr": clone_state(group.get("lr"))}
             for group in self._groups()
         ]
-        states = {name: clone_state(each.state_dict()) for name, each in self._schedulers.items()}
+        states = {name: clone_values(each.state_dict()) for name, each in self._live_schedulers()}
         return _Snapshot(states, groups, [_last_epoch(each) for each in self._managed])
 
     def _restore_groups(self, mark: _Snapshot) -> None:
@@ -191,14 +195,14 @@ class DiscoveredState:
     def _has_advanced(self, mark: _Snapshot) -> bool:
         return any(
             name in mark.schedulers and _last_epoch(each) != mark.schedulers[name].get("last_epoch")
-            for name, each in self._schedulers.items()
+            for name, each in self._live_schedulers()
         )
 
     def _may_have_new_scheduler(self) -> bool:
         mark = self._snapshot
         if mark is None or mark.managed_last_epochs != [_last_epoch(each) for each in self._managed]:
             return False
-        if set(mark.schedulers) != set(self._schedulers):
+        if mark.schedulers.keys() != dict(self._live_schedulers()).keys():
             return True
         if self._has_advanced(mark):
             return False
