@@ -12,6 +12,7 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Iterator
+from concurrent.futures import wait
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -109,6 +110,38 @@ def test_allreduce_with_one_replica_leaves_the_tensor_unchanged_and_raises_after
     group.abort(1)
     with pytest.raises(CollectiveAborted):
         group.allreduce([mine]).wait()
+
+
+@pytest.mark.parametrize("count", [2, 3, 4])
+@pytest.mark.parametrize("size", [5, 600_000])
+def test_all_ranks_get_the_same_bits_from_the_ring_and_from_gloo(ranks: Ranks, count: int, size: int) -> None:
+    inputs = torch.randn(count, size)
+
+    def run(rank: int, group: TorchProcessGroup) -> Any:
+        buffers, highest = [inputs[rank].clone(), torch.tensor([rank])], inputs[rank].clone()
+        for work in (group.allreduce(buffers, step=3), group.allreduce([highest], "max", step=3)):
+            work.wait()
+        return *buffers, highest
+
+    results = ranks.outcomes(run, ranks.connected(count))
+    torch.testing.assert_close(results[0], (inputs.sum(0), torch.tensor([sum(range(count))]), inputs.amax(0)))
+    torch.testing.assert_close(results, results[:1] * count, rtol=0, atol=0)
+
+
+def test_a_small_collective_that_meets_a_large_one_fails_and_leaves_the_tensors_unchanged(
+    ranks: Ranks,
+) -> None:
+    tensors = [torch.ones(2), torch.ones(600_000)]
+    works = [group.allreduce([each], step=0) for group, each in zip(ranks.connected(2), tensors, strict=True)]
+    assert all("differs between ranks" in str(each.get_future().exception(DEADLINE_S)) for each in works)
+    assert all(each.eq(1).all() for each in tensors)
+
+
+def test_no_rank_passes_the_commit_barrier_before_the_last_has_reached_it(ranks: Ranks) -> None:
+    *early, last = ranks.connected(4)
+    futures = [each.confirm(7).get_future() for each in early]
+    assert not wait(futures, 0.05).done
+    assert last.confirm(7).wait() and [each.exception(DEADLINE_S) for each in futures] == [None] * 3
 
 
 def test_allreduce_rejects_invalid_arguments(ranks: Ranks) -> None:

@@ -59,6 +59,18 @@ def test_in_place_copies_increment_the_version():
     assert torch.cat(targets).tolist() == [1] * 5 and internals.version_of(targets[1]) > before
 
 
+def test_foreach_operators_and_the_tables_of_a_module():
+    tensors = [torch.ones(4, dtype=torch.half), torch.ones(9, dtype=torch.half)]
+    internals.scale_all(tensors, torch.tensor(2.0))
+    assert torch.stack(internals.norms_of_all(tensors, 2, dtype=torch.float)).tolist() == [4, 6]
+    internals.zero_all(tensors)
+    assert not torch.cat(tensors).any()
+    model = nn.Sequential(nn.Linear(1, 1), nn.Sequential(norm := nn.BatchNorm1d(1)))
+    assert internals.parameter_ids(model) == set(map(id, model.parameters()))
+    assert internals.buffers_of(norm)["running_mean"] is norm.running_mean
+    assert not torch.version.cuda or iter(internals.stream_ids(torch.device("cuda", 0)))
+
+
 def test_a_callback_queued_in_a_backward_pass_runs_at_its_end():
     seen, leaf = [], torch.ones(1, requires_grad=True)
 
