@@ -33,14 +33,14 @@ def _hanging(job: Job) -> Iterator[None]:
 def _expect_stall(job: Job) -> None:
     """Check that a hang of all replicas is shown as a stall, and that none of them is evicted."""
     with job.unable_to_commit():
-        job.sleep(LEFT_BEHIND_S + 2)
+        job.sleep(LEFT_BEHIND_S + 5)  # the console waits for a diagnosis before it names a replica
         job.wait(lambda: status.stalled_jobs(job.status()), "status to show the stall", STATUS_POLL_S)
         job.check(not _is_left_behind(job, r"\S+"), "a replica was left behind although all were late")
 
 
 def _is_left_behind(job: Job, replica: object) -> bool:
     console = job.directory.console.read_bytes()[job.episode.console_offset :].decode(errors="replace")
-    return bool(re.search(rf"replica {replica}, no progress \(.*left behind", console))
+    return bool(re.search(rf"replica {replica} \(.*\) failed: no progress \(.*left behind", console))
 
 
 def _hang_one(job: Job, point: Point, order: Order, *, is_permanent: bool = False) -> None:
@@ -52,8 +52,8 @@ def _hang_one(job: Job, point: Point, order: Order, *, is_permanent: bool = Fals
             with job.unable_to_commit():
                 job.sleep(LEFT_BEHIND_S)
             job.wait_for_commit_without(replica)
-            job.check(
-                _is_left_behind(job, replica), f"the log does not name replica {replica} as left behind"
+            job.wait(
+                lambda: _is_left_behind(job, replica), f"the console to name replica {replica} as left behind"
             )
             job.check(not job.events("start"), "a process was restarted")
         job.expect_blame(replica)
