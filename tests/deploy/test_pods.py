@@ -104,7 +104,7 @@ def test_all_replicas_train_again_after_a_worker_is_killed_and_after_a_pod_is_re
             path = containers()["lighthouse.yaml"].spec[kind]["httpGet"]["path"]
             here.until(partial(probe, here.page, path))
         here.until(lambda: here.members() == dict.fromkeys("012", "alive"), *pods)
-        here.until(lambda: all("3 replicas" in pod.log for pod in pods), *pods)
+        here.until(lambda: all(", 3 replicas" in pod.log for pod in pods), *pods)
 
         # Kill only the worker process. Its pod keeps running and restarts it.
         os.kill(pods[0].worker(), signal.SIGKILL)
@@ -114,7 +114,7 @@ def test_all_replicas_train_again_after_a_worker_is_killed_and_after_a_pod_is_re
         assert pods[1].terminate() == 143
         here.until(lambda: here.members()["1"] == "left", *pods)
         pods[1] = here.start(1)
-        here.until(lambda: "3 replicas" in pods[1].log, *pods)
+        here.until(lambda: ", 3 replicas" in pods[1].log, *pods)
 
         assert here.lighthouse.terminate() == 0
 
@@ -170,10 +170,10 @@ def test_the_job_survives_the_lighthouses_pod_and_saves_its_model_and_a_recreate
     host = start_pod({})
     until(lambda: read_lease(directory), "a lighthouse")
     other = start_pod({})
-    until(lambda: "2 replicas" in host.log + other.log, "both replicas train")
+    until(lambda: ", 2 replicas" in host.log + other.log, "both replicas train")
     host.close()
     replacement = start_pod({})
-    until(lambda: "2 replicas" in replacement.log, "the replacement trains")
+    until(lambda: ", 2 replicas" in replacement.log, "the replacement trains")
     assert [pod.terminate() for pod in (other, replacement)] == [143, 143]
 
     def saved_step():
