@@ -42,6 +42,7 @@ def counts(count, layers, bucket_bytes=1 << 20, has_unused=False):
     ``calls`` counts ProcGuard's Python functions on the training thread, and the functions that they call.
     """
     set_up(count, bucket_bytes)
+    group.RING_BYTES_MAX = 0  # the same path for all sizes
     net = nn.Sequential(*[part for _ in range(layers) for part in (nn.Linear(4, 4), nn.BatchNorm1d(4))])
     if has_unused:
         net[2].unused = nn.Linear(1, 1)

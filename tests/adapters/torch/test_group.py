@@ -23,6 +23,7 @@ from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeo
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
+from procguard.adapters.torch.groups.backends import GlooBackend  # noqa: E402
 from procguard.adapters.torch.groups.group import (  # noqa: E402
     ProcessGroupGloo,
     ProcessGroupNCCL,
@@ -135,6 +136,16 @@ def test_a_small_collective_that_meets_a_large_one_fails_and_leaves_the_tensors_
     works = [group.allreduce([each], step=0) for group, each in zip(ranks.connected(2), tensors, strict=True)]
     assert all("differs between ranks" in str(each.get_future().exception(DEADLINE_S)) for each in works)
     assert all(each.eq(1).all() for each in tensors)
+
+
+@pytest.mark.parametrize(("interface", "expected"), [("", 0), ("lo", 2)])
+def test_small_tensors_bypass_gloo_unless_its_network_was_chosen(ranks, monkeypatch, interface, expected):
+    calls, allreduce = [], GlooBackend.allreduce
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", interface)
+    monkeypatch.setattr(GlooBackend, "allreduce", lambda *args: calls.append(1) or allreduce(*args))
+    works = [each.allreduce([torch.ones(1)], step=0) for each in ranks.connected(2)]
+    assert [each.get_future().result(DEADLINE_S)[0].item() for each in works] == [2, 2]
+    assert len(calls) == expected
 
 
 def test_no_rank_passes_the_commit_barrier_before_the_last_has_reached_it(ranks: Ranks) -> None:

@@ -17,7 +17,7 @@ from tests.adapters.torch.jobs import Job  # noqa: E402
 from tests.adapters.torch.test_ddp import RecordingManager  # noqa: E402
 
 CALLS_MAX = {1: 650, 2: 1030}
-CALLS_PER_BUCKET_MAX = 250
+CALLS_PER_BUCKET_MAX = 160
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_the_calls_and_collectives_of_two_replicas_grow_only_with_the_buckets(co
         assert (each["all-reduces"], each["barriers"], each["ring operations"]) == (reduces, 1, reduces + 1)
         assert "quorum requests" not in each
         assert each["calls"] <= CALLS_MAX[2] + (each["buckets"] - 1) * CALLS_PER_BUCKET_MAX
-    assert many["calls"] <= few["calls"]
+    assert many["calls"] == few["calls"]
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])

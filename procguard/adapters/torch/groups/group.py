@@ -6,6 +6,7 @@ all-reduce never writes to the caller's tensors, unless it was started with ``in
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 import weakref
@@ -46,6 +47,8 @@ ABORT_GRACE_S = 0.3
 """A connection error fails the step, so it waits this long for a failure notification that would save it."""
 RING_BYTES_MAX = 1 << 21
 """A CPU all-reduce in which each rank receives at most this much runs on the ring, as its announcement."""
+GLOO_ROUTING = ("GLOO_SOCKET_IFNAME", "GLOO_DEVICE_TRANSPORT")
+"""If any rank selects Gloo's network or its encryption, all tensors must go through Gloo."""
 RING_DTYPES = (torch.float32, torch.float64, torch.int32, torch.int64)
 
 
@@ -86,7 +89,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     The ranks are also connected in a TCP ring (a ``RingProcessGroup``), which bootstraps Gloo or NCCL and
     detects mismatched collectives. For each all-reduce, a rank sends its neighbor an *announcement*: the
-    step, the reduce op, and a checksum of the tensors' dtypes and sizes.
+    step, the reduce op, and a checksum of the tensors' dtypes and sizes. Small CPU tensors travel with it.
     """
 
     _stages_cuda = False
@@ -186,7 +189,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         quorum.register(task)
         received = (quorum.config.world_size - 1) * sum([each.nbytes for each in flats])
         if (
-            0 < received <= RING_BYTES_MAX
+            quorum.may_use_ring
+            and 0 < received <= RING_BYTES_MAX
             and op != "avg"
             and all(each.dtype in RING_DTYPES for each in flats)
         ):
@@ -222,7 +226,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         """Wait for all ranks, then connect the backend. Ranks exchange ``Store`` entries over the ring."""
         config, store = quorum.config, dist.HashStore()
         # The ring's timeout is the longest, so that the user sees one of the other timeout errors.
-        await_ranks(self._ring, config, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
+        limit = 2 * max(timeout, timedelta(seconds=quorum.timeout_s))
+        quorum.may_use_ring = not await_ranks(self._ring, config, limit, any(map(os.getenv, GLOO_ROUTING)))
         store.set_timeout(timeout)
         connected = threading.Event()
 

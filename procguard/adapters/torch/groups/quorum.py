@@ -51,6 +51,7 @@ class TorchQuorum(GroupQuorum):
         self._launch_lock = threading.Lock()
         """Serializes backend calls. They can block, so ending the quorum must never take this lock."""
         self._backend: Backend | None = None
+        self.may_use_ring = False
 
     def attach(self, backend: Backend) -> None:
         """Use this backend from now on, or close it if the quorum has already ended."""

@@ -30,10 +30,15 @@ PROBE_TIMEOUT_S = 0.5
 POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
 
 
-def await_ranks(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta) -> None:
-    """Block until all ranks have arrived. Raises the same errors as ``RingProcessGroup.configure``."""
+def await_ranks(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta, flag: bool = False) -> bool:
+    """Block until all ranks have arrived, and return whether any has set ``flag``.
+
+    Raises the same errors as ``RingProcessGroup.configure``.
+    """
     ring.configure(config.handles, config.rank, config.quorum_id, timeout)  # only waits for adjacent ranks
-    ring.allreduce([np.zeros(1, np.int32)], quorum_id=config.quorum_id).wait()
+    flags = np.array([flag], np.int32)
+    ring.allreduce([flags], quorum_id=config.quorum_id).wait()
+    return bool(flags[0])
 
 
 def sync_stores(
