@@ -205,6 +205,26 @@ def test_a_workers_failure_is_told_with_the_time_that_it_cost(start, fault, opti
     job.expect(0, FIRST_OF_WORKERS, *lines, "step 8: training has caught up after <time>.", last)
 
 
+def test_workers_restart_without_a_lost_node(run, tmp_path):
+    options = ("--nnodes=1:2", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{master_port()}")
+    options += ("--rdzv-id=job", "--rdzv-conf=last_call_timeout=0.1")
+    script = WORKER.replace("report_step(7 if is_first else 8)", "")
+    job = Job(run(script, *options), tmp_path).wait_until_ready(1)
+    kill_node(Job(run(script, *options), tmp_path).wait_until_ready(3))
+    job.wait_until_ready(4).finish()
+    job.read_until("Finished")
+    # A slow rendezvous puts the restart on its own line, after a notice of the wait.
+    job.console = re.sub(r"(\n.*Still waiting.*)?\nprocguard-run: Restarting", " Restarting", job.console)
+    restart = "Restarting all workers (not counted toward --max-restarts)."
+    job.expect(
+        0,
+        "Running train.py with 1 worker on <host>.<*>",
+        f"<host>-<*> is waiting to join. {restart}",
+        f"<host> was lost: <*>. {restart}",
+        "Finished in <time>. 1 failure.",
+    )
+
+
 @pytest.mark.parametrize("options", [REPLICAS, ("--nproc-per-node=2",)], ids=["replicas", "workers"])
 class TestBothKindsOfJob:
     def test_a_deliberate_error_appears_once_and_its_traceback_is_kept(self, start, options):
