@@ -2,7 +2,7 @@
 
 The ring is rebuilt for each *quorum*, the set of replicas that currently train together. The design favors
 abortability over speed: ``abort`` immediately unblocks ``configure`` and ``RingWork.wait``, and an aborted
-operation never writes to the caller's buffers. Only the I/O thread may use the sockets.
+operation never writes to the caller's buffers.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from procguard.adapters.collective.fenced_group import (
 )
 from procguard.adapters.collective.io_thread import IoThread, RingQuorum
 from procguard.adapters.collective.links import RingConfig, prepare_socket, split_handle
-from procguard.adapters.collective.ring import Announcement, Direct, Payload, new_pool
+from procguard.adapters.collective.ring import Announcement, InPlace, Payload, new_pool
 from procguard.errors import CollectiveAborted, UsageError
 from procguard.system.network.peer_ports import bind_address, listen
 
@@ -121,36 +121,41 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
 
     def announce(
         self,
-        announcement: Announcement | Direct,
+        announcement: Announcement | InPlace,
         quorum_id: int | None,
         checked: Callable[[Future[Any]], None] | None,
+        may_block: timedelta | None = None,
     ) -> RingWork:
         """Check that this rank and its predecessor in the ring are about to run the same collective.
 
-        The collective itself runs on another backend, such as NCCL, unless it is ``Direct``.
+        The collective itself runs on another backend, such as NCCL, unless it is ``InPlace``.
 
         Args:
             announcement: describes the collective.
             checked: a callback that receives the result of the check as a completed future. For checks that
                 pass, it runs on the I/O thread, in the order of the ``announce`` calls.
+            may_block: how long this call may wait for the peers. Pass it if a wait follows immediately.
         """
         task = Task(announcement)
         if checked is not None:
             task.future.add_done_callback(checked)
-        return self._submit(task, quorum_id)
+        return self._submit(task, quorum_id, may_block)
 
-    def _submit(self, task: Task, quorum_id: int | None) -> RingWork:
+    def _submit(self, task: Task, quorum_id: int | None, may_block: timedelta | None = None) -> RingWork:
         quorum = self._quorum
         if quorum is None:
             raise UsageError("allreduce before configure(); configure the process group first")
         if quorum_id not in (None, quorum.config.quorum_id):
             raise CollectiveAborted(f"{quorum.config} replaced the previous quorum", quorum_id)
-        quorum.submit(task)
+        if may_block is None:
+            quorum.submit(task)
+        else:
+            self._io.run_here(quorum, task, may_block.total_seconds())
         return RingWork(self, quorum, task.future)
 
     def _new_quorum(self, config: QuorumConfig, timeout_s: float) -> RingQuorum:
         assert isinstance(config, RingConfig)
-        return RingQuorum(config, self._io.wake, timeout_s)
+        return RingQuorum(config, self._io, timeout_s)
 
     def _close(self) -> None:
         self._io.stop(SHUTDOWN_TIMEOUT_S)

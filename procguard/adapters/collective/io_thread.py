@@ -1,7 +1,7 @@
 """The background thread that runs the collectives of the TCP ring process group.
 
 A *quorum* is one set of ranks that train together. Each quorum has a queue of *tasks*: connection setup
-first, then the collectives. The I/O thread owns all sockets, and callers only wait on futures.
+first, then the collectives. The I/O thread owns all sockets, and lends the ring only to ``run_here``.
 
 A task stays in the queue while it runs. Any thread may end a quorum (on abort, timeout, peer failure or
 reconfiguration), which fails all queued tasks, even one that the I/O thread is about to finish. To settle
@@ -11,7 +11,7 @@ this race, only the thread that dequeues a task may write the result or complete
 - An aborted collective never writes to the caller's buffers.
 - Ending a quorum never waits for the network or for a copy.
 
-No lock is held while buffers are copied or a future's callbacks run.
+The quorum's lock is not held while buffers are copied or a future's callbacks run.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ class RingQuorum(GroupQuorum):
 
     config: RingConfig
 
-    def __init__(self, config: RingConfig, wake: Callable[[], None], timeout_s: float) -> None:
-        super().__init__(config, timeout_s, on_end=wake)
-        self._wake = wake
+    def __init__(self, config: RingConfig, io: IoThread, timeout_s: float) -> None:
+        super().__init__(config, timeout_s, on_end=io.interrupt)
+        self._wake = io.wake
 
     def submit(self, task: Task) -> None:
         """Queue a collective. Its future fails immediately if the quorum has ended."""
@@ -55,7 +55,8 @@ class IoThread:
 
     def __init__(self, listener: socket.socket, current_quorum: Callable[[], RingQuorum | None]) -> None:
         self._current_quorum = current_quorum
-        self._wakeup = Wakeup()
+        self._wakeup, self._ring_wakeup = Wakeup(), Wakeup()
+        self._using_ring = threading.Lock()
         self._rendezvous = Rendezvous(listener, self._wakeup)
         self._quorum: RingQuorum | None = None  # may lag behind ``current_quorum()``
         self._ring: Ring | None = None
@@ -69,6 +70,28 @@ class IoThread:
         """Wake the thread so that it notices a new task or a quorum change. Thread-safe."""
         self._wakeup.wake()
 
+    def interrupt(self) -> None:
+        """Also wake whichever thread waits in a collective, so that it notices the end of its quorum."""
+        self._ring_wakeup.wake()
+        self.wake()
+
+    def run_here(self, quorum: RingQuorum, task: Task, timeout_s: float) -> None:
+        """Submit a task. If the ring is idle, run it on this thread, which spares two thread handoffs."""
+        if not self._using_ring.acquire(blocking=False):
+            return quorum.submit(task)
+        try:
+            if quorum.register(task) and self._ring and quorum is self._quorum and quorum.next_task() is task:
+                self._reduce(quorum, task, task.payload, timeout_s)
+        except CollectiveError as error:
+            quorum.end(error)
+        except BaseException:  # such as KeyboardInterrupt, which may leave half a frame in the socket
+            quorum.end(CollectiveError("a collective was interrupted", quorum.config.quorum_id))
+            raise
+        finally:
+            self._using_ring.release()
+        if quorum.next_task() is not None:
+            self.wake()
+
     def describe_wait(self) -> tuple[str, tuple[int, ...]]:
         """Describe what the thread is waiting for, and list the ranks. Thread-safe."""
         ring = self._ring
@@ -77,7 +100,7 @@ class IoThread:
     def stop(self, timeout_s: float) -> None:
         """Stop the thread, which closes all sockets."""
         self._is_stopping = True
-        self.wake()
+        self.interrupt()
         if self._thread is not threading.current_thread():  # a future's callback may call stop()
             self._thread.join(timeout_s)
 
@@ -99,6 +122,7 @@ class IoThread:
             self._close_ring()
             self._rendezvous.close()
             self._wakeup.close()
+            self._ring_wakeup.close()
 
     def _run_once(self, quorum: RingQuorum | None) -> None:
         if quorum is None:
@@ -109,7 +133,10 @@ class IoThread:
             self._rendezvous.begin(quorum.config)
         task = quorum.next_task()
         if task is not None and task.payload is not None:
-            return self._reduce(quorum, task, task.payload)
+            with self._using_ring:
+                if quorum.next_task() is task:
+                    self._reduce(quorum, task, task.payload, quorum.timeout_s)
+            return
         if task is not None and self._try_form_ring(quorum):
             return
         if quorum.error is not None:
@@ -121,15 +148,15 @@ class IoThread:
             links = self._rendezvous.links()
             if links is None:
                 return False
-            self._ring = Ring(quorum.config, links, self._wakeup, lambda: quorum.error)
+            self._ring = Ring(quorum.config, links, self._ring_wakeup, lambda: quorum.error)
         if quorum.claim(quorum.connect_task):
             quorum.connect_task.future.set_result(None)
         return True
 
-    def _reduce(self, quorum: RingQuorum, task: Task, payload: Collective) -> None:
+    def _reduce(self, quorum: RingQuorum, task: Task, payload: Collective, timeout_s: float) -> None:
         self._sequence += 1
         if self._ring is not None:
-            self._ring.allreduce(payload, self._sequence, quorum.timeout_s)
+            self._ring.allreduce(payload, self._sequence, timeout_s)
         if not quorum.claim(task):
             return
         try:
@@ -143,6 +170,7 @@ class IoThread:
 
     def _close_ring(self) -> None:
         self._rendezvous.end()
-        if self._ring is not None:
-            self._ring.close()
-            self._ring = None
+        with self._using_ring:
+            if self._ring is not None:
+                self._ring.close()
+                self._ring = None

@@ -7,7 +7,7 @@ on one rank and copied from there, so all ranks get bitwise identical results.
 Every segment is preceded by a header (a *frame*) that identifies the collective and the ring step. A rank
 raises ``CollectiveMismatch`` if the header that it receives differs from the one that it sends.
 
-A ring is used by a single I/O thread. It reduces a private copy of the caller's buffers, so an aborted
+One thread at a time uses a ring. A ``Payload`` is a private copy of the caller's buffers, so an aborted
 collective leaves them unchanged.
 """
 
@@ -32,6 +32,10 @@ from procguard.system.wakeup import Wakeup
 DTYPES = tuple(np.dtype(name) for name in ("float16", "float32", "float64", "int32", "int64"))
 OPS = ("sum", "avg", "max", "min")
 _UFUNCS = {"sum": np.add, "avg": np.add, "max": np.maximum, "min": np.minimum}
+SEGMENT_BYTES_MAX = 1 << 21
+"""An in-place all-reduce is divided, so that each received segment is still in the cache when it is added."""
+GATHERED_BYTES_MAX = 1 << 18
+"""Up to this much per rank, latency dominates, so passing whole arrays in half as many steps is faster."""
 _MAGIC = b"PGOP"
 # Header: magic, checksum, sequence number, array index, ring step, op, dtype, array length.
 _FRAME = struct.Struct("!4sIQHHBB2xQ")
@@ -106,23 +110,19 @@ class Announcement(NamedTuple):
         """Do nothing, because there is no result to copy."""
 
 
-class Direct(NamedTuple):
-    """A small all-reduce that needs few ring steps. It overwrites the flat ``parts`` even if it fails.
-
-    Each rank's whole array travels around the ring, which takes half as many steps as passing segments.
-    ``op`` cannot be "avg". Without elements, this is a barrier.
-    """
+class InPlace(NamedTuple):
+    """An all-reduce that works in the flat ``arrays``, even if it fails. It does not divide for "avg"."""
 
     step: int
     op: str
     digest: int
-    parts: Sequence[NDArray[Any]]
+    arrays: Sequence[NDArray[Any]]
 
     def deliver(self) -> None:
         """Do nothing, because the result is already in place."""
 
 
-Collective = Payload | Announcement | Direct
+Collective = Payload | Announcement | InPlace
 
 
 def _validate(buffers: Sequence[NDArray[Any]], op: str) -> None:
@@ -153,7 +153,7 @@ class Ring:
         self._frame = b""
         self._received = memoryview(bytearray(_FRAME.size))
         self._scratch = np.empty(0, np.uint8)
-        self._sequence = self._step = self._steps = 0
+        self._sequence = self._step = self._steps = self._last_part = 0
         self._deadline = math.inf
         self._is_last_step = False
 
@@ -171,36 +171,48 @@ class Ring:
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, 0, 0, code, len(DTYPES), payload.size)
             self._exchange(self._scratch[:0], self._scratch[:0])
             return
+        ranks, is_in_place = self._config.world_size, isinstance(payload, InPlace)
+        parts = (
+            _divided(payload.arrays, 1 if ranks == 2 else ranks)
+            if isinstance(payload, InPlace)
+            else payload.parts
+        )
+        self._last_part = len(parts) - 1
         with np.errstate(all="ignore"):  # do not warn about NaN or inf gradients
-            for index, flat in enumerate(payload.parts):
-                if isinstance(payload, Direct):
+            for index, flat in enumerate(parts):
+                if is_in_place and (ranks == 2 or ranks * flat.nbytes <= GATHERED_BYTES_MAX):
                     self._gather_and_reduce(payload, sequence, index, flat)
                 else:
                     self._reduce(payload, sequence, index, flat)
 
-    def _gather_and_reduce(self, payload: Direct, sequence: int, part: int, flat: NDArray[Any]) -> None:
+    def _gather_and_reduce(
+        self, payload: Payload | InPlace, sequence: int, part: int, flat: NDArray[Any]
+    ) -> None:
         rank, ranks = self._config.rank, self._config.world_size
-        rows = [flat if each == rank else np.empty_like(flat) for each in range(ranks)]
+        rows = list(self._scratch_like(flat, (ranks - 1) * flat.size).reshape(ranks - 1, flat.size))
+        rows.insert(rank, flat)
         code, dtype, self._steps = OPS.index(payload.op), DTYPES.index(flat.dtype), ranks - 1
         for step in range(ranks - 1):
-            self._step, self._is_last_step = step, step == ranks - 2 and part == len(payload.parts) - 1
+            self._step, self._is_last_step = step, step == ranks - 2 and part == self._last_part
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
             self._exchange(rows[(rank - step) % ranks], rows[(rank - step - 1) % ranks])
         for row in rows[1:] if flat.size else ():  # in rank order, so that all ranks round identically
             _UFUNCS[payload.op](rows[0], row, out=flat if row is rows[-1] else rows[0])
 
-    def _reduce(self, payload: Payload, sequence: int, part: int, flat: NDArray[Any]) -> None:
+    def _scratch_like(self, flat: NDArray[Any], size: int) -> NDArray[Any]:
+        if self._scratch.size < size * flat.itemsize:
+            self._scratch = np.empty(size * flat.itemsize, np.uint8)
+        return self._scratch[: size * flat.itemsize].view(flat.dtype)
+
+    def _reduce(self, payload: Payload | InPlace, sequence: int, part: int, flat: NDArray[Any]) -> None:
         rank, ranks = self._config.rank, self._config.world_size
         bounds = [flat.size * index // ranks for index in range(ranks + 1)]
         segments = [flat[bounds[i] : bounds[i + 1]] for i in range(ranks)]
-        scratch_bytes = (flat.size // ranks + 1) * flat.itemsize
-        if self._scratch.size < scratch_bytes:
-            self._scratch = np.empty(scratch_bytes, np.uint8)
-        scratch = self._scratch[:scratch_bytes].view(flat.dtype)
+        scratch, self._steps = self._scratch_like(flat, flat.size // ranks + 1), 2 * (ranks - 1)
         code, dtype = OPS.index(payload.op), DTYPES.index(flat.dtype)
         for step in range(2 * (ranks - 1)):
             self._step = step
-            self._is_last_step = step == 2 * (ranks - 1) - 1 and part == len(payload.parts) - 1
+            self._is_last_step = step == 2 * (ranks - 1) - 1 and part == self._last_part
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
             outgoing = segments[(rank - step) % ranks]
             segment = segments[(rank - step - 1) % ranks]
@@ -210,7 +222,7 @@ class Ring:
             received = scratch[: segment.size]
             self._exchange(outgoing, received)
             _UFUNCS[payload.op](segment, received, out=segment)
-            if payload.op == "avg" and step == ranks - 2:
+            if payload.op == "avg" and step == ranks - 2 and isinstance(payload, Payload):
                 _divide(segment, ranks)
 
     def _exchange(self, outgoing: NDArray[Any], incoming: NDArray[Any]) -> None:
@@ -316,6 +328,14 @@ class Ring:
             "passes outside no_sync() per step"
         )
         return CollectiveMismatch(message, self._config.quorum_id)
+
+
+def _divided(arrays: Sequence[NDArray[Any]], segments: int) -> list[NDArray[Any]]:
+    parts = []
+    for each in arrays:
+        size = segments * SEGMENT_BYTES_MAX // each.itemsize
+        parts += [each[start : start + size] for start in range(0, each.size or 1, size)]
+    return parts
 
 
 def _consume(views: list[memoryview], count: int) -> None:

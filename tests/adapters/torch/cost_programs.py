@@ -15,17 +15,16 @@ from torch.utils.data import DataLoader
 import procguard
 from procguard.adapters.torch import prepare
 from procguard.adapters.torch.gradients import ddp
-from procguard.adapters.torch.groups import group
 from tests.adapters.torch.programs import weights
 
 PACKAGE = os.path.dirname(procguard.__file__)
 COUNTED = {
     ("torch/groups/group.py", "allreduce"): "all-reduces",
-    ("torch/groups/group.py", "confirm"): "barriers",
+    ("torch/groups/group.py", "_confirm_and_sum"): "barriers",
     ("collective/group.py", "announce"): "ring operations",
     ("step/driver.py", "_request"): "quorum requests",
 }
-TIMED = ("step/work.py", "client/progress.py")
+TIMED = ("step/work.py", "collective/io_thread.py", "client/progress.py")
 """What these modules call depends on when a collective completes, or on a timer."""
 GLOBAL_BATCH, LAYERS = 4, 8
 
@@ -42,7 +41,6 @@ def counts(count, layers, bucket_bytes=1 << 20, has_unused=False):
     ``calls`` counts ProcGuard's Python functions on the training thread, and the functions that they call.
     """
     set_up(count, bucket_bytes)
-    group.RING_BYTES_MAX = 0  # the same path for all sizes
     net = nn.Sequential(*[part for _ in range(layers) for part in (nn.Linear(4, 4), nn.BatchNorm1d(4))])
     if has_unused:
         net[2].unused = nn.Linear(1, 1)
@@ -106,7 +104,6 @@ class Routed(nn.Module):
 
 def routed(count, steps, set_to_none):
     set_up(count, bucket_bytes=200)
-    group.RING_BYTES_MAX = 200  # some buckets travel on the ring, and others through Gloo
     net, samples = Routed(), DataLoader(range(steps * GLOBAL_BATCH))
     manager, model, optimizer, loader = prepare(
         net, net.optimizer(), samples, global_batch_size=GLOBAL_BATCH, min_replica_size=count

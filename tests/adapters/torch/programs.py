@@ -32,7 +32,6 @@ from procguard.adapters.torch import (
     job_rank,
     prepare,
 )
-from procguard.adapters.torch.groups import group as process_groups
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.errors import UsageError
 from tests.adapters.torch import reference
@@ -565,7 +564,8 @@ def gathered_values():
 def main(args):
     program, arguments, log = args[0], json.loads(args[1]), Path(args[2])
     os.chdir(log.parent)
-    process_groups.RING_BYTES_MAX = 64  # send these tiny gradients through Gloo, like those of a real model
+    if arguments.get("mode") in ("fsdp", "ddp"):  # these cover Gloo between replicas, and the others the ring
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     store = dist.FileStore(os.environ["TORCHELASTIC_RUN_ID"], ranks)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)

@@ -114,38 +114,57 @@ def test_allreduce_with_one_replica_leaves_the_tensor_unchanged_and_raises_after
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
-@pytest.mark.parametrize("size", [5, 600_000])
-def test_all_ranks_get_the_same_bits_from_the_ring_and_from_gloo(ranks: Ranks, count: int, size: int) -> None:
+@pytest.mark.parametrize("size", [5, 2_200_001])
+def test_all_ranks_get_the_same_bits_from_the_ring(ranks: Ranks, count: int, size: int) -> None:
     inputs = torch.randn(count, size)
 
     def run(rank: int, group: TorchProcessGroup) -> Any:
         buffers, highest = [inputs[rank].clone(), torch.tensor([rank])], inputs[rank].clone()
-        for work in (group.allreduce(buffers, step=3), group.allreduce([highest], "max", step=3)):
+        for work in (group.allreduce(buffers, "avg", step=3), group.allreduce([highest], "max", step=3)):
             work.wait()
         return *buffers, highest
 
     results = ranks.outcomes(run, ranks.connected(count))
-    torch.testing.assert_close(results[0], (inputs.sum(0), torch.tensor([sum(range(count))]), inputs.amax(0)))
+    torch.testing.assert_close(results[0], (inputs.mean(0), torch.tensor([(count - 1) // 2]), inputs.amax(0)))
     torch.testing.assert_close(results, results[:1] * count, rtol=0, atol=0)
 
 
-def test_a_small_collective_that_meets_a_large_one_fails_and_leaves_the_tensors_unchanged(
+def test_a_ring_collective_that_meets_one_of_gloo_fails_and_leaves_the_tensors_unchanged(
     ranks: Ranks,
 ) -> None:
-    tensors = [torch.ones(2), torch.ones(600_000)]
+    tensors = [torch.ones(2), torch.ones(2).bfloat16()]
     works = [group.allreduce([each], step=0) for group, each in zip(ranks.connected(2), tensors, strict=True)]
     assert all("differs between ranks" in str(each.get_future().exception(DEADLINE_S)) for each in works)
     assert all(each.eq(1).all() for each in tensors)
 
 
 @pytest.mark.parametrize(("interface", "expected"), [("", 0), ("lo", 2)])
-def test_small_tensors_bypass_gloo_unless_its_network_was_chosen(ranks, monkeypatch, interface, expected):
+def test_tensors_bypass_gloo_unless_its_network_was_chosen(ranks, monkeypatch, interface, expected):
     calls, allreduce = [], GlooBackend.allreduce
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", interface)
     monkeypatch.setattr(GlooBackend, "allreduce", lambda *args: calls.append(1) or allreduce(*args))
     works = [each.allreduce([torch.ones(1)], step=0) for each in ranks.connected(2)]
     assert [each.get_future().result(DEADLINE_S)[0].item() for each in works] == [2, 2]
     assert len(calls) == expected
+
+
+def test_a_barrier_on_the_calling_thread_sums_totals_and_ends_on_an_abort_or_a_timeout(ranks: Ranks) -> None:
+    def run(rank: int, group: TorchProcessGroup) -> Any:
+        totals = torch.full((200, 1), rank + 1.0, dtype=torch.float64)
+        for step, total in enumerate(totals):
+            if step % 3 == 0:
+                group.allreduce([torch.ones(1)], step=step)  # the I/O thread may still have the ring
+            group._confirm_and_sum(step, total.numpy(), LONG).wait()
+        return totals.unique().tolist()
+
+    groups = ranks.connected(3)
+    assert ranks.outcomes(run, groups) == [[6]] * 3
+    blocked = ranks.start(lambda: groups[0]._confirm_and_sum(0, None, LONG).wait())
+    until(groups[0]._ring._quorum.next_task)
+    groups[0].abort(1)
+    assert isinstance(blocked.exception(DEADLINE_S), CollectiveAborted)
+    with pytest.raises(CollectiveTimeout, match="rank 1"):
+        ranks.connected(2)[0]._confirm_and_sum(0, None, limit := timedelta(seconds=0.01)).wait(limit)
 
 
 def test_no_rank_passes_the_commit_barrier_before_the_last_has_reached_it(ranks: Ranks) -> None:

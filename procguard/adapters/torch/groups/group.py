@@ -33,7 +33,7 @@ from procguard.adapters.collective.fenced_group import (
 )
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
-from procguard.adapters.collective.ring import Announcement, Direct
+from procguard.adapters.collective.ring import Announcement, InPlace
 from procguard.adapters.torch.groups.backends import GlooBackend, check_gloo_interfaces
 from procguard.adapters.torch.groups.completion import Waiting, interpreter_exit, poll_until
 from procguard.adapters.torch.groups.futures import torch_future
@@ -45,11 +45,9 @@ from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
 """A connection error fails the step, so it waits this long for a failure notification that would save it."""
-RING_BYTES_MAX = 1 << 21
-"""A CPU all-reduce in which each rank receives at most this much runs on the ring, as its announcement."""
 GLOO_ROUTING = ("GLOO_SOCKET_IFNAME", "GLOO_DEVICE_TRANSPORT")
 """If any rank selects Gloo's network or its encryption, all tensors must go through Gloo."""
-RING_DTYPES = (torch.float32, torch.float64, torch.int32, torch.int64)
+RING_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64})
 
 
 class TorchWork(GroupWork[TorchQuorum]):
@@ -89,7 +87,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     The ranks are also connected in a TCP ring (a ``RingProcessGroup``), which bootstraps Gloo or NCCL and
     detects mismatched collectives. For each all-reduce, a rank sends its neighbor an *announcement*: the
-    step, the reduce op, and a checksum of the tensors' dtypes and sizes. Small CPU tensors travel with it.
+    step, the reduce op, and a checksum of the tensors' dtypes and sizes.
+
+    On CPUs, the ring carries a step's 32-bit and 64-bit tensors itself, in place of the announcement. That
+    spares a round trip and the handoffs to Gloo's threads, and an abort stops it.
     """
 
     _stages_cuda = False
@@ -171,10 +172,11 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     def confirm(self, step: int) -> GroupWork[Any]:
         """Start a barrier that succeeds only if all ranks completed the same collectives in ``step``."""
-        return self._confirm_and_sum(step, np.empty(0))
+        return self._confirm_and_sum(step, None, None)
 
-    def _confirm_and_sum(self, step: int, totals: Any) -> GroupWork[Any]:
-        return self._ring.announce(Direct(step, "sum", 0, [totals]), None, None)
+    def _confirm_and_sum(self, step: int, totals: Any, may_block: timedelta | None) -> GroupWork[Any]:
+        barrier = InPlace(step, "sum", 0, [np.empty(0) if totals is None else totals])
+        return self._ring.announce(barrier, None, None, may_block)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
         return torch_future(future, value)
@@ -187,21 +189,15 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         """
         flats, (step, op, digest, _) = task.payload.flats, announcement
         quorum.register(task)
-        received = (quorum.config.world_size - 1) * sum([each.nbytes for each in flats])
-        if (
-            quorum.may_use_ring
-            and 0 < received <= RING_BYTES_MAX
-            and op != "avg"
-            and all(each.dtype in RING_DTYPES for each in flats)
-        ):
-            direct = Direct(step, op, digest, [each.numpy() for each in flats])
-            self._announce(quorum, direct, partial(quorum.finish, task))
+        if quorum.may_use_ring and flats and RING_DTYPES.issuperset([each.dtype for each in flats]):
+            in_place = InPlace(step, op, digest, [each.numpy() for each in flats])
+            self._announce(quorum, in_place, partial(quorum.finish, task))
         else:
             self._announce(quorum, announcement, partial(quorum.launch, task))
         return WaitHandles()
 
     def _announce(
-        self, quorum: TorchQuorum, announcement: Announcement | Direct, then: Callable[[], object]
+        self, quorum: TorchQuorum, announcement: Announcement | InPlace, then: Callable[[], object]
     ) -> None:
         def checked(future: Future[Any]) -> None:
             error = future.exception()

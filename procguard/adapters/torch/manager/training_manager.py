@@ -217,7 +217,7 @@ class TrainingManager(Manager):
         The commit barrier carries them, which spares a collective and a GPU sync. Call it once per step.
         """
         current = self._formed_round()
-        if current.is_trial or not (isinstance(self._pg, TorchProcessGroup) and self.confirms_steps):
+        if current.is_trial or not (self._has_own_barrier and self.confirms_steps):
             tensor = torch.tensor(values, dtype=torch.float64, device=loop_of(self).device)
             self.allreduce(tensor, "sum")
             return tensor
@@ -225,10 +225,15 @@ class TrainingManager(Manager):
         current.has_reduced = True
         return current.totals
 
+    @property
+    def _has_own_barrier(self) -> bool:
+        return getattr(self._pg.confirm, "__func__", None) is TorchProcessGroup.confirm
+
     def _start_barrier(self, current: Round) -> Any:
-        if current.totals is None:
+        if not self._has_own_barrier:
             return super()._start_barrier(current)
-        return cast(TorchProcessGroup, self._pg)._confirm_and_sum(self.current_step(), current.totals)
+        pg = cast(TorchProcessGroup, self._pg)
+        return pg._confirm_and_sum(self.current_step(), current.totals, self._options.timeout)
 
     def verify_heals(
         self,
