@@ -82,7 +82,8 @@ def measure(report: Report, tensors: int, processes: int, turns: int) -> dict[st
             for kind, ranks in jobs.items():
                 times_ms[kind] += train(ranks, STEPS_PER_TURN)
     for kind, each in times_ms.items():
-        report.cases.append(Case.of(f"{tensors} tensors, {kind}", processes, each, f"mean {fmean(each):.1f}"))
+        name = f"{tensors} tensors, {kind}" if processes > 1 else f"alone, {kind}"
+        report.cases.append(Case.of(name, processes, each, f"mean {fmean(each):.1f}"))
     return {kind: median(each) for kind, each in times_ms.items()}
 
 

@@ -565,7 +565,7 @@ def main(args):
     program, arguments, log = args[0], json.loads(args[1]), Path(args[2])
     os.chdir(log.parent)
     if arguments.get("mode") in ("fsdp", "ddp"):  # these cover Gloo between replicas, and the others the ring
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        os.environ["GLOO_DEVICE_TRANSPORT"] = "TCP"
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     store = dist.FileStore(os.environ["TORCHELASTIC_RUN_ID"], ranks)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)

@@ -138,7 +138,7 @@ def test_a_ring_collective_that_meets_one_of_gloo_fails_and_leaves_the_tensors_u
     assert all(each.eq(1).all() for each in tensors)
 
 
-@pytest.mark.parametrize(("interface", "expected"), [("", 0), ("lo", 2)])
+@pytest.mark.parametrize(("interface", "expected"), [("", 0), ("lo", 0), ("lo,lo", 2)])
 def test_tensors_bypass_gloo_unless_its_network_was_chosen(ranks, monkeypatch, interface, expected):
     calls, allreduce = [], GlooBackend.allreduce
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", interface)

@@ -7,7 +7,7 @@ which ``next`` takes as its unused default. Parameters are identified by ``id``.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import repeat
 from operator import getitem
@@ -24,13 +24,15 @@ Context = tuple[int, int]
 class _Muted(dict[int, None]):
     """A set of parameters. Looking up any other parameter calls the listener."""
 
-    def __init__(self, listener: weakref.WeakMethod[Any], log: list[int]) -> None:
+    def __init__(self, listener: weakref.WeakMethod[Any], log: list[torch.Tensor]) -> None:
         self._listener, self._log = listener, log
 
     def __missing__(self, key: int) -> None:
-        self._log.pop()
+        self.notify(self._log.pop())
+
+    def notify(self, parameter: torch.Tensor) -> None:
         if (listener := self._listener()) is not None:
-            listener(key)
+            listener(id(parameter))
 
 
 class Arrivals:
@@ -41,45 +43,63 @@ class Arrivals:
     """
 
     def __init__(self, listener: Callable[[int], None]) -> None:
-        self._log: list[int] = []
+        self._log: list[torch.Tensor] = []
         self._muted, self._nothing = (_Muted(weakref.WeakMethod(listener), self._log) for _ in range(2))
         self._muted_in: dict[Context, _Muted] = {}
-        self._hooked: dict[int, tuple[torch.device, Iterator[Context]]] = {}
+        self._selected: set[int] = set()
+        self._excepted: list[int] = []
+        self._hooked: dict[int, torch.device] = {}
+        self._contexts: dict[torch.device, Iterator[Context]] = {}
+        weakref.finalize(self, self._log.clear).atexit = False  # the hooks outlive this object
 
-    def hook(self, parameters: Iterable[torch.Tensor]) -> None:
+    def hook(self, parameters: Collection[torch.Tensor]) -> None:
+        devices = {each.device for each in parameters}
+        # Autograd has one thread per device, and they cannot share the log.
+        hooks = self._new_hooks(*devices) if len(devices) == 1 else [self._nothing.notify]
         for parameter in parameters:
-            key, device = id(parameter), parameter.device
             may_be_trained = parameter.is_floating_point() or parameter.is_complex()  # skip quantized weights
-            if key in self._hooked or parameter.is_inference() or not may_be_trained:
+            if id(parameter) in self._hooked or parameter.is_inference() or not may_be_trained:
                 continue
-            contexts = zip(iter(internals.current_backward, None), internals.stream_ids(device), strict=False)
-            self._hooked[key] = device, contexts
-            muted = map(self._muted_in.get, contexts, repeat(self._nothing))
+            self._hooked[id(parameter)] = parameter.device
             # A frozen parameter may be unfrozen later. PyTorch rejects a hook on it, so unfreeze it briefly.
             is_trained = parameter.requires_grad
-            for hook in (map(self._log.append, repeat(key)), map(getitem, muted, repeat(key))):
-                parameter.requires_grad_().register_post_accumulate_grad_hook(partial(next, hook))
+            for hook in hooks:
+                parameter.requires_grad_().register_post_accumulate_grad_hook(hook)
             parameter.requires_grad_(is_trained)
 
+    def _new_hooks(self, device: torch.device) -> list[Callable[[torch.Tensor], object]]:
+        """The second hook evaluates ``self._muted_in.get(context, self._nothing)[id(self._log[-1])]``."""
+        contexts = zip(iter(internals.current_backward, None), internals.stream_ids(device), strict=False)
+        self._contexts[device] = contexts
+        muted = map(self._muted_in.get, contexts, repeat(self._nothing))
+        keys = map(id, map(self._log.__getitem__, repeat(-1)))
+        return [self._log.append, partial(next, map(getitem, muted, keys))]
+
     def select(self, keys: set[int], excepted: Iterable[int]) -> None:
-        """Choose the parameters to which ``mute`` applies."""
-        self._muted.clear()
-        self._muted.update(dict.fromkeys(self._hooked.keys() & keys))
+        """Choose the parameters to which ``mute`` applies. ``keys`` must not be modified later."""
+        if keys is not self._selected:
+            self._muted.clear()
+            self._selected, self._excepted = keys, list(keys)
+        self._muted.update(dict.fromkeys(self._excepted))
+        self._excepted = []
         self.deselect(excepted)
 
     def deselect(self, keys: Iterable[int]) -> None:
         for key in keys:
-            self._muted.pop(key, None)
+            if key in self._muted:
+                del self._muted[key]
+                self._excepted.append(key)
 
     def mute(self, arrived: torch.Tensor) -> None:
         """From the listener, mute the selected parameters until the next ``take``."""
-        device, contexts = self._hooked[id(arrived)]
-        if arrived.device == device:  # otherwise the model has moved, and the hooks see the wrong stream
-            self._muted_in[next(contexts)] = self._muted
+        device = self._hooked[id(arrived)]
+        # If the model has moved, the hooks see the stream of the wrong device.
+        if arrived.device == device and device in self._contexts:
+            self._muted_in[next(self._contexts[device])] = self._muted
 
     def take(self) -> list[int]:
         """End the muting, and return the parameters that have arrived during it, in order."""
         self._muted_in.clear()
-        keys = self._log[:]
+        keys = list(map(id, self._log))
         del self._log[: len(keys)]
         return keys

@@ -98,7 +98,9 @@ class Bucket:
             self._allocate()
         parameters, views = self.parameters, self._views
         moved = [index for index, each in gradients.items() if each.data_ptr() != self._addresses[index]]
-        absent = [index for index in indices if index not in gradients]
+        absent = (
+            [index for index in indices if index not in gradients] if len(gradients) < len(indices) else []
+        )
         with torch.no_grad():
             # If ``scale`` is 0, zero the gradients rather than multiplying them, because NaN * 0 is NaN.
             if unused := absent if scale else indices:
@@ -106,12 +108,14 @@ class Bucket:
                 self._unused += unused
             if scale and gradients:
                 self._copy(gradients, moved, scale, is_whole=len(indices) == len(parameters))
-        for index in moved + [each for each in absent if include_frozen or parameters[each].requires_grad]:
-            given = views[index].detach()
-            if self._is_sharded:
-                given = distributed_like(parameters[index], given)
-            parameters[index].grad = given
-            self._assigned_grads[index] = weakref.ref(given)
+        moved += [each for each in absent if include_frozen or parameters[each].requires_grad]
+        owners = list(map(parameters.__getitem__, moved))
+        given = list(map(torch.Tensor.detach, map(views.__getitem__, moved)))
+        if self._is_sharded:
+            given = list(map(distributed_like, owners, given))
+        for parameter, gradient in zip(owners, given, strict=True):
+            parameter.grad = gradient
+        self._assigned_grads.update(zip(moved, map(weakref.ref, given), strict=True))
 
     def _copy(
         self, gradients: Mapping[int, torch.Tensor], moved: list[int], scale: float, *, is_whole: bool

@@ -6,7 +6,7 @@ zeroes that gradient. Weight decay and momentum would then change the parameter 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import torch
 
@@ -18,7 +18,7 @@ class StaleGradients:
         """The parameters at the last commit. Those that had no gradient then are ``_absent``."""
         self._stale: dict[int, torch.Tensor] = {}
 
-    def mark(self, parameters: Sequence[torch.Tensor]) -> Iterable[torch.Tensor]:
+    def mark(self, parameters: Sequence[torch.Tensor]) -> Collection[torch.Tensor]:
         """Treat new gradients as stale until a commit or a later pass confirms them. Returns their owners."""
         suspects = self._absent
         if parameters is not self._known:

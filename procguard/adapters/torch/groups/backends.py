@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from procguard.adapters.torch.groups.completion import CompletionWatcher, OnComp
 from procguard.adapters.torch.groups.payload import Payload
 from procguard.adapters.torch.groups.quorum import WaitHandles, short_error_message
 from procguard.errors import CollectiveTimeout, ConfigError
+from procguard.system.network.interfaces import interface_of, local_interfaces
 
 
 class GlooBackend:
@@ -98,6 +99,19 @@ def check_gloo_interfaces() -> list[str]:
         if name.partition(":")[0] not in (known := [each for _, each in socket.if_nameindex()]):
             raise ConfigError(f"GLOO_SOCKET_IFNAME names {name!r}, which does not exist; use one of {known}")
     return names
+
+
+def has_own_route(host: str) -> bool:
+    """Return whether Gloo was given a transport, such as TLS, or another interface than that of ``host``."""
+    if os.environ.get("GLOO_DEVICE_TRANSPORT"):
+        return True
+    names = os.environ.get("GLOO_SOCKET_IFNAME")
+    return bool(names) and names != _interface_of(host)
+
+
+@cache
+def _interface_of(host: str) -> str | None:
+    return interface_of(host, local_interfaces())
 
 
 def _gloo_devices(host: str) -> list[Any]:

@@ -6,7 +6,6 @@ all-reduce never writes to the caller's tensors, unless it was started with ``in
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 import weakref
@@ -34,7 +33,7 @@ from procguard.adapters.collective.fenced_group import (
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
 from procguard.adapters.collective.ring import Announcement, InPlace
-from procguard.adapters.torch.groups.backends import GlooBackend, check_gloo_interfaces
+from procguard.adapters.torch.groups.backends import GlooBackend, check_gloo_interfaces, has_own_route
 from procguard.adapters.torch.groups.completion import Waiting, interpreter_exit, poll_until
 from procguard.adapters.torch.groups.futures import torch_future
 from procguard.adapters.torch.groups.nccl import NcclBackend
@@ -45,8 +44,6 @@ from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
 """A connection error fails the step, so it waits this long for a failure notification that would save it."""
-GLOO_ROUTING = ("GLOO_SOCKET_IFNAME", "GLOO_DEVICE_TRANSPORT")
-"""If any rank selects Gloo's network or its encryption, all tensors must go through Gloo."""
 RING_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64})
 
 
@@ -223,7 +220,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         config, store = quorum.config, dist.HashStore()
         # The ring's timeout is the longest, so that the user sees one of the other timeout errors.
         limit = 2 * max(timeout, timedelta(seconds=quorum.timeout_s))
-        quorum.may_use_ring = not await_ranks(self._ring, config, limit, any(map(os.getenv, GLOO_ROUTING)))
+        quorum.may_use_ring = not await_ranks(self._ring, config, limit, has_own_route(self._host))
         store.set_timeout(timeout)
         connected = threading.Event()
 
