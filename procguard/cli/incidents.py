@@ -39,7 +39,9 @@ def row(incident: IncidentView, now: float) -> tuple[str, ...]:
         printable(incident.replica_id),
         printable(str(incident.cause)),
         str(incident.told_count),
-        "-" if incident.next_step_s is None else format_duration(incident.next_step_s),
+        "-"
+        if incident.next_step_s is None
+        else format_duration(incident.undetected_s + incident.next_step_s),
         format_cost(incident.steps_lost, incident.seconds_lost),
         format_rejoin_time(incident),
     )
@@ -70,7 +72,7 @@ def format_rejoin_time(incident: IncidentView) -> str:
     if incident.healed_s is None:
         return "-"
     steps = "" if incident.healed_steps is None else f", {pluralize(incident.healed_steps, 'step')}"
-    return f"{format_duration(incident.healed_s)}{steps}"
+    return f"{format_duration(incident.undetected_s + incident.healed_s)}{steps}"
 
 
 def format_cost(steps: int, seconds: float, separator: str = ", ") -> str:

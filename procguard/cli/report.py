@@ -39,7 +39,8 @@ FAILURE_LABELS = {
 DEFINITIONS = """\
 ## Definitions
 
-- **Notified**: the number of monitor processes that were notified. All durations start at that time.
+- **Notified**: the number of monitor processes that were notified. Durations include the time to detect
+  the failure.
 - **Next step after**: the time until the first step without the replica was committed.
 - **Lost**: steps that were discarded or repeated from a checkpoint, and the time without lasting progress.
   Overlapping failures show the same loss, which the job total counts once.

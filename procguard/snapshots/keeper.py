@@ -40,6 +40,7 @@ from procguard.snapshots.mirrors.service import MirrorService
 from procguard.snapshots.owners import check_owner
 from procguard.snapshots.slots import SLOTS_PER_RANK, Overwritten, Slot, Snapshot, snapshots_in
 from procguard.snapshots.storage.locations import Location, locate
+from procguard.system.logs import once_per_console
 
 SOCKET_ENV_VAR = "PROCGUARD_SNAPSHOTS"
 GRACE_S = 3.0
@@ -52,6 +53,7 @@ READY_SUFFIX = ".ready"
 POLL_S = 0.05
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class _Canceled(CheckpointError):

@@ -12,12 +12,17 @@ import contextlib
 import json
 import logging
 import os
+import re
+import stat
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime, timezone
+from hashlib import sha256
 from pathlib import Path
 from queue import Full, Queue
 
+from procguard.env import LAUNCH_DIRECTORY, NARRATED
 from procguard.errors import StateError
 from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor, write_all
 from procguard.system.text import printable as printable  # noqa: PLC0414 - re-exported
@@ -27,6 +32,32 @@ LINES_WAITING_MAX = 10_000
 LOG_FILE_MODE = 0o600
 LAST_LINES_S = 1.0
 """How long ``close`` waits for unwritten lines."""
+
+
+def once_per_console(record: logging.LogRecord) -> bool:
+    """A logging filter that drops a warning if another replica or rank on this node has printed it.
+
+    A rank that repeats its own warning, for example after a restart, reports a new event. Only the first line
+    is compared, without its durations.
+    """
+    directory = NARRATED.read(os.environ) and LAUNCH_DIRECTORY.read(os.environ)
+    if (
+        not directory
+        or record.levelno != logging.WARNING
+        or os.environ.get("LOGLEVEL", "").upper() == "DEBUG"
+    ):
+        return True
+    text = re.sub(r"(\d+ min )?[\d.]+ m?s\b", "", record.getMessage().partition("\n")[0])
+    path = Path(str(directory), f"{sha256(ascii(text).encode()).hexdigest()[:16]}.warning")
+    own = f"{os.environ.get('REPLICA_GROUP_ID')}/{os.environ.get('RANK')}".encode()
+    with contextlib.suppress(OSError):
+        if stat.S_ISFIFO(os.fstat(2).st_mode):  # a rank's own log file stays complete
+            # Appends order the ranks without a lock, which a suspended rank could hold indefinitely.
+            with path.open("ab", buffering=0) as file:
+                file.write(own + b"\n")
+                counts = Counter(path.read_bytes()[: file.tell()].splitlines())
+            return counts.pop(own, 1) > max(counts.values(), default=0)
+    return True
 
 
 class TextLines(logging.Formatter):

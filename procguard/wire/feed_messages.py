@@ -31,6 +31,8 @@ class EventKind(IntEnum):
     STALL = 7
     NOTE = 8
     """A launcher's diagnosis of the replica's failure, with the fields of ``FAILURE``."""
+    FAILED_START = 9
+    """A launcher's note that an attempt failed after ``seconds``, before its first step."""
 
 
 @optional_fields()
@@ -45,7 +47,7 @@ class FeedEvent(NamedTuple):
     replicas: UInt63 = 0
     """The size of the full job."""
     delay_s: Seconds = 0.0
-    """How long the launcher had a ``NOTE`` before it sent it."""
+    """How long the launcher had a note before it sent it."""
 
 
 @optional_fields()
@@ -61,7 +63,7 @@ class FeedRequest(NamedTuple):
     can_write: bool
     is_writer: bool
     notes: Annotated[tuple[tuple[Name, FeedEvent], ...], Meta(max_length=NOTES_MAX)]
-    """``NOTE`` events with unique IDs, which the launcher repeats until they are acknowledged."""
+    """Notes with unique IDs, which the launcher repeats until they are acknowledged."""
 
 
 @optional_fields()

@@ -126,6 +126,7 @@ class DivergenceView(NamedTuple):
     divergence: Divergence
 
 
+@optional_fields("undetected_s")
 class IncidentView(NamedTuple):
     """The effect of one incident on its job.
 
@@ -164,6 +165,8 @@ class IncidentView(NamedTuple):
     """Time until the replica had rejoined and caught up."""
     healed_steps: UInt63 | None
     """The number of steps from the incident through the first commit of the rejoined replica."""
+    undetected_s: Seconds = 0.0
+    """How long the member had been hung or silent before the notification. 0 for an exit."""
 
 
 @optional_fields("seconds_settled")

@@ -10,6 +10,7 @@ import pytest
 from procguard.admin.report import accounting
 from procguard.admin.report.journal import Journal, described
 from procguard.admin.report.totals import build_report
+from procguard.cli.incidents import row
 from procguard.client.step.heal_plan import recovery_plan
 from procguard.lighthouse.incidents import feed
 from procguard.wire.codec import decode, encode
@@ -250,3 +251,25 @@ def test_the_record_stops_growing_but_its_totals_stay_complete(monkeypatch):
     assert (report.host_failures, report.lost_s) == ([("a", 500)], pytest.approx(499 * 8))
     assert report.warnings == ["Earlier failures that are counted but not listed: 490."]
     assert len(msgspec.json.encode(journal.record)) < 10_000
+
+
+def test_each_failed_start_counts_once_however_many_witnesses_it_has():
+    job, counts = Job(), []
+    job.advance(0.1)
+    job.kill("c")
+    job.regroup("ab")
+    note = described(EventKind.FAILED_START, "c", ["node-c"], "exited with code 1")._replace(seconds=3)
+    for attempt in range(3):
+        counts.append(job.report(notes=tuple((f"{attempt}-{node}", note) for node in range(2))).failures)
+        job.commit(3)
+    assert counts == [1, 2, 3]
+
+
+def test_the_live_reports_pause_includes_the_time_to_detect_a_hang():
+    job = Job("ab")
+    job.advance(8)
+    job.kill("b", cause=Cause(CauseKind.STALLED))
+    job.regroup("a")
+    job.commit()
+    (incident,) = job.job().incidents
+    assert float(row(incident, 1000)[4].removesuffix(" s")) == pytest.approx(9, abs=0.1)

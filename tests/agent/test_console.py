@@ -5,6 +5,7 @@ In the expected text, ``<n>`` is a number, ``<time>`` a duration, ``<host>`` thi
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import select
@@ -16,7 +17,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from procguard.cli.stored_report import stored_report
 from tests.agent.conftest import master_port
+from tests.compatibility.conftest import Process
+from tests.compatibility.release import LATEST, unpack
 from tests.guard.processes import until
 
 REPLICA = """\
@@ -178,6 +182,58 @@ def test_the_surviving_node_names_a_node_that_is_gone(start, is_preempted):
         f"step <n>: replica 1 (<host>) {what}. {CONTINUES}",
         f"Finished at step <n> in <time>. {failures}, {REPORT}",
     )
+
+
+def test_a_second_crash_before_rejoining_is_a_second_failure(start, tmp_path):
+    again = f"import os\nif os.path.exists('fault'):\n    os.remove('fault')\n    {KILL}\n"
+    job = start(again + REPLICA, "--replicas=2", "--checkpoint-dir=out").wait_until_ready(2)
+    job.write("fault-10", KILL)
+    job.read_until("is back")
+    job.finish()
+    killed = f"step <n>: replica 1 (<host>) <*>killed by SIGKILL. {CONTINUES}"
+    job.expect(0, FIRST, killed, killed, BACK, f"Finished at step <n> in <time>. 2 failures, {REPORT}")
+    assert json.loads(stored_report(str(tmp_path / "out"), as_json=True, as_html=False))["failures"] == 2
+
+
+def test_a_warning_of_all_ranks_appears_once_per_occurrence(start):
+    script = (
+        "import logging, os, procguard.snapshots.keeper as keeper\n"
+        "for _ in range(2):\n"
+        "    logging.getLogger(keeper.__name__).warning('Saved in %d ms', os.getpid())\n"
+    )
+    job = start(script + WORKER, *REPLICAS).wait_until_ready(4)
+    job.finish()
+    assert job.launcher.communicate(timeout=60)[1].count("Saved in") == 2
+
+
+def test_a_lost_node_is_reported_with_the_lighthouse_of_the_previous_release(start, tmp_path):
+    (source := tmp_path / "release").mkdir()
+    command = "-m", "procguard.lighthouse.cli", "--port=0", "--state-dir=state", "--heartbeat-timeout-ms=5000"
+    with Process(unpack(LATEST, source), command, source / "log", {}) as lighthouse:
+        try:
+            address = lighthouse.expect(r"listening on ([\d.]+:\d+)")[1]
+            options = "--replicas=2", "--nnodes=2", "--master-addr=127.0.0.1"
+            job, other = (
+                start(REPLICA, *options, f"--node-rank={rank}", PROCGUARD_LIGHTHOUSE=address)
+                for rank in range(2)
+            )
+            job.wait_until_ready(2)
+            until(lambda: len(list(tmp_path.glob("*/trainers-narrate"))) == 2, "the release is recognized")
+            kill_node(other)
+            job.read_until("Peer failure")
+            job.finish()
+            job.read_until("upgrade the lighthouse")
+            assert job.launcher.wait(60) == 0
+            print(job.console, lighthouse.output)
+        finally:
+            lighthouse.kill()
+
+
+def test_a_launch_does_not_use_the_directory_of_the_launch_that_started_it(start, tmp_path):
+    (outer := tmp_path / "outer").mkdir()
+    job = start(WORKER, PROCGUARD_LAUNCH_DIRECTORY=str(outer)).wait_until_ready(1)
+    assert not list(outer.iterdir())
+    job.finish()
 
 
 def test_a_clean_run_of_workers_prints_two_lines(start):

@@ -116,3 +116,10 @@ def test_the_page_needs_neither_the_web_extra_nor_pytorch(tmp_path):
         "from procguard.cli.failures import report; report()"
     )
     assert b"node-1" in subprocess.check_output([sys.executable, "-c", code, tmp_path, "--html"])
+
+
+def test_the_scripts_own_report_is_not_replaced(tmp_path):
+    (tmp_path / "report.html").write_text("accuracy")
+    assert launch(tmp_path).report == f"{tmp_path}/procguard-report.html"
+    assert (tmp_path / "report.html").read_text() == "accuracy"
+    assert "ProcGuard report" in (tmp_path / "procguard-report.html").read_text()

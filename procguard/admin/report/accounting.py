@@ -20,6 +20,8 @@ from procguard.wire.feed_messages import EventKind, FeedEvent
 INCIDENTS_MAX, SPANS_MAX, HOSTS_MAX, FEEDS_MAX = 1_000, 5_000, 5_000, 100
 TIMED_STEPS_MAX = 20
 """The usual step time is a moving average over about this many steps."""
+NOTE_ERROR_S = 0.5
+"""How inexact the time of a launcher's note can be."""
 LOST_UNSEEN = "lost together with the lighthouse"
 _KINDS: dict[EventKind, Kind] = {
     EventKind.FAILURE: "failure",
@@ -60,6 +62,8 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
         _stall(record, event, at)
     elif event.kind is EventKind.NOTE:
         _note(record, event, at)
+    elif event.kind is EventKind.FAILED_START:
+        _failed_start(record, event, max(record.began_at, at - event.delay_s))
     else:
         _end(record, event, at)
     record.replicas = event.replicas or record.replicas
@@ -288,6 +292,14 @@ def _note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     else:
         _add_incident(record, event._replace(kind=EventKind.FAILURE, text="failed outside training"), at)
         _explain(record, record.incidents[-1], note)
+
+
+def _failed_start(record: LaunchRecord, event: FeedEvent, at: float) -> None:
+    """Count the failure, unless the lighthouse or another node of the replica reports it."""
+    since = at - event.seconds + min(NOTE_ERROR_S, event.seconds / 2)
+    own = (each for each in record.incidents if each.replica == event.replica and each.kind != "stall")
+    if event.replica not in record.members and not any(each.at > since for each in own):
+        _add_incident(record, event._replace(kind=EventKind.FAILURE), at)
 
 
 def _explain(record: LaunchRecord, incident: Incident, note: Note) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from procguard.admin.report.record import CATEGORIES
+from procguard.admin.report.store import PAGE_TITLE
 from procguard.admin.report.totals import Report
 
 ASSETS = Path(__file__).parents[2] / "web" / "page"
@@ -40,7 +41,7 @@ def render_page(report: Report) -> str:
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta http-equiv="Content-Security-Policy"
   content="default-src 'none'; style-src data:; img-src data:; script-src data: {hashes}">
-<title>ProcGuard report</title>
+{PAGE_TITLE}
 <link rel="icon" href="data:,">
 <link rel="stylesheet" href="{_url("css", style)}">
 <link rel="license" title="Preact and htm" href="{_url("plain", "".join(map(_asset, LICENSES)))}">

@@ -40,6 +40,7 @@ POLL_S, ANSWER_S = 0.4, 1.0
 WRITE_S = 10.0
 """The interval between writes while nothing but commits happens."""
 FINISH_TIMEOUT_S = 5.0
+UNSENT_NOTES_MAX = 100
 LEGACY_PROBES = 3
 """A lighthouse that answers this many status requests, but no feed request, is from an earlier release."""
 
@@ -59,6 +60,9 @@ class Recorder:
     Args:
         directory: returns the checkpoint directory, or an empty string while it is unknown.
         is_writer: true on one node. If that node is lost, the lighthouse appoints another.
+
+    Attributes:
+        has_no_feed: whether the lighthouse has turned out to be from a release without a feed.
     """
 
     def __init__(self, directory: Callable[[], str], is_writer: Callable[[], bool]) -> None:
@@ -67,7 +71,7 @@ class Recorder:
         self._began_at, self._origin = time.time(), time.monotonic()
         self._journal, self._lock = Journal(self._token), threading.Lock()
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
-        self._is_appointed = self._is_answered = self._has_warned = False
+        self.has_no_feed = self._is_appointed = self._is_answered = self._has_warned = False
         self._outcome: Outcome | None = None
         self._summary: Summary | None = None
         self._page = self._name = ""
@@ -85,12 +89,19 @@ class Recorder:
     def explain(self, replica: str, root_cause: str, line: str = "", undetected_s: float = 0.0) -> None:
         """Tell all nodes why one of this node's replicas has just failed. Without replicas, pass ``""``."""
         note = described(EventKind.NOTE, replica, [socket.gethostname()], root_cause, line)
-        note = note._replace(seconds=max(0.0, undetected_s))
+        self._send(note._replace(seconds=max(0.0, undetected_s)))
+
+    def failed_to_start(self, replica: str, cause: str, attempt_s: float) -> None:
+        """Report an attempt that failed before its first step, which the lighthouse may not have seen."""
+        note = described(EventKind.FAILED_START, replica, [socket.gethostname()], cause)
+        self._send(note._replace(seconds=attempt_s))
+
+    def _send(self, note: FeedEvent) -> None:
         with self._lock:
-            if not replica:
+            if not note.replica:
                 self._journal.add(note, self._now())
                 return
-            self._notes = {key: each for key, each in self._notes.items() if each[1].replica != replica}
+            self._notes = dict([*self._notes.items()][-UNSENT_NOTES_MAX:])
             self._notes[uuid4().hex] = time.monotonic(), note
         self._wake.set()
 
@@ -165,6 +176,7 @@ class Recorder:
                     if is_last:
                         return
                     self._wake.wait(POLL_S)
+        self.has_no_feed = True
 
     def _request(self, job_id: str) -> FeedRequest:
         roles = bool(self._directory()), self._is_writer()
@@ -213,6 +225,7 @@ class Recorder:
             self._find_launch(storage)
         if not self._name:
             return
+        page = store.page_name(storage) if is_last else ""
         if writes:
             with self._lock:
                 record = deepcopy(self._journal.record)
@@ -227,9 +240,9 @@ class Recorder:
                 self._earlier[name] = store.read_launch(storage, name)
             if is_last:
                 report = build_report(directory, [*map(self._earlier.get, names), record])
-                storage.put(store.PAGE_NAME, render_page(report).encode())
+                storage.put(page, render_page(report).encode())
         if is_last:
-            self._page = str(location / store.PAGE_NAME)
+            self._page = str(location / page)
 
     def _find_launch(self, storage: Storage) -> Outcome | None:
         """Choose the name under which to store this launch, if any, and return its stored outcome."""

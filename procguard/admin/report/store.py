@@ -17,6 +17,7 @@ from procguard.snapshots.storage.local import NotRegularFile
 from procguard.system.decoding import resolved
 
 REPORT_DIRECTORY, PAGE_NAME = ".procguard-report", "report.html"
+PAGE_TITLE = "<title>ProcGuard report</title>"
 LAUNCHES_MAX = 500
 RECORD_BYTES_MAX = 1 << 25
 RETRY_S = 5.0
@@ -46,6 +47,15 @@ def read_launch(storage: Storage, name: str) -> LaunchRecord | None:
 
 def write_launch(storage: Storage, name: str, record: LaunchRecord) -> None:
     storage.put(_file(name, record.serial % 2), msgspec.json.encode(record))
+
+
+def page_name(storage: Storage) -> str:
+    """Return a name for the page that does not replace the script's own ``report.html``."""
+    try:
+        is_free = PAGE_TITLE.encode() in storage.read(PAGE_NAME, 4096)
+    except (FileNotFoundError, NotRegularFile) as error:
+        is_free = not isinstance(error, NotRegularFile)
+    return PAGE_NAME if is_free else f"procguard-{PAGE_NAME}"
 
 
 def prune(storage: Storage) -> None:

@@ -49,7 +49,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         with ctrl_c.Interruptible(), account.activate():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
-            with log_output(LOG_FORMAT, level := log_level(os.environ)), launch_directory():
+            with (
+                log_output(LOG_FORMAT, level := log_level(os.environ)),
+                launch_directory(is_supervised=supervisor.is_present),
+            ):
                 program, words = command(line, os.environ)
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()

@@ -19,9 +19,11 @@ from procguard.agent.watch.liveness import Hang, stacks_of
 from procguard.agent.watch.step_watch import ProgressAlert, StepWatch
 from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
+from procguard.system.logs import once_per_console
 from procguard.system.threads import JobThread
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 HANG_PREFIX = "hung: "
 """The prefix of a hang's failure message. Other nodes use it to tell a hang from a crash."""

@@ -14,17 +14,20 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from procguard.agent.files import cleanup_program
-from procguard.env import LAUNCH_DIRECTORY
+from procguard.env import LAUNCH_DIRECTORY, NARRATED
 
 
 @contextmanager
-def launch_directory() -> Iterator[None]:
-    """Make ``tempfile`` use the launch's directory. Create it, unless a parent process has."""
+def launch_directory(*, is_supervised: bool) -> Iterator[None]:
+    """Make ``tempfile`` use the launch's directory. An agent shares that of its supervisor.
+
+    A command that a worker starts inherits the variable too, but may outlive the worker's launch.
+    """
     with ExitStack() as stack:
         stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
         with suppress(OSError):  # each user of temporary files reports what is unavailable without them
             inherited = str(LAUNCH_DIRECTORY.read(os.environ) or "")
-            tempfile.tempdir = inherited if os.path.isdir(inherited) else _create(stack)
+            tempfile.tempdir = inherited if is_supervised and os.path.isdir(inherited) else _create(stack)
         yield
 
 
@@ -42,6 +45,7 @@ def _create(stack: ExitStack) -> str:
         start_new_session=True,
     )
     stack.callback(stack.enter_context(cleaner).kill)
+    os.environ.pop(NARRATED.name, None)
     os.environ[LAUNCH_DIRECTORY.name] = path
     stack.callback(os.environ.pop, LAUNCH_DIRECTORY.name, None)
     return path

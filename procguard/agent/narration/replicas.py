@@ -7,10 +7,11 @@ joins. The first account waits briefly for the second, so that they become one l
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from math import inf
 
+from procguard.admin.report.accounting import INCIDENTS_MAX
 from procguard.admin.report.record import Incident
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started
 from procguard.agent.narration.wording import Errors, Line, counted, event_line, on_hosts, predicate
@@ -85,7 +86,7 @@ class ReplicaNarrator:
             return [event_line(None, f"{subject} {how} and is not restarted")]
         return []
 
-    def step(self, incidents: Iterable[Incident], now: float, *, is_ending: bool = False) -> list[Line]:
+    def step(self, incidents: Collection[Incident], now: float, *, is_ending: bool = False) -> list[Line]:
         """Return the lines that are due, given all incidents so far, oldest first."""
         lines: list[Line] = []
         recovered: dict[tuple[bool, str, int | None], Incident] = {}
@@ -108,6 +109,10 @@ class ReplicaNarrator:
             last = self._latest.get(incident.replica)
             if last and incident.kind != "stall" and (not last.incident or last.incident.key in self._ended):
                 del self._latest[incident.replica]
+        keys = {incident.key for incident in incidents}
+        if len(self._seen) > 2 * INCIDENTS_MAX:  # the record has dropped the others
+            self._seen &= keys
+            self._ended &= keys
         return lines
 
     def _open(self, replica: str, print_at: float) -> _Event:

@@ -9,14 +9,17 @@ from collections.abc import Mapping
 
 from procguard.admin.report.recorder import Recorder
 from procguard.agent.narration.account import Account, log_lines
-from procguard.agent.narration.facts import Diagnosed, Interrupted
+from procguard.agent.narration.facts import Diagnosed, Interrupted, Started
 from procguard.agent.narration.replicas import ReplicaNarrator
 from procguard.agent.narration.wording import predicate
 from procguard.agent.replicas.core import Log, Topic
 from procguard.agent.replicas.link import SupervisorLink
+from procguard.client.console import delegate_to_trainers
 from procguard.system.text import printable
 
 _log = logging.getLogger(__name__)
+
+NO_FEED = "Only this node's failures were counted. For the job's report, upgrade the lighthouse"
 
 
 class ReplicaAccount:
@@ -26,11 +29,17 @@ class ReplicaAccount:
         self._account, self._recorder, self._links = account, recorder, links
         self._narrator = ReplicaNarrator(links.keys(), socket.gethostname(), account.errors)
         self._began_at = time.time()
+        self._started_at: dict[str, float] = {}
+        self._has_delegated = False
 
     def poll(self, *, is_stopping: bool, is_ending: bool = False) -> None:
         """While the job or this node stops on request, departures are left to the last line."""
         now = time.monotonic()
         self._read_facts(now)
+        if self._recorder.has_no_feed and not self._has_delegated:
+            self._has_delegated = True
+            delegate_to_trainers()
+            self._account.closing_remarks.append(NO_FEED)
         incidents = [
             each
             for each in self._recorder.incidents()
@@ -61,3 +70,9 @@ class ReplicaAccount:
                     self._recorder.explain(replica, fact.text)
                 elif isinstance(fact, Interrupted) and fact.is_hang:
                     self._recorder.explain(replica, fact.text, undetected_s=fact.undetected_s)
+                elif isinstance(fact, Interrupted) and fact.is_failure and fact.step is None:
+                    self._recorder.failed_to_start(
+                        replica, fact.text, now - self._started_at.get(replica, now)
+                    )
+                elif isinstance(fact, Started):
+                    self._started_at[replica] = now

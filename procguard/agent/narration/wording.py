@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from procguard.agent.narration.facts import Raised
 from procguard.system.text import format_duration, join_names, printable
+
+MESSAGES_MAX = 1_000
 
 
 class Line(NamedTuple):
@@ -61,11 +64,11 @@ class Errors:
 
     def __init__(self) -> None:
         self._printed: set[tuple[str, str, str]] = set()
-        self._messages: set[str] = set()
+        self._messages: deque[str] = deque(maxlen=MESSAGES_MAX)
 
     def add(self, error: Raised) -> list[Line]:
         first, _, rest = error.message.partition("\n")
-        self._messages.add(first)
+        self._messages.append(first)
         # Ranks put their own numbers into the same message.
         key = error.kind, error.place, re.sub(r"\d+", "", error.message)
         if key in self._printed:
@@ -78,7 +81,7 @@ class Errors:
 
     def has_printed(self, error: str) -> bool:
         """``error`` has the form "Type: message"."""
-        return error.partition(": ")[2].partition("\n")[0] in self._messages - {""}
+        return error.partition(": ")[2].partition("\n")[0] in filter(None, self._messages)
 
     def forget(self) -> None:
         """Call this after a recovery, when the same error would be a new event."""

@@ -56,7 +56,7 @@ class Feed:
         if request.feed != name and now - self._active_at > request.uptime_s:
             return FeedAnswer(uptime_s=request.uptime_s)
         for key, note in request.notes:
-            if key not in self._noted and note.kind is EventKind.NOTE:
+            if key not in self._noted and note.kind in (EventKind.NOTE, EventKind.FAILED_START):
                 self._noted.append(key)
                 self.add(note._replace(hosts=note.hosts[:1]), now)
         is_free = request.token == self._writer or now - self._writer_at > WRITER_SILENT_S

@@ -25,7 +25,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from procguard.lighthouse.incidents.step_times import StepTimes
-from procguard.wire.messages import Incarnation, Notice, Participant, Quorum, QuorumClaim
+from procguard.wire.messages import CauseKind, Incarnation, Notice, Participant, Quorum, QuorumClaim
 from procguard.wire.snapshot_messages import CostView, IncidentView
 
 INCIDENTS_MAX = 200
@@ -49,6 +49,7 @@ class Incident:
     notified_ranks: int
     was_in_quorum: bool
     """Whether the member was in the last quorum. If not, no loss is charged to this incident."""
+    undetected_s: float = 0.0
     quorum_at: float | None = None
     executed_at_quorum: int = 0
     """The job's count of executed steps when the first quorum after this incident formed."""
@@ -81,6 +82,7 @@ class Incident:
             self.seconds_lost + pending_s,
             self._since_notification(self.healed_at),
             self.healed_steps,
+            self.undetected_s,
         )
 
     def _since_notification(self, at: float | None) -> float | None:
@@ -145,6 +147,10 @@ class IncidentLog:
         notice = notice._replace(cause=notice.cause._replace(text=notice.cause.text[:TEXT_MAX]))
         number = self._failures + self._departures
         incident = Incident(number, notice, hosts, now, silent_s, notified_ranks, was_in)
+        if notice.cause.kind in (CauseKind.HEARTBEAT_TIMEOUT, CauseKind.CONNECTION_LOST):
+            incident.undetected_s = silent_s
+        elif notice.cause.kind in (CauseKind.STALLED, CauseKind.STOPPED) and was_in and self._progress_at:
+            incident.undetected_s = now - self._progress_at
         self._incidents.append(incident)
         self._open.append(incident)
         self._unhealed.setdefault(notice.replica_id, []).append(incident)

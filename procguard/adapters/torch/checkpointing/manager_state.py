@@ -23,6 +23,7 @@ from procguard.adapters.torch.loop.state import loop_of
 from procguard.client.healing.shards import local
 from procguard.client.healing.state_tree import by_path, matches_any_key, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
+from procguard.system.logs import once_per_console
 
 CHECKPOINT_NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
 """Registration keys that the checkpoint format stores under a different name."""
@@ -30,6 +31,7 @@ DISCOVERED_PART = "discovered"
 """Holds the LR schedulers and grad scalers that ProcGuard found automatically. Not saved if empty."""
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class ManagerState:

@@ -17,8 +17,10 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.format import Damaged, Part, TensorNode, leaves, skeleton
 from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, snapshots_in
+from procguard.system.logs import once_per_console
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class Candidate(NamedTuple):

@@ -24,11 +24,13 @@ from procguard.adapters.torch.verification.state_difference import format_keys
 from procguard.client.healing.shards import is_dtensor, local
 from procguard.client.healing.state_tree import transform
 from procguard.client.step.train_state import StateFns
+from procguard.system.logs import once_per_console
 
 _SCALARS = frozenset({type(None), bool, int, float, str})
 FINGERPRINT_NUMEL = 8
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class ResumedState:

@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch import internals
+from procguard.system.logs import once_per_console
 
 SETTINGS_KEY = "settings"
 TORCH_SEED, DATA_SEED = "the seed of PyTorch", "the seed of the sample order"
@@ -27,6 +28,7 @@ RANDOM_SEEDS_FROM = 2**32
 _NOT_SETTINGS = ("self", "optimizer", "last_epoch", "verbose", "params", "param_names", "initial_lr")
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class ScriptSettings:

@@ -25,6 +25,7 @@ import torch
 from procguard.client.healing.stream import DEPTH_MAX
 from procguard.client.step.train_state import StateFns
 from procguard.errors import UsageError
+from procguard.system.logs import once_per_console
 
 TYPE_KEY = "__procguard_type__"
 _ATTRIBUTES_KEY = "__procguard_attributes__"
@@ -35,6 +36,7 @@ _PATHS = {"PosixPath": PosixPath, "PurePosixPath": PurePosixPath, "PureWindowsPa
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, list, dict, set, deque, Counter)}
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class _StandIn(SimpleNamespace):

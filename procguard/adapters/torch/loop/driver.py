@@ -12,12 +12,14 @@ from procguard.adapters.torch.loop.guesses import may_be_epoch_counter
 from procguard.adapters.torch.loop.position import Counting
 from procguard.adapters.torch.loop.state import begin_step_for_batch, loop_of
 from procguard.errors import UsageError
+from procguard.system.logs import once_per_console
 
 MAX_STEP_REPEATS = 1000
 """``steps()`` raises ``UsageError`` after this many consecutive iterations without ``optimizer.step()``."""
 BREAK_HINT = "To stop early, test a value that all replicas share, such as manager.average(loss)"
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class LoopState(Protocol):

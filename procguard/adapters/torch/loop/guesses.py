@@ -18,6 +18,7 @@ from typing import Any
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.loop.position import Counting
 from procguard.client.healing.state_tree import by_path
+from procguard.system.logs import once_per_console
 
 ASSUMPTIONS = {
     Counting.FROM_JOB: "the loop continues at the job's epoch on its own, and skips no epoch for it",
@@ -34,6 +35,7 @@ LOGGED_READS_MAX = 20
 EXPLICIT_FORMS = "To make this explicit, count with loader.epochs(n) or manager.steps(n)"
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class Guesses:

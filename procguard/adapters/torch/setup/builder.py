@@ -33,8 +33,10 @@ from procguard.client.membership.lone_membership import has_rendezvous_lighthous
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
+from procguard.system.logs import once_per_console
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class ReplicaBuilder:

@@ -27,6 +27,7 @@ from procguard.adapters.torch.loop.state import loop_of
 from procguard.adapters.torch.manager.training_manager import TrainingManager
 from procguard.client.healing.stream import encode
 from procguard.errors import UnsupportedState, UsageError
+from procguard.system.logs import once_per_console
 
 STATE_DICT_KEY = "discovered"
 SCHEDULER_METHODS = ("step", "state_dict", "load_state_dict")
@@ -35,6 +36,7 @@ SEARCH_BACKOFF = 16
 """Some loops set the rate manually in every step, so only change 1, 16, 256, ... starts a search."""
 
 _log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class _Snapshot(NamedTuple):
