@@ -14,13 +14,18 @@ TOLERANCE = 0.1
 def measure(commits: Sequence[Event]) -> float:
     """Return the time from the first commit to the last, minus the usual time of the steps in between."""
     # Each step counts once, because the step time depends on the number of replicas.
-    firsts = [next(group) for _, group in groupby(commits, key=lambda commit: commit.step)]
-    gaps = [b.time - a.time for a, b in pairwise(firsts) if b.step == a.step + 1]
+    steps = [list(group) for _, group in groupby(commits, key=lambda commit: commit.step)]
+    # A step in which a replica heals or drops out is not a usual one, however short its delay.
+    gaps = [
+        b[0].time - a[0].time
+        for a, b in pairwise(steps)
+        if b[0].step == a[0].step + 1 and {each.replica for each in a} == {each.replica for each in b}
+    ]
     if not gaps:
         return 0.0
     limit_s = 2 * median(gaps)
     step_s = mean(gap for gap in gaps if gap <= limit_s)
-    first, last = firsts[0], firsts[-1]
+    first, last = steps[0][0], steps[-1][0]
     return last.time - first.time - (last.step - first.step) * step_s
 
 

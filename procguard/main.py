@@ -13,7 +13,10 @@ from procguard.system import ctrl_c
 if __name__ == "__main__":
     ctrl_c.quiet_start()
 
+import errno
 import os
+import sys
+from contextlib import suppress
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -99,6 +102,14 @@ class _LazyGroup(click.Group):
         except ProcGuardError as error:
             error_class = _UsageException if isinstance(error, UsageError) else click.ClickException
             raise error_class(str(error)) from None
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            with suppress(OSError):
+                sys.stdout.close()  # otherwise, Python's flush at exit fails again
+            raise click.ClickException(
+                f"cannot write {error.filename or 'the output'}: {error.strerror}"
+            ) from None
 
 
 @click.group(

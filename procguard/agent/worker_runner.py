@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, nullcontext
 from math import inf
+from signal import SIGINT
 
 from procguard.agent import core
 from procguard.agent.environment import SIGNALS_VARIABLE
@@ -139,7 +140,10 @@ class WorkerRunner:
             return ""
         ranks = ", ".join(map(str, self._state.pids))
         remaining = f"local rank {ranks}" if ranks else "child processes of the workers"
+        shortcut = f"if you press Ctrl-C {'again' if self._stop.signal else 'twice'}"
+        if self._stop.signal not in (None, SIGINT):
+            shortcut = "on a second signal"
         return (
             f"{remaining} to exit ({self._stop.reason}); sending SIGKILL in {left_s:.0f} s, "
-            f"or immediately if you press Ctrl-C {'again' if self._stop.signal else 'twice'}"
+            f"or immediately {shortcut}"
         )

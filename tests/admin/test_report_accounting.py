@@ -104,6 +104,8 @@ def test_a_hang_counts_from_the_last_commit_and_never_blames_the_survivor():
     job.commit(seconds=0.1)
     report = job.report()
     assert lost(report) == {"detection": 20}
+    assert [each.kind for each in report.incidents] == ["failure"]
+    assert [end - start for start, end in report.pauses] == [pytest.approx(20)]
     assert job.job().incidents[0].seconds_lost == pytest.approx(20)
     assert [(each.hosts, each.line) for each in report.causes] == [(["node-b"], "train.py:7 in main")]
 
@@ -273,3 +275,22 @@ def test_the_live_reports_pause_includes_the_time_to_detect_a_hang():
     job.commit()
     (incident,) = job.job().incidents
     assert float(row(incident, 1000)[4].removesuffix(" s")) == pytest.approx(9, abs=0.1)
+
+
+@pytest.mark.parametrize("is_preempted", [True, False])
+def test_the_time_until_the_next_launch_has_a_root_cause(is_preempted):
+    job = Job("ab")
+    if is_preempted:
+        job.kill("a", "b", cause=Cause(CauseKind.LEFT, signal=15))
+    job.report()
+    after = attempt(Journal("second"), 0, range(12, 20), 1030 + job.now)
+    report = build_report("", [job.journal.record, after.record])
+    (cause,) = report.causes
+    assert ("SIGTERM" in cause.cause, report.failures) == (is_preempted, 0)
+    assert (cause.lost_s, report.lost_s, report.incidents[0].back_s) == pytest.approx((30, 30, 31), abs=0.1)
+
+
+def test_a_replica_that_moves_is_recorded_with_its_new_host():
+    journal = attempt(attempt(Journal("first"), 0, [1, 2], 100, ["a"]), 1, [3], 110, ["b"])
+    journal.add(described(EventKind.FAILURE, "", ["b"], "lost"), 112)
+    assert attempt(journal, 2, [4], 120, ["c"]).record.incidents[-1].moved_to == ("c",)

@@ -17,6 +17,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from procguard.agent.command_line import cli
+from procguard.agent.narration.account import Account
 from procguard.cli.stored_report import stored_report
 from tests.agent.conftest import master_port
 from tests.compatibility.conftest import Process
@@ -212,7 +214,7 @@ def test_a_lost_node_is_reported_with_the_lighthouse_of_the_previous_release(sta
     with Process(unpack(LATEST, source), command, source / "log", {}) as lighthouse:
         try:
             address = lighthouse.expect(r"listening on ([\d.]+:\d+)")[1]
-            options = "--replicas=2", "--nnodes=2", "--master-addr=127.0.0.1"
+            options = "--replicas=2", "--nnodes=2", "--rdzv-id=job"
             job, other = (
                 start(REPLICA, *options, f"--node-rank={rank}", PROCGUARD_LIGHTHOUSE=address)
                 for rank in range(2)
@@ -234,6 +236,18 @@ def test_a_launch_does_not_use_the_directory_of_the_launch_that_started_it(start
     job = start(WORKER, PROCGUARD_LAUNCH_DIRECTORY=str(outer)).wait_until_ready(1)
     assert not list(outer.iterdir())
     job.finish()
+
+
+def test_ctrl_c_before_the_workers_start_prints_the_last_line(monkeypatch, capfd):
+    def interrupt(*_):
+        Account.current().open("Running")
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(cli, "command", interrupt)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    with pytest.raises(SystemExit, match="130"):
+        cli.main(["train.py"])
+    assert "Received SIGINT" in capfd.readouterr().err
 
 
 def test_a_clean_run_of_workers_prints_two_lines(start):

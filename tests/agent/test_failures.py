@@ -59,3 +59,9 @@ def test_a_workers_exit_code_is_the_negative_signal_number_if_killed_and_1_if_un
     assert exit_code_of(Exit(ExitKind.SIGNAL, signal="SIGSEGV")) == -11
     assert exit_code_of(Exit(ExitKind.SIGNAL, signal="signal 40")) == -40
     assert exit_code_of(Exit(ExitKind.UNKNOWN)) == 1
+
+
+def test_an_error_of_all_ranks_has_one_exit_code_whichever_rank_exits_first():
+    slow = failure(0, 1.0, -15, ended_by_agent=True, message="UsageError: bad")
+    assert launcher_exit_code(slow, [slow, failure(1, 2.0, 2, message="UsageError: bad")]) == 2
+    assert launcher_exit_code(slow, [slow, failure(1, 2.0, 2, message="KeyError: 1")]) == 1

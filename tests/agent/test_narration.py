@@ -85,3 +85,12 @@ def test_a_deliberate_error_is_not_repeated_by_a_restart_or_a_late_diagnosis():
     lines = [line for fact in facts for line in narrator.on_fact("1", fact, 0)] + narrator.step([], 5)
     lines += narrator.on_fact("1", Diagnosed("rank 0 raised UsageError: bad"), 6)
     assert texts(lines) == ["UsageError: bad"]
+
+
+def test_a_stall_that_became_a_failure_ends_with_one_line_that_names_the_new_host():
+    narrator, stall = ReplicaNarrator(["0"], "node-0", Errors()), replace(KILLED, key="s", kind="stall")
+    narrator.step([stall, KILLED], 0)
+    back = replace(KILLED, back_s=3.1, back_step=412, moved_to=("node-4",))
+    assert texts(narrator.step([replace(stall, back_s=1.0, is_superseded=True), back], 5)) == [
+        "step 412: replica 1 is back on node-4 after 3.1 s. No steps were lost."
+    ]

@@ -123,3 +123,14 @@ def test_the_scripts_own_report_is_not_replaced(tmp_path):
     assert launch(tmp_path).report == f"{tmp_path}/procguard-report.html"
     assert (tmp_path / "report.html").read_text() == "accuracy"
     assert "ProcGuard report" in (tmp_path / "procguard-report.html").read_text()
+
+
+def test_a_full_disk_is_an_error_without_a_traceback(tmp_path):
+    launch(tmp_path)
+    with open("/dev/full", "wb") as full:
+        command = [sys.executable, "-m", "procguard.main", "report", tmp_path]
+        result = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+    assert (result.returncode, result.stderr) == (
+        1,
+        "Error: cannot write the output: No space left on device\n",
+    )

@@ -142,6 +142,9 @@ def _settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) 
     _deduct(parts, [pause.category, *reversed(parts)], last_steps_s)
     for category, seconds in parts.items():
         _charge(record, pause, category, seconds)
+    if pause.keys:
+        began_at = pause.marked_at - total_s
+        record.pauses = [*record.pauses, (began_at, began_at + sum(parts.values()))][-SPANS_MAX:]
     _advance(record, total_s - sum(parts.values()), pause.marked_at)
 
 
@@ -188,7 +191,13 @@ def _join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     pause.has_joins = True
     keys = {each.key for each in record.incidents if _is_down(each, name)}
     pause.keys |= keys
-    _update(record, lambda each: each.key in keys, lambda each: replace(each, healed_from=event.detail))
+    _update(
+        record,
+        lambda each: each.key in keys,
+        lambda each: replace(
+            each, healed_from=event.detail, moved_to=event.hosts if {*each.hosts} - {*event.hosts} else ()
+        ),
+    )
 
 
 def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
@@ -243,6 +252,7 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     stall = next((each for each in record.incidents if each.kind == "stall" and each.back_s is None), None)
     if member is not None and stall is not None and stall.replica == name:
         began_at = stall.at
+        _update(record, lambda each: each is stall, lambda each: replace(each, is_superseded=True))
     elif member is not None and member.feed != record.feeds[-1] and record.pause is not None:
         began_at = record.pause.marked_at  # no lighthouse was there to notice
     began_at = min(at, max(began_at, record.accounted_at or record.began_at))

@@ -47,6 +47,10 @@ class Incident(Struct, frozen=True):
     """How long the whole job paused, including repeated steps. Overlapping incidents each show all of it."""
     share_s: Time = 0.0
     """``lost_s``, divided among overlapping incidents."""
+    moved_to: tuple[str, ...] = ()
+    """The hosts on which the replica came back, if it left any of ``hosts``."""
+    is_superseded: bool = False
+    """Whether this stall ended in its replica's dropping out, an incident that includes it."""
 
 
 class Note(Struct, frozen=True):
@@ -108,6 +112,8 @@ class LaunchRecord(Struct):
     host_failures: dict[str, UInt63] = {}
     incidents: list[Incident] = []
     spans: list[Span] = []
+    pauses: list[tuple[Time, Time]] = []
+    """The periods in which incidents kept the whole job from training."""
 
     # With the remaining fields, another launcher can continue the record.
     feeds: list[str] = []

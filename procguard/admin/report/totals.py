@@ -8,12 +8,16 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from procguard.admin.report.accounting import INCIDENTS_MAX, SPANS_MAX, closed
 from procguard.admin.report.record import CATEGORIES, VERSION, Incident, LaunchRecord, Outcome, Span, goodput
 
 RESUMED_WITHIN_S = 3600.0
 """The time between two launches is lost only if the job resumed within this time."""
+DEPARTURE_COST_S_MIN = 1.0
+"""A graceful departure is listed as a root cause if it cost at least this much."""
+UNRECORDED = "the launch ended without a recorded cause"
 _DURATION = re.compile(r"[0-9.]+ (ms|s|min)\b")
 """Causes that differ only in a measured duration are grouped."""
 
@@ -51,6 +55,7 @@ class Report(Struct):
     launches: list[Launch]
     incidents: list[Incident]
     spans: list[Span]
+    pauses: list[tuple[float, float]]
     warnings: list[str]
 
 
@@ -62,9 +67,11 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     observed_s = sum(each.observed_s for each in records)
     steps_lost = sum(each.steps_lost for each in records)
     trained = [each for each in records if each.first_commit_at is not None]
+    last_keys = {key for each in stored if each and each.pause for key in each.pause.keys}
     for before, after in pairwise(trained):
         if before.outcome == "finished":
             continue
+        earlier_s = sum(lost.values())
         steps = 0 if after.first_step is None else before.step - after.first_step
         # A launch that was killed may have committed steps after its last write, which makes this negative.
         repeated_s = min(steps * before.step_s, before.productive_s)
@@ -76,7 +83,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         if steps > 0:
             lost["repeated"] += repeated_s
             steps_lost, productive_s = steps_lost + steps, productive_s - repeated_s
-    incidents = [incident for each in records for incident in each.incidents][-INCIDENTS_MAX:]
+        _charge_relaunch(before, after, last_keys, sum(lost.values()) - earlier_s, max(0, steps))
+    incidents = [one for each in records for one in each.incidents if not one.is_superseded][-INCIDENTS_MAX:]
     failures = sum(each.failures for each in records)
     hosts: Counter[str] = Counter()
     for each in records:
@@ -101,15 +109,41 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         [Launch(r.began_at, r.updated_at, r.outcome, r.first_step or 0, r.step) for r in records],
         incidents,
         [span for each in records for span in each.spans][-SPANS_MAX:],
+        [pause for each in records for pause in each.pauses][-SPANS_MAX:],
         warnings,
     )
+
+
+def _charge_relaunch(
+    before: LaunchRecord, after: LaunchRecord, keys: set[str], lost_s: float, steps: int
+) -> None:
+    """Charge the loss between two launches to the incidents that ended the first, which are in ``keys``."""
+    ending = [nth for nth, each in enumerate(before.incidents) if each.key in keys and not each.is_superseded]
+    if not ending and (steps or lost_s >= DEPARTURE_COST_S_MIN):
+        cause = "stopped on request" if before.outcome == "stopped" else UNRECORDED
+        ending, at = [len(before.incidents)], before.accounted_at or before.updated_at
+        before.incidents.append(
+            Incident(f"{before.feeds[-1]}/end", "departure", at, before.step, "", (), cause)
+        )
+    for nth in ending:
+        each = before.incidents[nth]
+        before.incidents[nth] = replace(
+            each,
+            back_s=max(0.0, (after.first_commit_at or 0.0) - each.at),
+            back_step=None if after.first_step is None else after.first_step + 1,
+            lost_s=each.lost_s + lost_s,
+            share_s=each.share_s + lost_s / len(ending),
+            steps_lost=each.steps_lost + steps,
+        )
 
 
 def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
     """Group the incidents by cause, the most expensive first. A stall that ended in a failure counts once."""
     causes: dict[tuple[str, str], RootCause] = {}
     for each in incidents:
-        if each.kind != "departure" and (each.kind != "stall" or each.share_s):
+        if (each.kind != "departure" or each.lost_s >= DEPARTURE_COST_S_MIN) and (
+            each.kind != "stall" or each.share_s
+        ):
             text = each.root_cause or each.cause
             cause = causes.setdefault((_DURATION.sub("", text), each.line), RootCause(text, each.line))
             cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.share_s

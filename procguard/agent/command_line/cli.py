@@ -68,12 +68,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
         account.is_stopped = True
+    except SystemExit as error:
+        if error.code != ctrl_c.EXIT_STATUS:
+            raise
+        status = ctrl_c.EXIT_STATUS
+        account.stop(signal.SIGINT)
     except ChildFailedError as error:
         first = root_cause(list(error.failures.values()))
         if not account.errors.has_printed(first.message):
             print(printable_lines(str(error)), file=sys.stderr)
         propagate_error(first.error_file_data, first.exitcode)
-        status = launcher_exit_code(first)
+        status = launcher_exit_code(first, list(error.failures.values()))
     except ProcGuardError as error:
         if not (supervisor.is_present and supervisor.send_fact(Raised("", str(error)))):
             print(f"procguard-run: {printable_lines(str(error))}", file=sys.stderr)

@@ -15,7 +15,7 @@ from procguard.admin.report.accounting import INCIDENTS_MAX
 from procguard.admin.report.record import Incident
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started
 from procguard.agent.narration.wording import Errors, Line, counted, event_line, on_hosts, predicate
-from procguard.system.text import format_duration
+from procguard.system.text import format_duration, join_names
 
 WITNESS_WAIT_S = 2.0
 _RESTARTING = "Restarting it"
@@ -101,7 +101,8 @@ class ReplicaNarrator:
                 self._ended.add(incident.key)
                 # A replica that failed again while it was recovering comes back only once.
                 key = incident.kind == "stall", incident.replica, incident.back_step
-                recovered.setdefault(key, incident)
+                if not incident.is_superseded:
+                    recovered.setdefault(key, incident)
         lines += self._release(inf if is_ending or recovered else now, is_ending)
         for incident in recovered.values():
             lines.append(_recovery_line(incident))
@@ -185,6 +186,9 @@ def _recovery_line(incident: Incident) -> Line:
     if incident.kind == "stall":
         return event_line(incident.back_step, f"training continues after a stall of {after}")
     source = f", healed from replica {incident.healed_from}" if incident.healed_from else ""
+    where = f" on {join_names(incident.moved_to)}" if incident.moved_to else ""
     lost = incident.steps_lost
     cost = f"{counted(lost, 'step') if lost else 'No steps'} {'was' if lost == 1 else 'were'} lost"
-    return event_line(incident.back_step, f"replica {incident.replica} is back after {after}{source}", cost)
+    return event_line(
+        incident.back_step, f"replica {incident.replica} is back{where} after {after}{source}", cost
+    )

@@ -9,8 +9,16 @@ const TONES = { failure: "bad", departure: "idle", exclusion: "busy", stall: "bu
 const OUTCOMES = { finished: ["good", "Finished"], stopped: ["idle", "Stopped"], failed: ["bad", "Failed"] };
 
 const outcomeOf = (launch) => OUTCOMES[launch.outcome] ?? ["busy", "Last seen"];
-const duration = (seconds) => (seconds < 0.001 ? "none" : span(seconds));
 const hostsOf = ({ hosts }) => listed(hosts.map(clean));
+
+/** Like `span`, but exact enough for the parts to add up to their total. */
+function duration(seconds) {
+  if (seconds < 0.001) return "none";
+  if (seconds < 10 || seconds >= 3600) return span(seconds);
+  if (seconds < 60) return `${Number(seconds.toFixed(1))}\u00a0s`;
+  const whole = Math.round(seconds);
+  return whole % 60 ? `${span(whole)} ${span(whole % 60, true)}` : span(whole);
+}
 
 function Bars({ name, title, rows, format }) {
   const most = Math.max(...rows.map(([, value]) => value)) || 1;
@@ -37,9 +45,11 @@ function HostTimeline({ report }) {
   const x = (at) => Math.min(100, Math.max(0, (100 * (at - from)) / (to - from || 1)));
   const between = (a, b) => ({ left: `${x(a)}%`, right: `${100 - x(b)}%` });
   const endOf = ({ at, back_s }) => (back_s === null ? (launches.find((one) => one.ended_at >= at)?.ended_at ?? to) : at + back_s);
+  const pauses = report.pauses.map(([a, b]) => `M${x(a)} 0H${x(b)}V1H${x(a)}Z`).join("");
   const lanes = lanesOf(report).map(([host, { spans, incidents }]) => html`<div class="lane">
     <span title=${clean(host)}>${clean(host)}</span>
     <div>${spans.map((one) => html`<span class="up" style=${between(one.began_at, one.ended_at)}></span>`)}
+      <svg viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true"><path d=${pauses} /></svg>
       ${incidents.map((one) => html`<a class=${`mark ${TONES[one.kind]}`} href=${`#incident-${one.index}`}
         title=${`Step ${count(one.step)}: ${clean(one.cause)}`} style=${between(one.at, endOf(one))}></a>`)}</div>
   </div>`);
@@ -60,7 +70,7 @@ function Table({ name, title, headings, rows }) {
 
 function recoveryOf({ back_s, healed_from, steps_lost }) {
   return [
-    back_s === null ? "did not return" : `after ${span(back_s)}`,
+    back_s === null ? "did not return" : `after ${duration(back_s)}`,
     healed_from && `healed from ${replicaName(healed_from)}`,
     steps_lost > 0 && `${counted(steps_lost, "step")} repeated`,
   ].filter(Boolean).join(", ");
