@@ -16,7 +16,7 @@ from procguard.lighthouse.incidents import feed
 from procguard.wire.codec import decode, encode
 from procguard.wire.feed_messages import EventKind, FeedRequest
 from procguard.wire.messages import Cause, CauseKind, LeaveReason, Phase
-from tests.lighthouse.health.training_job import TrainingJob
+from tests.lighthouse.health.training_job import ERROR, TrainingJob
 
 STACK = '  File "train.py", line 7, in main\n  File "/usr/lib/python3.11/queue.py", line 171, in get\n'
 
@@ -286,7 +286,7 @@ def test_the_time_until_the_next_launch_has_a_root_cause(is_preempted):
     after = attempt(Journal("second"), 0, range(12, 20), 1030 + job.now)
     report = build_report("", [job.journal.record, after.record])
     (cause,) = report.causes
-    assert ("SIGTERM" in cause.cause, report.failures) == (is_preempted, 0)
+    assert ("SIGTERM" in cause.cause, report.failures) == (is_preempted, 0 if is_preempted else 1)
     assert (cause.lost_s, report.lost_s, report.incidents[0].back_s) == pytest.approx((30, 30, 31), abs=0.1)
 
 
@@ -294,3 +294,30 @@ def test_a_replica_that_moves_is_recorded_with_its_new_host():
     journal = attempt(attempt(Journal("first"), 0, [1, 2], 100, ["a"]), 1, [3], 110, ["b"])
     journal.add(described(EventKind.FAILURE, "", ["b"], "lost"), 112)
     assert attempt(journal, 2, [4], 120, ["c"]).record.incidents[-1].moved_to == ("c",)
+
+
+def test_a_failure_while_rejoining_has_its_own_cost_and_the_same_root_cause():
+    job = Job()
+    for step in (11, 14):
+        job.kill("c", cause=Cause(CauseKind.PROCESS_EXIT, text=f"NaN in step {step}"))
+        job.advance(2)
+        job.regroup("ab")
+        job.commit(2)
+        job.bring_back("c")
+    report = job.report()
+    assert [each.lost_s for each in report.incidents] == pytest.approx([2, 2], abs=0.1)
+    assert [each.count for each in report.causes] == [2]
+
+
+def test_a_quarantine_is_a_failure_of_its_host():
+    job = Job()
+    job.fail(3, c=ERROR)
+    assert job.report().host_failures == [("node-c", 1)]
+
+
+def test_a_launch_that_does_not_train_stays_at_the_jobs_step():
+    records = [attempt(Journal("1"), 0, [1, 50], 100).record, attempt(Journal("2"), 0, [], 200).record]
+    assert [(each.first_step, each.step) for each in build_report("", records).launches] == [
+        (0, 50),
+        (50, 50),
+    ]

@@ -22,7 +22,7 @@ from procguard.agent.narration.account import Account
 from procguard.cli.stored_report import stored_report
 from tests.agent.conftest import master_port
 from tests.compatibility.conftest import Process
-from tests.compatibility.release import LATEST, unpack
+from tests.compatibility.release import LATEST, REPOSITORY, unpack
 from tests.guard.processes import until
 
 REPLICA = """\
@@ -273,6 +273,18 @@ def test_a_workers_failure_is_told_with_the_time_that_it_cost(start, fault, opti
     job.finish()
     last = "Finished at step 8 in <time>. 1 failure<*>"
     job.expect(0, FIRST_OF_WORKERS, *lines, "step 8: training has caught up after <time>.", last)
+
+
+def test_a_hang_dumps_no_threads_into_a_console_that_is_a_file(tmp_path):
+    (tmp_path / "train.py").write_text(WORKER)
+    command = "-m", "procguard.agent", "--standalone", "--progress-timeout=2", "train.py"
+    with Process(REPOSITORY, command, tmp_path / "console", {"TMPDIR": str(tmp_path)}) as launcher:
+        try:
+            launcher.expect("Failed at step 7")
+        finally:
+            launcher.terminate()
+    assert "most recent call first" not in launcher.output
+    assert "train.py" in next(tmp_path.rglob("stacks.txt")).read_text()
 
 
 def test_workers_restart_without_a_lost_node(run, tmp_path):

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from procguard.admin.report.record import Incident
-from procguard.agent.narration.facts import Diagnosed, Interrupted, Raised, Started
+from procguard.agent.narration.facts import Diagnosed, Interrupted, Raised, Started, Stepped
 from procguard.agent.narration.replicas import ReplicaNarrator
 from procguard.agent.narration.wording import Errors
 from procguard.agent.narration.workers import WorkerNarrator
@@ -94,3 +94,24 @@ def test_a_stall_that_became_a_failure_ends_with_one_line_that_names_the_new_hos
     assert texts(narrator.step([replace(stall, back_s=1.0, is_superseded=True), back], 5)) == [
         "step 412: replica 1 is back on node-4 after 3.1 s. No steps were lost."
     ]
+
+
+def test_a_late_line_does_not_claim_that_a_failed_replica_continues():
+    narrator = ReplicaNarrator(["0", "1"], "node-3", Errors())
+    narrator.on_fact("0", EXITED, 0)
+    incidents = [KILLED, replace(KILLED, key="b", replica="0", remaining=0)]
+    lines = narrator.step(incidents, 0) + narrator.step(incidents, 5)
+    assert [text.endswith("Training waits for a replica.") for text in texts(lines)] == [True, True]
+
+
+def test_the_time_to_catch_up_includes_a_failed_workers_slow_exit():
+    narrator = WorkerNarrator(Errors())
+    for now, fact in {
+        0: Stepped(256),
+        1: Stepped(257),
+        6: Stepped(257),
+        7: EXITED,
+        8: Started(1, 1, 3, []),
+    }.items():
+        narrator.step(fact, now)
+    assert texts(narrator.step(Stepped(258), 12))[-1] == "step 258: training has caught up after 10.0 s."

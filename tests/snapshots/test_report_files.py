@@ -134,3 +134,12 @@ def test_a_full_disk_is_an_error_without_a_traceback(tmp_path):
         1,
         "Error: cannot write the output: No space left on device\n",
     )
+
+
+def test_a_later_launch_knows_how_far_it_went_back(tmp_path):
+    for steps, repeated in ((1, 50), None), ((26, 60), 25):
+        recorder = Recorder(lambda: str(tmp_path), lambda: True)
+        recorder.started(0, ["a"])
+        for step in steps:
+            recorder.stepped(step)
+        assert recorder.finish(None).repeated_steps == repeated

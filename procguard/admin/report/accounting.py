@@ -270,7 +270,10 @@ def _end(record: LaunchRecord, event: FeedEvent, at: float) -> None:
             _mark(pause, "repeated", min(began_at, due_at))
         _mark(pause, "detection", at)
         pause.category, pause.needs_quorum = "restart", True
-        pause.keys = {each.key for each in record.incidents if each.key in pause.keys} | {key}
+        # If the replica fails while it rejoins, this pause belongs to the new failure alone.
+        since = record.accounted_at or 0.0
+        pause.keys &= {each.key for each in record.incidents if each.replica != name or each.at >= since}
+        pause.keys.add(key)
     if note is not None:
         _explain(record, record.incidents[-1], note)
 

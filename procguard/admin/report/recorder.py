@@ -37,7 +37,9 @@ from procguard.wire.legacy import LIGHTHOUSE_PROBE
 _log = logging.getLogger(__name__)
 
 POLL_S, ANSWER_S = 0.4, 1.0
-WRITE_S = 10.0
+IN_USE_S = 30.0
+"""An unfinished record that is more recent than this may be that of a running job."""
+WRITE_S = 3.0
 """The interval between writes while nothing but commits happens."""
 FINISH_TIMEOUT_S = 5.0
 UNSENT_NOTES_MAX = 100
@@ -52,6 +54,8 @@ class Summary(NamedTuple):
     goodput: float | None
     report: str
     """The page's path or URL, or empty if there is none."""
+    repeated_steps: int | None = None
+    """The recorded steps of the previous launch that this one had to repeat. None in a first launch."""
 
 
 class Recorder:
@@ -76,6 +80,7 @@ class Recorder:
         self._summary: Summary | None = None
         self._page = self._name = ""
         self._serial = 0
+        self._previous_step: int | None = None
         self._earlier: dict[str, LaunchRecord | None] = {}
         self._stop_following, self._stop_writing = threading.Event(), threading.Event()
         self._wake = threading.Event()
@@ -142,7 +147,9 @@ class Recorder:
                 record = closed(self._journal.record, outcome, self._now())
             duration_s = record.updated_at - min(self._began_at, record.began_at or self._began_at)
             ratio = goodput(record.productive_s, record.observed_s)
-            self._summary = Summary(record.step, duration_s, record.failures, ratio, self._page)
+            previous, first = self._previous_step, record.first_step
+            repeated = None if previous is None or first is None else max(0, previous - first)
+            self._summary = Summary(record.step, duration_s, record.failures, ratio, self._page, repeated)
         return self._summary
 
     def close(self) -> None:
@@ -255,8 +262,9 @@ class Recorder:
                 if self._journal.merge(stored):
                     self._name, self._serial = names[-1], stored.serial
                     return outcome
+                self._previous_step = 0 if outcome == "finished" else stored.step
                 # A launch that is rejected, because the directory is in use, must not change it.
-                is_in_use = outcome is None and self._now() - stored.updated_at < 3 * WRITE_S
+                is_in_use = outcome is None and self._now() - stored.updated_at < IN_USE_S
                 if is_in_use and self._journal.record.first_commit_at is None:
                     self._name = ""
         return None

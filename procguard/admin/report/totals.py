@@ -4,22 +4,35 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from procguard.admin.report.accounting import INCIDENTS_MAX, SPANS_MAX, closed
-from procguard.admin.report.record import CATEGORIES, VERSION, Incident, LaunchRecord, Outcome, Span, goodput
+from procguard.admin.report.record import (
+    CATEGORIES,
+    VERSION,
+    Incident,
+    Kind,
+    LaunchRecord,
+    Outcome,
+    Span,
+    goodput,
+)
 
 RESUMED_WITHIN_S = 3600.0
 """The time between two launches is lost only if the job resumed within this time."""
 DEPARTURE_COST_S_MIN = 1.0
 """A graceful departure is listed as a root cause if it cost at least this much."""
-UNRECORDED = "the launch ended without a recorded cause"
-_DURATION = re.compile(r"[0-9.]+ (ms|s|min)\b")
-"""Causes that differ only in a measured duration are grouped."""
+_ENDINGS: dict[Outcome | None, tuple[Kind, str]] = {
+    None: ("failure", "all launchers were killed or lost"),
+    "failed": ("failure", "the launch failed"),
+    "stopped": ("departure", "stopped on request"),
+}
+_DETAILS = re.compile(r"[0-9.]+ (ms|s|min)\b|\bstep [0-9]+")
+"""Causes that differ only in a duration or a step are grouped."""
 
 
 class Launch(Struct):
@@ -84,7 +97,7 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
             lost["repeated"] += repeated_s
             steps_lost, productive_s = steps_lost + steps, productive_s - repeated_s
         _charge_relaunch(before, after, last_keys, sum(lost.values()) - earlier_s, max(0, steps))
-    incidents = [one for each in records for one in each.incidents if not one.is_superseded][-INCIDENTS_MAX:]
+    incidents = [one for each in records for one in each.incidents if _is_listed(one, each)][-INCIDENTS_MAX:]
     failures = sum(each.failures for each in records)
     hosts: Counter[str] = Counter()
     for each in records:
@@ -106,7 +119,7 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         steps_lost,
         _causes(incidents),
         hosts.most_common(),
-        [Launch(r.began_at, r.updated_at, r.outcome, r.first_step or 0, r.step) for r in records],
+        list(_launches(records)),
         incidents,
         [span for each in records for span in each.spans][-SPANS_MAX:],
         [pause for each in records for pause in each.pauses][-SPANS_MAX:],
@@ -114,17 +127,29 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     )
 
 
+def _is_listed(incident: Incident, launch: LaunchRecord) -> bool:
+    is_after_end = launch.outcome == "finished" and incident.step == launch.step and incident.back_s is None
+    return not (incident.is_superseded or (incident.kind == "departure" and is_after_end))
+
+
+def _launches(records: Sequence[LaunchRecord]) -> Iterator[Launch]:
+    step = 0
+    for each in records:
+        # A launch that never trained has left the job where it was.
+        first, step = (step, each.step or step) if each.first_step is None else (each.first_step, each.step)
+        yield Launch(each.began_at, each.updated_at, each.outcome, first, step)
+
+
 def _charge_relaunch(
     before: LaunchRecord, after: LaunchRecord, keys: set[str], lost_s: float, steps: int
 ) -> None:
     """Charge the loss between two launches to the incidents that ended the first, which are in ``keys``."""
     ending = [nth for nth, each in enumerate(before.incidents) if each.key in keys and not each.is_superseded]
-    if not ending and (steps or lost_s >= DEPARTURE_COST_S_MIN):
-        cause = "stopped on request" if before.outcome == "stopped" else UNRECORDED
+    if not ending:
+        kind, cause = _ENDINGS[before.outcome]
+        before.failures += kind == "failure"
         ending, at = [len(before.incidents)], before.accounted_at or before.updated_at
-        before.incidents.append(
-            Incident(f"{before.feeds[-1]}/end", "departure", at, before.step, "", (), cause)
-        )
+        before.incidents.append(Incident(f"{before.feeds[-1]}/end", kind, at, before.step, "", (), cause))
     for nth in ending:
         each = before.incidents[nth]
         before.incidents[nth] = replace(
@@ -145,7 +170,7 @@ def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
             each.kind != "stall" or each.share_s
         ):
             text = each.root_cause or each.cause
-            cause = causes.setdefault((_DURATION.sub("", text), each.line), RootCause(text, each.line))
+            cause = causes.setdefault((_DETAILS.sub("", text), each.line), RootCause(text, each.line))
             cause.count, cause.lost_s = cause.count + 1, cause.lost_s + each.share_s
             cause.hosts = sorted({*cause.hosts, *each.hosts})
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)

@@ -141,7 +141,8 @@ class Investigator:
         collector.publish_states()
         if late.is_early and late.expects_progress and self._steps.is_enforced:
             for local_rank, pid in pids.items():
-                stacks = f"{grouped_stacks([states[local_rank]])}\n\n{stacks_of(pid)}".lstrip()
+                threads = stacks_of(pid, may_use_console=not states[local_rank].stack)
+                stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
                 self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
         if late.is_early or not pids:
             return

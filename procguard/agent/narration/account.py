@@ -12,7 +12,7 @@ from typing import Literal
 
 from procguard.admin.report.recorder import Recorder, Summary
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started, Stepped
-from procguard.agent.narration.wording import Errors, Line, last_line, sentences
+from procguard.agent.narration.wording import Errors, Line, counted, last_line, sentences
 from procguard.agent.narration.workers import WorkerNarrator
 from procguard.exit_codes import DONE
 from procguard.system.signals import signal_name
@@ -109,6 +109,9 @@ class Account:
         )
         step, duration_s = self.step or (summary.step if summary else 0), time.monotonic() - self._opened_at
         remarks = [*self.closing_remarks, f"Exit code {exit_code}" if outcome == "failed" else ""]
+        if summary and (steps := summary.repeated_steps) is not None:
+            repeats = f", which went back by at least {counted(steps, 'step')}" if steps else ""
+            remarks.insert(0, f"These figures cover only this launch{repeats}")
         log_lines([last_line(outcome.capitalize(), step, duration_s, *figures, *remarks)])
 
     def _outcome(self, exit_code: int) -> Literal["finished", "stopped", "failed"]:

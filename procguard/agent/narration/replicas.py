@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from math import inf
 
+from msgspec.structs import replace
+
 from procguard.admin.report.accounting import INCIDENTS_MAX
 from procguard.admin.report.record import Incident
 from procguard.agent.narration.facts import Diagnosed, Fact, Interrupted, Raised, Started
@@ -97,6 +99,10 @@ class ReplicaNarrator:
             for event in self._held:
                 if event.incident and event.incident.key == incident.key:
                     event.incident = incident
+                elif event.incident and incident.step == event.incident.step and incident.back_s is None:
+                    # Lines can be late, and must not count a replica that has failed since.
+                    remaining = min(event.incident.remaining, incident.remaining)
+                    event.incident = replace(event.incident, remaining=remaining)
             if incident.back_s is not None and incident.key not in self._ended:
                 self._ended.add(incident.key)
                 # A replica that failed again while it was recovering comes back only once.

@@ -29,7 +29,7 @@ def on_hosts(subject: str, hosts: Sequence[str]) -> str:
 def predicate(cause: str) -> str:
     """Turn a cause, such as "killed by SIGKILL" or "heartbeat timed out", into the rest of a sentence."""
     cause = re.sub("^exit code", "exited with code", cause)
-    if cause.startswith(("killed ", "lost ", "ended ", "superseded ")):
+    if cause.startswith(("killed ", "lost ", "ended ", "superseded ", "quarantined: ")):
         return f"was {cause}"
     return cause if cause.startswith(("exited ", "left", "did ", "raised ")) else f"failed: {cause}"
 

@@ -25,9 +25,14 @@ class WorkerNarrator:
         self._setback: tuple[int, float] | None = None
         """The step and time of the earliest interruption that training has not passed again."""
         self._is_running = False
+        self._last_step: tuple[int, float] | None = None
+        self._due_at = inf
+        """When the next step was due. The time from then until an interruption is that of its detection."""
 
     def step(self, fact: Fact | None, now: float) -> list[Line]:
         """Return the lines to print. Pass None periodically."""
+        if isinstance(fact, Stepped):
+            self._time_step(fact.step, now)
         lines = list(self._apply(fact, now))
         is_complete = self._action and not (self._pending and self._pending.awaits_diagnosis)
         return lines + self.flush() if is_complete or now >= self._print_at else lines
@@ -46,6 +51,11 @@ class WorkerNarrator:
         if not self._action:
             self._pending = None
 
+    def _time_step(self, step: int, now: float) -> None:
+        previous, at = self._last_step = self._last_step or (step, now)
+        if step > previous:
+            self._last_step, self._due_at = (step, now), now + (now - at) / (step - previous)
+
     def _apply(self, fact: Fact | None, now: float) -> Iterator[Line]:
         match fact:
             case Raised():
@@ -56,7 +66,8 @@ class WorkerNarrator:
                 self._unreported_hosts -= {*fact.hosts}
                 self._print_at = now if fact.is_hang else now + DIAGNOSIS_WAIT_S
                 if fact.step is not None:
-                    self._setback = self._setback or (fact.step, now - fact.undetected_s)
+                    self._setback = self._setback or (fact.step, min(self._due_at, now - fact.undetected_s))
+                self._last_step, self._due_at = None, inf
             case Started():
                 if self._restarts is not None and fact.restarts > self._restarts:
                     self._action = f"Starting restart {fact.restarts} of {fact.max_restarts}"

@@ -20,6 +20,7 @@ from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
+from procguard.agent.narration.wording import counted
 from procguard.agent.replicas.budget import RestartBudget
 from procguard.exit_codes import (
     DO_NOT_RETRY,
@@ -255,9 +256,8 @@ class Supervision:
             has_succeeded = any(each.exit_code == DONE for each in view.departures)
             self.forbids_restarts = has_succeeded if view.outcome is JobOutcome.FINISHED else view.is_final
             if view.lost_steps > self._lost_steps_logged:
-                yield Log(
-                    f"The job lost {view.lost_steps - self._lost_steps_logged} steps: it {view.last_loss}"
-                )
+                steps = counted(view.lost_steps - self._lost_steps_logged, "step")
+                yield Log(f"The job lost {steps}: it {view.last_loss}")
                 self._lost_steps_logged = view.lost_steps
             yield from self._log_late_groups(view, now)
             yield from self._log_unjoined_groups(view)
@@ -460,7 +460,7 @@ class Supervision:
             how = "was stopped on request" if code == STOPPED or self._signal else "failed"
             yield Log(f"The job {how} at step {view.step}, before it finished", Topic.DETAIL)
         if lost := view.lost_steps - self._lost_steps_at_start:
-            yield Log(f"The job lost {lost} steps in total", Topic.RESULT)
+            yield Log(f"The job lost {counted(lost, 'step')} in total", Topic.RESULT)
         yield Exit(code)
 
 

@@ -90,6 +90,7 @@ class StepDriver:
         self._clock = clock
         self._options = options
         self._replica_id = replica_id
+        self._logged_failure = 0, ""
         self._pid = os.getpid()
         self._pg = pg = as_process_group(pg)
         self._transport = transport
@@ -469,11 +470,12 @@ class StepDriver:
         if not current.fail(error):
             return
         is_trial = current.quorum and current.quorum.directive and current.quorum.directive.quarantine
+        failure = self._committed_step(), str(error) or repr(error)
+        is_repeat, self._logged_failure = failure == self._logged_failure, failure
         _log.log(
-            recovery_level(None if is_trial or is_routine else error),
+            recovery_level(None if is_trial or is_routine or is_repeat else error),
             "Step %d will not commit: %s",
-            self._committed_step(),
-            str(error) or repr(error),
+            *failure,
         )
         if current.quorum is not None and not isinstance(error, CollectiveAborted):
             # A collective can time out while a peer is still downloading this replica's state. Keep the

@@ -22,7 +22,8 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
         quarantine = member.health.quarantine
         why = f"quarantined: {quarantine.blame.reason}" if quarantine else "did not join the quorum in time"
         idle_s = 0.0 if quarantine else member.watchdog.idle_s(now)
-        feed.add(_event(EventKind.EXCLUSION, job, member, why, idle_s), now)
+        kind = EventKind.FAILURE if quarantine else EventKind.EXCLUSION
+        feed.add(_event(kind, job, member, why, idle_s), now)
         job.health.record_dropout(name, why, now)
     sources = _heal_sources(quorum)
     for name, incarnation in members.items():
