@@ -69,12 +69,10 @@ from procguard.exit_codes import DONE, FAILED
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import ExitKind, Stop, StopReason
 from procguard.process.stop_signals import stop_signals
-from procguard.system.logs import once_per_console
 from procguard.system.signals import signal_name, signal_number
 from procguard.wire.messages import LeaveReason
 
 _log = logging.getLogger(__name__)
-_log.addFilter(once_per_console)
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAIT_LOG_DELAY_S, WAIT_LOG_INTERVAL_S = 3.0, 60.0

@@ -83,7 +83,7 @@ def _incident_row(incident: Incident) -> tuple[str, ...]:
         str(incident.step),
         incident.replica or "-",
         join_names(incident.hosts),
-        format_cost(incident.steps_lost, incident.lost_s),
+        format_cost(incident.steps_lost, incident.share_s),
         "-" if incident.back_s is None else format_duration(incident.back_s),
         f"{incident.kind}: {incident.cause}",
     )

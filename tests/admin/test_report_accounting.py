@@ -321,3 +321,11 @@ def test_a_launch_that_does_not_train_stays_at_the_jobs_step():
         (0, 50),
         (50, 50),
     ]
+
+
+def test_the_steps_after_a_lost_writers_last_record_are_not_lost():
+    first, spare = attempt(Journal("1"), 0, [1, 2], 100), attempt(Journal("2"), 1, [6, 7], 130, "cb")
+    assert spare.merge(first.record)
+    report = build_report("", [spare.record])
+    (one,) = report.incidents
+    assert (one.step, one.at, report.lost_s, report.pauses) == (5, 105, 25, [(105, 130)])

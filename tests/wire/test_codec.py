@@ -52,6 +52,7 @@ from procguard.wire.rendezvous_messages import NodeOffer
 from procguard.wire.snapshot_messages import (
     CostView,
     HealthView,
+    IncidentView,
     JobView,
     MemberView,
     QuorumView,
@@ -499,6 +500,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         UncaughtError: {"exit_code": None},
         **{kind: {"capability_level": 0} for kind in (Welcome, SnapshotRequest)},
         Process: {"pid_namespace": 0},
+        IncidentView: {"undetected_s": 0.0},
         CostView: {"seconds_settled": None},
         JobView: {
             "divergence": None,

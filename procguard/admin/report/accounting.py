@@ -23,6 +23,7 @@ TIMED_STEPS_MAX = 20
 NOTE_ERROR_S = 0.5
 """How inexact the time of a launcher's note can be."""
 LOST_UNSEEN = "lost together with the lighthouse"
+NODE_LOST = "node lost"
 _KINDS: dict[EventKind, Kind] = {
     EventKind.FAILURE: "failure",
     EventKind.DEPARTURE: "departure",
@@ -143,7 +144,7 @@ def _settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) 
     for category, seconds in parts.items():
         _charge(record, pause, category, seconds)
     if pause.keys:
-        began_at = pause.marked_at - total_s
+        began_at = pause.marked_at - max(0.0, total_s - pause.steps * record.step_s)
         record.pauses = [*record.pauses, (began_at, began_at + sum(parts.values()))][-SPANS_MAX:]
     _advance(record, total_s - sum(parts.values()), pause.marked_at)
 
@@ -214,7 +215,9 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         _mark(pause, "healing" if pause.has_joins else "repeated", at)
     pause.category, pause.needs_quorum = "healing" if pause.has_joins else "restart", False
     pause.steps += max(0, event.step - before)
-    if event.step < before:
+    if event.step > before:
+        _redate_lost_nodes(record, pause, event.step, at)
+    elif event.step < before:
         # Steps from before this launch are not part of its observed time.
         useful_s = max(0.0, record.observed_s - sum(record.lost_s.values()))
         seconds = min((before - event.step) * record.step_s, useful_s)
@@ -223,10 +226,18 @@ def _quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     record.step = event.step
 
 
+def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float) -> None:
+    """The job resumes at ``step``, so the lost writer had trained beyond its last record."""
+    for nth, each in enumerate(record.incidents):
+        if each.key in pause.keys and each.cause == NODE_LOST:
+            lost_at = min(at, each.at + max(0, step - each.step) * record.step_s)
+            record.incidents[nth] = replace(each, step=step, at=lost_at)
+
+
 def _lose(record: LaunchRecord, name: str, hosts: tuple[str, ...], at: float) -> None:
     """Record a failure that no lighthouse has reported."""
     undetected_s = max(0.0, at - (record.accounted_at or at))
-    cause = LOST_UNSEEN if name else "node lost"
+    cause = LOST_UNSEEN if name else NODE_LOST
     _end(record, FeedEvent(EventKind.FAILURE, record.step, name, hosts, cause, seconds=undetected_s), at)
 
 

@@ -210,7 +210,8 @@ class Recorder:
             is_last = self._stop_writing.wait(POLL_S)
             directory, cursor = self._directory(), self._journal.cursor
             writes = self._is_appointed or self._is_writer()
-            state = directory, writes, cursor
+            # A successor needs the step time to account for the steps after the last write.
+            state = directory, writes, cursor, self._journal.record.timed_steps > 0
             if directory and cursor[0] and (is_last or state != written or time.monotonic() >= due_at):
                 if written is None or written[:2] != state[:2]:
                     self._name = ""

@@ -21,7 +21,7 @@ import os, time
 from procguard.client import report_step
 group, attempt = os.environ["REPLICA_GROUP_ID"], os.environ["TORCHELASTIC_RESTART_COUNT"]
 names = ("RANK", "WORLD_SIZE", "NUM_REPLICA_GROUPS", "PROCGUARD_LIGHTHOUSE")
-print(*(os.environ[name] for name in names))
+os.write(1, " ".join(os.environ[name] for name in names).encode() + b"\\n")
 if attempt == "0":
     report_step(1)
 with open(f"starts-{group}", "a") as file:
